@@ -107,8 +107,20 @@ class Durable(Section):
     directory: Line | None = setting(
         None, "Folder for durable checkpoints that all hosts share, or a URL such as s3://bucket/folder; null: none."
     )
-    interval_steps: Count = setting(100, "Optimizer steps between two durable checkpoints.")
+    interval_steps: Count | None = setting(None, "Optimizer steps between two durable checkpoints; null: by time only.")
+    interval_s: Annotated[float, Meta(gt=0, le=MAX_SECONDS)] | None = setting(
+        600.0,
+        "Time between two durable checkpoints. With interval_steps it counts only if it is given too: then whichever"
+        " comes first. null: by steps only.",
+    )
     keep: Count = setting(2, "Number of durable checkpoints to keep.")
+    keep_every: Count | None = setting(
+        None, "Each multiple of this step is captured and written, and is never removed as old; null: none."
+    )
+
+    @classmethod
+    def implied(cls, given: Mapping[str, object]) -> Mapping[str, object]:
+        return {} if given.get("interval_steps") is None else {"interval_s": None}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,11 +142,11 @@ class Checkpoint(Section):
     durable: Durable = Durable()
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        every = self.interval_steps
-        if self.durable.directory is not None and every != AUTO and self.durable.interval_steps < every:
+        every, written = self.interval_steps, self.durable.interval_steps
+        if self.durable.directory is not None and every != AUTO and written is not None and written < every:
             yield (
                 "durable.interval_steps",
-                f"found {self.durable.interval_steps}; allowed: at least checkpoint.interval_steps = "
+                f"found {written}; allowed: at least checkpoint.interval_steps = "
                 f"{every}, because a durable checkpoint is written from a captured one",
             )
 

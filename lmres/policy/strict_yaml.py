@@ -17,7 +17,7 @@ msgspec checks each value against the type of its field.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from typing import Any, TypeVar, get_args, get_type_hints
 
@@ -66,6 +66,11 @@ StrictDumper.add_implicit_resolver(f"{_TAG}float", _FLOAT, list("-+.0123456789")
 @dataclass(frozen=True, slots=True)
 class Section:
     """Base class of a group of settings, whose fields are values, other sections or lists of sections."""
+
+    @classmethod
+    def implied(cls, given: Mapping[str, object]) -> Mapping[str, object]:
+        """Return the defaults that the given fields change."""
+        return {}
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (field, problem) for each broken rule that no type expresses. Each field is valid by itself."""
@@ -198,7 +203,7 @@ class _Reader:
                 self.add(node.start_mark, f"{prefix}{each.name}: missing; allowed: {wanted}")
         if len(self.problems) > before:
             return None
-        built = section(**values)
+        built = section(**{**section.implied(values), **values})
         for name, problem in built.problems():
             self.add(marks.get(name.split(".")[0], node.start_mark), f"{prefix}{name}: {problem}")
         return built

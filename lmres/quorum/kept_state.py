@@ -45,7 +45,9 @@ class KeptState:
     ) -> None:
         (self._settings, self.counter), session.managed = session.managed, None  # a later Manager has other steps
         self._session, self._state, self._report = session, state, Reporter(session)
-        self._pace = CapturePace(self._settings.interval_steps, self._settings.overhead_budget / RARELY)
+        self._pace = CapturePace(
+            self._settings.interval_steps, self._settings.overhead_budget / RARELY, self._settings.keep_every
+        )
         self._pause = WorkerPause(self._report, round_s=lambda: self._vault.round_s)
         self._copier, self._max_of_ranks = Copier(), max_of_ranks
         self._vault: Any = None

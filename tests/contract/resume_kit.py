@@ -481,7 +481,7 @@ class FileVault:
         self.memories: tuple[memoryview, ...] = ()
         self._turn = 0
         self.round_s = 0.0
-        self.interval = self.replay_interval = self.gate = 0
+        self.interval = self.replay_interval = self.gate = self.soon = 0
 
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str) -> None:
         self._sizes = (shared_bytes, own_bytes)
@@ -523,6 +523,12 @@ class FileVault:
 
     def spoilt(self, step: int, *, layout: str) -> None:
         pass
+
+    def has_grant(self) -> bool:
+        return bool(self._grants)
+
+    def missed(self, step: int, *, soon: int = 0) -> None:
+        """Name no step in its place."""
 
     def pace(self, **_: Any) -> None:
         pass

@@ -36,7 +36,7 @@ checkpoint:
   overhead_budget: 0.01
   replicas: 2
   memory_limit_fraction: 0.5
-  durable: {directory: null, interval_steps: 100, keep: 2}
+  durable: {directory: null, interval_steps: null, interval_s: 600, keep: 2, keep_every: null}
 detection:
   enabled: true
   hang_timeout_s: auto
@@ -137,9 +137,11 @@ def test_fields_are_read() -> None:
         ("heartbeat: {timeout_s: 1}", ["line 2: heartbeat.timeout_s", "3 * interval_s = 1.5"]),
         ("heartbeat:\n  interval_s: 2", ["line 3: heartbeat.timeout_s", "at least 3 * interval_s = 6"]),
         (
-            "checkpoint: {interval_steps: 200, durable: {directory: /d}}",
+            "checkpoint: {interval_steps: 200, durable: {directory: /d, interval_steps: 100}}",
             ["checkpoint.durable.interval_steps: found 100; allowed: at least"],
         ),
+        ("checkpoint: {durable: {interval_s: 0}}", ["checkpoint.durable.interval_s: found 0"]),
+        ("checkpoint: {durable: {keep_every: 0}}", ["checkpoint.durable.keep_every: found 0"]),
         ("mode: restart\nmode: quorum", ["line 3: mode: given twice, first in line 2"]),
         ("a: &x 1", ["line 2: found the anchor &x"]),
         ("a: 1\nb: *x", ["line 3: found the alias *x"]),
@@ -272,3 +274,13 @@ def test_the_schema_describes_every_field_with_its_default() -> None:
                 assert described["default"] == (list(default) if isinstance(default, tuple) else default)
 
     compare(Policy())
+
+
+@pytest.mark.parametrize(
+    ("given", "steps", "seconds"),
+    [("", None, 600), ("interval_steps: 7", 7, None), ("interval_steps: 7, interval_s: 30", 7, 30)],
+)
+def test_files_are_written_by_time_unless_only_steps_are_given(given, steps, seconds):
+    policy = parse_policy(f"schema_version: 1\ncheckpoint: {{durable: {{{given}}}}}", source="p")
+    assert (policy.checkpoint.durable.interval_steps, policy.checkpoint.durable.interval_s) == (steps, seconds)
+    assert parse_policy(policy_to_yaml(policy), source="p") == policy

@@ -34,7 +34,7 @@ from lmres.adapters.resume.gradients import Gradients
 from lmres.adapters.resume.meter import Meter, patches_s
 from lmres.adapters.resume.outputs import places
 from lmres.adapters.resume.own_checkpoint import OwnCheckpoints, step_of_optimizers
-from lmres.adapters.resume.pace import CapturePace
+from lmres.adapters.resume.pace import OVERDUE_S, CapturePace
 from lmres.adapters.resume.pause import MAX_PAUSE_S, PAUSE_ROUNDS, CanNotSave, WorkerPause
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
@@ -110,7 +110,10 @@ class Checkpointer(ReleasedState):
                 tell=vault.replayed,
                 covered=report.replays,
             )
-        self._pace = CapturePace(settings.interval_steps, settings.overhead_budget)
+        self._pace = CapturePace(settings.interval_steps, settings.overhead_budget, settings.keep_every)
+        self._begun_step = self._told_miss = self._asked_miss = 0
+        self._may_insist = True  # not after a wait in vain, until a capture has succeeded
+        self._is_overdue_told = False
         self._replay_every = settings.replay_every
         self._meter = Meter(vault, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
         self._is_measuring = False  # the time before the first capture says nothing about a step
@@ -236,7 +239,8 @@ class Checkpointer(ReleasedState):
         if self._pace.is_measured:
             self._apply_intervals()
         # Memory is requested at the first boundary.
-        return self._pace.is_due(step) or self._is_asked or self._saves.step == step or self._reserved is None
+        is_named = step in (self._saves.step, self._vault.soon)
+        return self._pace.is_due(step) or self._is_asked or is_named or self._reserved is None
 
     def wants_head(self, step: int) -> bool:
         """Return whether the boundary after this step must be at the head of the loop."""
@@ -276,6 +280,8 @@ class Checkpointer(ReleasedState):
             self._guarded(lambda: self._copier.keep(self._vault.memories))
         if pace.is_late(steps=self._steps, since_s=self._meter.since_s):
             self._guarded(self._send_pace)
+        if self._pending is None and (missed := self._missed_before(step)):
+            self._guarded(lambda: self._make_up(missed, step))
         if moment is None:
             return
         if not self._contents.set_up:
@@ -284,12 +290,39 @@ class Checkpointer(ReleasedState):
             self._guarded(lambda: self._try_guesses(moment))
         is_unsure = self._first_guesses or self._gradients.are_unknown
         is_waiting = self._pending is not None or (is_unsure and self._reserved is None)
-        if self._engine.is_protected and self._is_due(step) and not is_waiting:
+        if pace.is_kept(step) and self._may_insist:
+            with profiled("lmres::capture"):
+                self._may_insist = self._insist(step, moment, flushes=False)
+        elif self._engine.is_protected and self._is_due(step) and not is_waiting:
             self._is_asked = False
             with profiled("lmres::capture"):
                 self._guarded(lambda: self._capture(step, moment))
         if self._engine.is_protected and self._pause.is_asked(step):
             self._guarded(lambda: self._pause.pause(step, lambda: self._save(step, moment)))
+
+    def _missed_before(self, step: int) -> int:
+        """Return the last step before this one that all ranks were to capture, if this rank has not; else 0."""
+        soon: int = self._vault.soon
+        due = max(self._pace.due_before(step), soon if soon < step else 0)
+        return due if due > max(self._begun_step, self._engine.started_at or 0) else 0
+
+    def _make_up(self, missed: int, step: int) -> None:
+        """Have the other ranks drop the missed step, and ask for another one as soon as there is memory."""
+        pace, vault = self._pace, self._vault
+        step_s = pace.step_s or self._meter.since_s / max(1, self._steps)
+        work_s = (self._steps - 1) * step_s  # this boundary may still capture
+        if pace.is_measured and self._begun_step and work_s > OVERDUE_S and not self._is_overdue_told:
+            self._is_overdue_told = True
+            vault.overdue(steps=self._steps - 1, work_s=work_s)
+        soon = pace.make_up(step, step_s)
+        if soon is None or missed == self._asked_miss:
+            return
+        if vault.has_grant():
+            self._asked_miss = missed
+            vault.missed(step, soon=soon)
+        elif missed != self._told_miss:
+            self._told_miss = missed
+            vault.missed(step)
 
     def _try_guesses(self, moment: Moment) -> None:
         """Try the guesses once before memory is requested: a wrong one would cost a capture, and larger memory."""
@@ -482,7 +515,7 @@ class Checkpointer(ReleasedState):
             self._remarks = remarks(self._engine.objects.roots)
         self._measure()
         blocked_s = time.perf_counter() - began
-        self._evidence.until = step + STEPS
+        self._evidence.until, self._begun_step = step + STEPS, step
         self._pending = _Capture(
             grant=grant,
             step=step,
@@ -503,7 +536,7 @@ class Checkpointer(ReleasedState):
             self._seal_if_done()
 
     def _await_grant(self, step: int) -> Any:
-        """Return the larger memory if it comes soon. Else the capture is lost, and the next may be an interval away."""
+        """Return the larger memory if it comes soon. Else a later step makes up for this capture."""
         end_s = time.monotonic() + GROWTH_S
         while (grant := self._vault.poll_grant(step)) is None and self._vault.gate <= step and time.monotonic() < end_s:
             time.sleep(_POLL_S)
@@ -558,6 +591,7 @@ class Checkpointer(ReleasedState):
         )
         self._saved_step = pending.step
         self._seals += 1
+        self._may_insist = True
         self._sealed.append(pending.step)
         self._meter.capture_s += blocking_ms / 1000
         self._meter.copy_s += copied.beside_s

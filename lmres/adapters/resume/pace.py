@@ -7,6 +7,9 @@ even if the budget is exceeded. A fault costs that and the time until a capture 
 Ranks measure different costs but must capture the same steps. Each rank therefore only requests an interval, and the
 vaults agree on the longest request. Every interval is a power of two, so its steps are also steps of every shorter
 interval.
+
+A rank that has missed a capture does not wait for the next interval. As soon as it has memory, it asks all ranks for a
+step that lies ``LEAD_S`` ahead, so that they hear of it in time (``make_up``).
 """
 
 from __future__ import annotations
@@ -16,7 +19,12 @@ import statistics
 from collections import deque
 from dataclasses import dataclass
 
+from lmres.gemini.protocol.durable import is_lasting
+
 MAX_LOSS_S = 5.0
+LEAD_S = 0.25
+OVERDUE_S = MAX_LOSS_S + 1.0
+"""So much work without a capture is reported. A capture that is made up for soon stays below it."""
 LEAST_SHARE = 0.05
 """The part of the budget that captures and replays get even if the steps alone use it up."""
 REPLAY_SHARE = 0.25
@@ -50,22 +58,40 @@ class CapturePace:
     """Keeps the capture interval (in steps) and the intervals that this rank requests. ``interval`` is in force.
     ``wanted`` and ``replays_wanted`` are the requests for captures and replays, 0 before the first measurement."""
 
-    def __init__(self, interval_steps: int, overhead_budget: float) -> None:
-        """Create the pace. ``interval_steps`` 0 means measured. ``overhead_budget`` is a fraction of the step time."""
+    def __init__(self, interval_steps: int, overhead_budget: float, keep_every: int = 0) -> None:
+        """Create the pace. ``interval_steps`` 0 means measured. ``overhead_budget`` is a fraction of the step time.
+        ``keep_every``: its multiples are due too; 0 for none."""
         self.interval = interval_steps or 1
         self.is_measured = interval_steps == 0
         self.wanted = self.replays_wanted = 0
+        self.step_s = 0.0
+        """The usual time of a step, 0 before the first measurement."""
         self._budget = overhead_budget
+        self._keep_every = keep_every
         self._spans: deque[Span] = deque(maxlen=RECENT)
         self._replay_s = 0.0
 
     def is_due(self, step: int) -> bool:
-        return step > 0 and step % self.interval == 0
+        return step > 0 and (step % self.interval == 0 or self.is_kept(step))
+
+    def is_kept(self, step: int) -> bool:
+        """Return whether this step must be captured, because it stays in files."""
+        return is_lasting(step, self._keep_every)
+
+    def due_before(self, step: int) -> int:
+        """Return the last step of the interval before this one."""
+        return (step - 1) // self.interval * self.interval
+
+    def make_up(self, step: int, step_s: float) -> int | None:
+        """Return the step to ask for in place of a missed capture; None if the next regular one is too near."""
+        lead = 1 + math.ceil(LEAD_S / max(step_s, 1e-6))
+        return step + lead if step + 2 * lead <= self.due_before(step) + self.interval else None
 
     def passed(self, span: Span) -> None:
         """Add a finished span and update the requested intervals."""
         self._spans.append(span)
         step_s = statistics.median(max(1e-6, (s.wall_s - s.capture_s - s.replay_s) / s.steps) for s in self._spans)
+        self.step_s = step_s
         idle = min(s.beside_s / s.wall_s for s in self._spans)  # the part that does not depend on captures
         left = max(self._budget - idle - span.steps_s / span.wall_s, LEAST_SHARE * self._budget)
         cost_s = statistics.median(s.capture_s + s.beside_s - idle * s.wall_s for s in self._spans)

@@ -39,6 +39,8 @@ class ResumeSettings:
     topology: str
     first_interval_steps: int = 1
     replay_every: int = 0
+    keep_every: int = 0
+    """The multiples of this step are captured whatever the interval; 0 for none."""
     steps_made: int = 0
     hands_off: bool = False
     adapter: str | None = None

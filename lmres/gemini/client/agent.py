@@ -15,6 +15,7 @@ Rules:
    - ``listed``: the directory for files was read, so ``snapshots`` may have another answer now.
    - ``refused``: there is no memory for the ranks. ``no_room``: there is none for the keys that replay needs.
    - ``not_removed``: old files could not be removed. It comes once.
+   - ``not_kept``: a multiple of ``keep_every`` was not captured. ``overdue``: see ``messages.Overdue``.
    - ``covered``, ``corruption``: findings of the hub (``certify``).
    - ``problem``: any other failure.
    - ``gone``: the vault has ended. This is the last event.

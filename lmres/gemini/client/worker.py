@@ -74,6 +74,8 @@ class WorkerVault:
         """Steps between two captures, as the group has agreed; 0 if it has not."""
         self.replay_interval = 0
         """Steps between two replays, likewise."""
+        self.soon = 0
+        """A step that all ranks capture beside those of the interval; 0 if there is none."""
         self.round_s = 0.0
         """How long this state may take from its capture until it is safe, or to be copied back. It only grows."""
         self._flush_step = self._flushed_step = self._needed_step = self._insisted_step = -1
@@ -211,6 +213,20 @@ class WorkerVault:
         if self._insisted_step < 0:
             raise VaultAway("the vault was replaced")
         return self._opened
+
+    def has_grant(self) -> bool:
+        """Return whether a slot of the requested size is free. No capture may be in progress."""
+        grant = self.poll_grant()
+        self._writing = None
+        return grant is not None
+
+    def missed(self, step: int, *, soon: int = 0) -> None:
+        """Report a missed capture, so that other ranks do not keep theirs. See ``messages.Missed``."""
+        self._send_or_skip(messages.Missed(step=step, soon=soon))
+
+    def overdue(self, *, steps: int, work_s: float) -> None:
+        """Report that so much work has no capture."""
+        self._send_or_skip(messages.Overdue(steps=steps, work_s=work_s))
 
     def need_slot(self, step: int) -> None:
         """Say that the training is paused until this step is captured, so that no reader keeps a slot from it."""
@@ -433,7 +449,7 @@ class WorkerVault:
                     wants_checksum=message.wants_checksum,
                 )
             case messages.Gate():
-                self._gate = message.step
+                self._gate, self.soon = message.step, message.soon
                 self.interval = message.interval or self.interval  # a new vault sends 0 until it knows
                 self.replay_interval = message.replay_interval or self.replay_interval
             case messages.ClientRefused():

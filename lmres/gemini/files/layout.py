@@ -55,6 +55,7 @@ from lmres.errors import DurableError, RecordError
 from lmres.gemini.files.place import Place as Place  # noqa: PLC0414
 from lmres.gemini.files.place import Url, place_of
 from lmres.gemini.files.storage import Storage, storage_of
+from lmres.gemini.protocol.durable import is_lasting
 from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, Key, StatePart, Trust
 
 MAX_PROBLEMS = 50
@@ -496,17 +497,27 @@ def prune(
     history: int = 0,
     ranks: Collection[int] | None = None,
     also: Collection[Key] = (),
+    keep_every: int = 0,
 ) -> Pruned:
     """Remove steps of this history that are older than the newest of ``keep`` and not in it.
 
     Newer steps stay, since they may still be written. If ``keep`` is empty, none is older. ``history``: 0 for the
     origin of that newest step. ``ranks``: leave a step to another host if its lowest rank is none of these, so that
-    only one host reads its manifests. ``also``: more steps, whichever ranks they have.
+    only one host reads its manifests. ``also``: more steps, whichever ranks they have. ``keep_every``: its multiples
+    stay, except those in ``also`` that are known to lack a rank.
     """
     newest = max(keep, default=(-1, -1))
-    return _remove_steps(
-        directory, run_id, history or newest[1], lambda key: key < newest and key not in keep, ranks, also
-    )
+
+    def is_old(key: Key) -> bool:
+        return key < newest and key not in keep and not is_lasting(key.step, keep_every)
+
+    def lacks_rank(key: Key) -> bool:
+        found = scan(directory, run_id, only=key)
+        is_known = not (found.unlisted or found.unreadable)
+        return is_known and (not found.images or len(found.images) < found.images[0].world_size)
+
+    also = [key for key in also if not is_lasting(key.step, keep_every) or lacks_rank(key)]
+    return _remove_steps(directory, run_id, history or newest[1], is_old, ranks, also)
 
 
 def discard_after(directory: str | Place, run_id: str, image: Copy) -> Pruned:

@@ -2,6 +2,8 @@
 
 1. The first safe key at or after each multiple of the interval is due. It is ordered when no vault writes any more, if
    it is still the safe key then. Else vaults that differ in speed would write different keys, and complete none.
+   When the hub's clock says that it is time, the safe key is due as soon as all vaults have sent its digests.
+   A multiple of ``keep_every`` is ordered at once. A vault that still writes keeps it in memory until then.
 2. A shared part is written by the lowest rank that has it (``inventory.sharing_ranks``). Each vault is told only about
    its own ranks, so a verdict does not grow with the group.
 3. A key is in files when all vaults have written it. Only such keys count for ``keep``.
@@ -25,6 +27,11 @@ _MAX_ABANDONED = 4
 def is_due(key: Key, before: Key | None, interval: int | None) -> bool:
     """Return whether this key is to be written if it is the next safe one after ``before``."""
     return interval is not None and key.step // interval > (0 if before is None else before.step) // interval
+
+
+def is_lasting(step: int, keep_every: int) -> bool:
+    """Return whether this step is always written, and never pruned."""
+    return keep_every > 0 and step > 0 and step % keep_every == 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,12 +64,16 @@ class FilesNews:
 
 @dataclass(slots=True)
 class FileOrders:
-    """``persist``, ``in_files``, ``is_failing``: see ``watermark.GroupVerdict``. ``news``: not announced yet."""
+    """``persist``, ``in_files``, ``is_failing``: see ``watermark.GroupVerdict``. ``news``: not announced yet.
+
+    ``is_time``: the owner sets it when the interval in seconds is over. The next order resets it.
+    """
 
     keep: int
     persist: tuple[Key, ...] = ()
     in_files: Key | None = None
     is_failing: bool = False
+    is_time: bool = False
     news: list[FilesNews] = field(default_factory=list)
     _durable: dict[str, frozenset[Key]] = field(default_factory=dict)
     _kept: list[Key] = field(default_factory=list)  # newest first; empty while there are fewer than ``keep``
@@ -105,10 +116,10 @@ class FileOrders:
             return
         if self._busy.isdisjoint(members):
             self._abandon([key for key in self._failed if key < safe])
-            if self._due == safe:
-                self._order(safe)
+            if self._due == safe or (self.is_time and self._shared.get(safe, {}).keys() >= set(members)):
+                self.order(safe)
         if last_finite is not None:
-            self._order(last_finite)
+            self.order(last_finite)
         self._shared = {key: digests for key, digests in self._shared.items() if key >= safe}
 
     def sharing(self, node_id: str) -> Sharing:
@@ -119,10 +130,11 @@ class FileOrders:
         anywhere = frozenset().union(*self._durable.values()) if self._kept else frozenset()
         return tuple(sorted({key for key in anywhere if key < self._kept[-1]} | {*self._abandoned} - {*self._kept}))
 
-    def _order(self, key: Key) -> None:
+    def order(self, key: Key) -> None:
+        """Have this key written, also if vaults are busy."""
         if key in self.persist:
             return
-        self.persist = (*self.persist[-1:], key)
+        self.persist, self.is_time = (*self.persist[-1:], key), False
         by_node = self._shared.get(key, {})
         sharing = sharing_ranks({rank: digest for digests in by_node.values() for rank, digest in digests.items()})
         self._sharing = {other: ranks for other, ranks in self._sharing.items() if other in self.persist}

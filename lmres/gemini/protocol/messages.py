@@ -27,7 +27,8 @@ class VaultOptions:
     """The vault's settings.
 
     - ``linger_s``: how long the vault stays without an agent.
-    - ``durable_every``: steps between two keys that are written to files, None to write none.
+    - ``durable_every``: steps between two keys that are written to files, None to write none by steps.
+    - ``durable_every_s``: the same in seconds. ``keep_every``: its multiples are written and never pruned; 0 for none.
     - ``compare``: whether replicas are compared, and whether a key that differs is held back (``certify``).
     - ``anchors``: whether keys are kept for replay, for which each rank needs two more slots.
     - ``secret_file``: other vaults must know what it contains. None: every process may connect.
@@ -41,7 +42,9 @@ class VaultOptions:
     linger_s: float = 60.0
     durable_directory: str | None = None
     durable_every: int | None = None
+    durable_every_s: float | None = None
     durable_keep: int = 2
+    keep_every: int = 0
     compare: Literal["off", "report", "hold"] = "off"
     anchors: bool = False
     secret_file: str | None = None
@@ -228,6 +231,23 @@ class Insist(_Message):
     step: Count
 
 
+class Missed(_Message):
+    """The worker has missed a capture, and will seal no step before ``step``.
+
+    ``soon``: it has memory again, and asks that all ranks capture this step instead; 0 if it has none yet.
+    """
+
+    step: Count
+    soon: Count = 0
+
+
+class Overdue(_Message):
+    """The worker has made more work since its last capture than a fault is meant to cost."""
+
+    steps: Count
+    work_s: Number
+
+
 # -- to a worker
 
 
@@ -282,11 +302,15 @@ class Loading(_Message):
 
 
 class Gate(_Message):
-    """No step before this one is captured. The intervals are 0 until the group has agreed."""
+    """No step before this one is captured. The intervals are 0 until the group has agreed.
+
+    ``soon``: see ``watermark.GroupVerdict``.
+    """
 
     step: Count
     interval: Count
     replay_interval: Count
+    soon: Count = 0
 
 
 class Found(_Message):
@@ -553,7 +577,20 @@ class NoPart(_Message):
 
 
 FromWorker: TypeAlias = (
-    WorkerHello | Reserve | Seal | Discard | Spoilt | Withdraw | ReplayReport | Pace | Await | Flush | NeedSlot | Insist
+    WorkerHello
+    | Reserve
+    | Seal
+    | Discard
+    | Spoilt
+    | Withdraw
+    | ReplayReport
+    | Pace
+    | Await
+    | Flush
+    | NeedSlot
+    | Insist
+    | Missed
+    | Overdue
 )
 ToWorker: TypeAlias = (
     WorkerWelcome | SlotMemory | GrantSlot | Gate | RoundLimit | Flushed | Opened | Loading | Found | NotFound

@@ -32,7 +32,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from lmres.gemini.protocol.certify import Certifier, Replayed, StateDigest
-from lmres.gemini.protocol.durable import FileOrders, Sharing, Writing, is_due
+from lmres.gemini.protocol.durable import FileOrders, Sharing, Writing, is_due, is_lasting
 from lmres.gemini.protocol.inventory import Key
 
 MAX_MARGIN = 4096
@@ -60,6 +60,7 @@ class VaultReport:
     - ``safe``: the newest safe key that a hub has named to this vault.
     - ``not_finite``: the first step at which the parameters of one of its ranks were not finite.
     - ``insisted``: the newest step on which a worker has insisted. ``opened``: that of the last verdict.
+    - ``soon``: the newest step that a worker has asked for, in place of a capture that it has missed.
     - ``writing``: None without a directory for files.
     """
 
@@ -80,6 +81,7 @@ class VaultReport:
     not_finite: int | None = None
     insisted: int = -1
     opened: int = -1
+    soon: int = 0
     writing: Writing | None = None
 
 
@@ -90,10 +92,12 @@ class GroupVerdict:
     - ``dead``, ``dead_up_to`` (a step): keys newer than the safe one that will never be complete.
     - ``gate``: no earlier step is captured.
     - ``opened``: the newest step on which workers have insisted.
+    - ``soon``: a step that all ranks capture beside those of the interval, because one of them has missed a capture.
     - ``interval``, ``replay_interval``: steps between two captures or replays. The longest that any rank asks for, so
       that all ranks use the same steps.
     - ``persist``: the last two keys to write to files; two, because a vault may be that far behind. They stay in memory
       until they are written.
+    - ``wants_files``: it is time to write a key, so the vaults report the digests for that.
     - ``sharing``: which of its ranks write these keys without the shared part, and which rank writes it for each. Only
       this differs between vaults.
     - ``in_files``: the newest key that all vaults have written. ``is_failing``: a later write has failed.
@@ -111,9 +115,11 @@ class GroupVerdict:
     dead_up_to: int = -1
     gate: int = 0
     opened: int = -1
+    soon: int = 0
     interval: int = 0
     replay_interval: int = 0
     persist: tuple[Key, ...] = ()
+    wants_files: bool = False
     sharing: Sharing = ()
     in_files: Key | None = None
     is_failing: bool = False
@@ -141,15 +147,21 @@ class GroupVerdict:
 class Hub:
     """The hub of one generation. ``safe``: the restored key, None if the generation began at step 0.
 
-    ``durable_interval``: steps between two keys that are written to files, None to write none. ``keep``: how many of
-    them stay. ``certifier``: compares replicas, None to compare nothing. ``held``: keys that stay in memory for
-    readers. ``held_steps``: steps whose files stay for them.
+    ``durable_interval``: steps between two keys that are written to files, None to write none by steps. ``keep``: how
+    many of them stay. ``keep_every``: see ``durable``; ``not_kept``: its multiples that were missed, until the owner
+    has reported them. ``has_files``: there is a directory, also if no key is written by steps.
+
+    ``certifier``: compares replicas, None to compare nothing. ``held``: keys that stay in memory for readers.
+    ``held_steps``: steps whose files stay for them.
     """
 
     members: frozenset[str]
     safe: Key | None = None
     durable_interval: int | None = None
     keep: int = 2
+    keep_every: int = 0
+    has_files: bool = False
+    not_kept: list[int] = field(default_factory=list)
     certifier: Certifier | None = None
     held: frozenset[Key] = frozenset()
     held_steps: frozenset[int] = frozenset()
@@ -168,6 +180,7 @@ class Hub:
     _newest: int = -1
     _gate: int = 0
     _opened: int = -1
+    _soon: int = 0
     _margin: int = 0
     _misses: int = 0
     _successes: int = 0
@@ -210,9 +223,11 @@ class Hub:
             dead_up_to=self._behind,
             gate=self._gate,
             opened=self._opened,
+            soon=self._soon,
             interval=max((captures for captures, _ in self._intervals.values()), default=0),
             replay_interval=max((replays for _, replays in self._intervals.values()), default=0),
             persist=self.files.persist,
+            wants_files=self.files.is_time,
             in_files=self.files.in_files,
             is_failing=self.files.is_failing,
             delete=tuple(key for key in self._deletable() if key.step not in self.held_steps),
@@ -237,6 +252,8 @@ class Hub:
             self._succeed(report.safe)
         if report.insisted > self._opened:
             self._open(report.insisted)
+        if report.soon > self._soon:
+            self._soon = max(report.soon, self._gate)
         floor = report.floor if report.opened >= self._opened else min(report.floor, self._opened - 1)
         known = {k for k in report.whole | report.seen if self._is_open(k)}
         self._seen |= known
@@ -275,7 +292,9 @@ class Hub:
         # In order: if the replicas differ at one key, a later key does not make up for it.
         good = self.safe
         for key in sorted(k for k in whole if self._is_open(k)):
-            good = key if self._certify(key, good) else good
+            if self._certify(key, good):
+                self._keep_if_lasting(key, good)
+                good = key
         if good is not None and good != self.safe:
             self._advance(good)
         self._judge_unstored()
@@ -288,6 +307,13 @@ class Hub:
         # A key that all members have passed, and that is not safe by now, will never be.
         self._behind = max(self._behind, min(self._floor.get(m, -1) for m in self.members))
         self._dead = {k for k in self._dead if k.step > self._behind}
+
+    def _keep_if_lasting(self, key: Key, before: Key | None) -> None:
+        if is_lasting(key.step, self.keep_every):
+            self.files.order(key)
+        if self.keep_every and before is not None:
+            passed = (key.step - 1) // self.keep_every * self.keep_every
+            self.not_kept += [passed] if passed > before.step else []
 
     def _certify(self, key: Key, good: Key | None) -> bool:
         """Compare the replicas of a key; if they differ, the key is dead. Return whether they agree.
@@ -311,7 +337,7 @@ class Hub:
                 self._dead.add(key)
 
     def _last_finite(self) -> Key | None:
-        if self.safe is None or self.durable_interval is None:
+        if self.safe is None or (self.durable_interval is None and not self.has_files):
             return None
         return self.safe if all(self._not_finite.get(m, -1) > self.safe.step for m in self.members) else None
 

@@ -516,7 +516,8 @@ class VaultCore:
             safe=self.coordinator.safe,
             insisted=max((rank.insisted for rank in ranks), default=-1),
             opened=self._opened,
-            writing=self.persister.report(ranks, whole, self.coordinator.safe),
+            soon=max((rank.soon for rank in ranks), default=0),
+            writing=self.persister.report(ranks, whole, self.coordinator.verdict),
             not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
         )
 
@@ -585,7 +586,9 @@ class VaultCore:
 
     def _send_gate(self) -> None:
         verdict = self.coordinator.verdict
-        gate = messages.Gate(verdict.gate, interval=verdict.interval, replay_interval=verdict.replay_interval)
+        gate = messages.Gate(
+            verdict.gate, interval=verdict.interval, replay_interval=verdict.replay_interval, soon=verdict.soon
+        )
         for rank in self.ranks.values():
             if rank.worker is not None:
                 rank.worker.send(gate)

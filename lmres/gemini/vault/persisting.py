@@ -12,6 +12,7 @@ Rules:
 5. Only files of the history that this generation continues are removed. Those that this vault does not know of go only
    with an old step, not with a failed one: the steps that it knows may be incomplete on other hosts.
 6. The first removal that fails is told to the agent. Later ones are only in the vault's log.
+7. A multiple of ``keep_every`` stays in its slots until the write before it has ended, unless that write fails.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from typing import Any
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import mark_set_aside, write_image
 from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes
-from lmres.gemini.protocol.durable import Writing, is_due
+from lmres.gemini.protocol.durable import Writing, is_due, is_lasting
 from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.protocol.watermark import GroupVerdict
@@ -52,6 +53,7 @@ class Persister:
         self._on_change = on_change
         self._begun: Key | None = None  # the newest key of this generation that was begun
         self._jobs: list[_Job] = []  # those of the current key that have not ended
+        self._waiting: dict[Key, tuple[list[tuple[LocalRank, int]], dict[int, int]]] = {}  # pinned slots, sharing
         self._has_failed = False
         self._moved_s = 0.0  # when a job has last made progress
         self._deleted: set[Key] = set()
@@ -77,6 +79,7 @@ class Persister:
         """Start to write what the hub has ordered, unless that has already started."""
         if verdict.number >= 0:
             self._in_files, self._is_announced = verdict.in_files or self._in_files, verdict.is_failing
+        self._write_lasting(verdict, ranks)
         for key in reversed(verdict.persist):
             if not self._jobs and key not in self.durable and (self._begun is None or key > self._begun):
                 self._begin(key, ranks, dict(dict(verdict.sharing).get(key, ())))
@@ -85,14 +88,38 @@ class Persister:
             if job.copy.key != verdict.safe or any(rank.last_step > job.copy.step for rank in ranks):
                 self._free_slots(job)
 
-    def report(self, ranks: Collection[LocalRank], whole: Collection[Key], safe: Key | None) -> Writing | None:
+    def _write_lasting(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
+        """Begin with the oldest ordered key that must not be skipped, and keep the others in memory."""
+        for key in verdict.persist:
+            is_new = key not in self._waiting and (self._begun is None or key > self._begun)
+            if is_new and key not in self.durable and is_lasting(key.step, self._services.options.keep_every):
+                slots = [(rank, index) for rank in ranks for index, sealed in rank.table.sealed() if sealed == key]
+                self._waiting[key] = slots, dict(dict(verdict.sharing).get(key, ()))
+                for rank, index in slots:
+                    rank.table.pin(index)
+        for key in sorted(self._waiting):
+            if not self._jobs:
+                self._begin(key, ranks, self._release(key))
+            elif self._failed is not None:
+                self._release(key)
+
+    def _release(self, key: Key) -> dict[int, int]:
+        """Let go of the slots of a waiting key, and return which rank writes the shared part for which."""
+        slots, sharing = self._waiting.pop(key)
+        for rank, index in slots:
+            rank.table.unpin(index)
+        return sharing
+
+    def report(self, ranks: Collection[LocalRank], whole: Collection[Key], verdict: GroupVerdict) -> Writing | None:
         """Return what the hub needs to know. Digests are sent only for the few keys that it may order."""
         options = self._services.options
         if options.durable_directory is None:
             return None
-        is_ending = any(rank.not_finite_step is not None for rank in ranks)
+        is_any = verdict.wants_files or any(rank.not_finite_step is not None for rank in ranks)
         shared: dict[Key, dict[int, str]] = {
-            key: {} for key in whole if is_ending or is_due(key, safe, options.durable_every)
+            key: {}
+            for key in whole
+            if is_any or is_due(key, verdict.safe, options.durable_every) or is_lasting(key.step, options.keep_every)
         }
         for copy in (copy for rank in (ranks if shared else ()) for copy in rank.copies()):
             if copy.key in shared and copy.shared.length:
@@ -129,6 +156,8 @@ class Persister:
     def assign(self, assignment: Assignment, history: int) -> None:
         if self._assignment is not None and self._assignment.generation != assignment.generation:
             self._begun = self._failed = None
+            for key in list(self._waiting):
+                self._release(key)
         self._assignment, self._history = assignment, history
         self._find_durable()
 
@@ -209,7 +238,7 @@ class Persister:
             self._prune(directory)
 
         prune = partial(layout.prune, directory, run_id, keep, history=self._history, ranks=ranks, also=also)
-        self._services.writing.run(prune, done)
+        self._services.writing.run(partial(prune, keep_every=self._services.options.keep_every), done)
 
     def status(self) -> dict[str, Any]:
         """``newest``: the newest key that is complete in files, with the parts that other vaults write."""

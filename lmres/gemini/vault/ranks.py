@@ -40,6 +40,8 @@ class LocalRank:
         self.topology = ""
         self._history = 0
         self.last_step = self.insisted = -1
+        self.soon = 0
+        """See ``messages.Missed``."""
         self.restoring = False
         self.replayed: tuple[Replayed, ...] = ()
         """The last few replays."""
@@ -245,7 +247,7 @@ class LocalRank:
         self.topology = topology
         self._history = history
         self.replayed, self._not_finite, self.pace = (), None, messages.Pace()
-        self.insisted = -1
+        self.insisted, self.soon = -1, 0
         self.memory.forget_sizes()
         if safe is None:
             self.journal.forget()

@@ -206,5 +206,7 @@ class Saver:
                 images = [c for c in layout.scan(directory, run_id).images if c.root == image.root and not c.is_aside]
                 ranks = Counter(copy.key for copy in images)
                 keep = newest_first(c for c in images if ranks[c.key] == (c.world_size or self._world_size()))[:1]
-                self._has_made_room = bool(layout.prune(directory, run_id, keep, history=image.root).removed)
+                every = self._services.options.keep_every
+                pruned = layout.prune(directory, run_id, keep, history=image.root, keep_every=every)
+                self._has_made_room = bool(pruned.removed)
             return self._has_made_room

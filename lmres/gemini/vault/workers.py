@@ -74,6 +74,13 @@ class WorkerLink:
                     self._core.holds.give_way()
                 case messages.Insist():
                     self._core.insist(self.rank, message.step, self.send)
+                case messages.Missed():
+                    self.rank.skip_before(message.step)
+                    self.rank.soon = max(self.rank.soon, message.soon)
+                case messages.Overdue():
+                    fields = {"rank": self.rank.rank, "steps": message.steps, "work_s": message.work_s}
+                    self._services.emit("overdue", fields)
+                    return
                 case messages.Await():
                     self.awaits = True
                     self._core.answer_worker(self.rank)

@@ -70,7 +70,7 @@ EVIDENCE_BYTES = 1 << 20
 class NoVault:
     """Stands in for a vault, and takes no captures."""
 
-    interval = replay_interval = gate = round_s = 0
+    interval = replay_interval = gate = soon = round_s = 0
     memories = ()
 
     def __init__(self) -> None:

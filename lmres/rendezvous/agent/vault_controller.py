@@ -26,7 +26,13 @@ from lmres.gemini.protocol.inventory import Copy, Holdings, Key, topology_text
 from lmres.gemini.protocol.limits import write_limit_s
 from lmres.gemini.protocol.messages import Prepare
 from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.vault_supervisor import VaultSupervisor, aside_directories, durable_directory, replays
+from lmres.rendezvous.agent.vault_supervisor import (
+    VaultSupervisor,
+    aside_directories,
+    durable_directory,
+    keep_every,
+    replays,
+)
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Saved, VaultSummary
 from lmres.rendezvous.protocol.rounds import Freeze, Order, Save, Thaw
@@ -210,6 +216,7 @@ class VaultController:
             overhead_budget=checkpoint.overhead_budget,
             topology=topology_text(nodes=len(plan.active), local_world_size=self._context.local_world_size),
             replay_every=replays(self._context.policy),
+            keep_every=keep_every(self._context.policy),
             steps_made=plan.fallback.steps_made,
             hands_off=plan.fallback.hands_off,
             adapter=self._context.policy.adapter,

@@ -8,11 +8,13 @@ when a new vault holds a safe state (``back``).
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal
 
+from lmres.adapters.resume.pace import MAX_LOSS_S
 from lmres.errors import VaultError
 from lmres.gemini.client.agent import END_S, Vault
 from lmres.gemini.protocol.messages import VaultOptions
@@ -21,6 +23,8 @@ from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.system.backoff import Retry
+
+log = logging.getLogger("lmres")
 
 LINGER_S = 30.0
 LEAST_SHARE = 1 / 8
@@ -56,6 +60,7 @@ class VaultSupervisor:
         self._retry = Retry()
         self._reported_loss = 0
         """0: the state is protected; 1: reported as lost for a moment; 2: reported as lost until further notice."""
+        self._has_warned_of_lag = False
         self._share = 1.0  # share of the memory that the policy allows
 
     @property
@@ -85,7 +90,9 @@ class VaultSupervisor:
                 linger_s=LINGER_S,
                 durable_directory=directory,
                 durable_every=checkpoint.durable.interval_steps if directory is not None else None,
+                durable_every_s=checkpoint.durable.interval_s if directory is not None else None,
                 durable_keep=checkpoint.durable.keep,
+                keep_every=keep_every(self._policy),
                 compare=_compare(self._policy),
                 anchors=replays(self._policy) > 0,
                 secret_file=self._context.secret_file,
@@ -135,10 +142,33 @@ class VaultSupervisor:
                 self._report_loss(2, f"{self._retry.starts} vaults have died in a row. {STAYS_OFF}")
             self._on_gone()
             return
+        if kind == "not_kept":
+            log.warning(
+                "step %d is not written to files although checkpoint.durable.keep_every names it: it could not be"
+                " captured on all ranks",
+                fields["step"],
+            )
+            return
+        if kind == "overdue":
+            self._warn_of_lag(fields)
+            return
         if kind == "safe" and self._reported_loss:
             self._reported_loss = 0
             self._on_event("back", {"reason": f"a new vault protects the state, from step {fields['step']} on"})
         self._on_event(kind, fields)
+
+    def _warn_of_lag(self, fields: Mapping[str, Any]) -> None:
+        if not self._has_warned_of_lag:
+            self._has_warned_of_lag = True
+            log.warning(
+                "a fault would cost more than %g s of work: rank %d has made %d steps (%.1f s) without a capture,"
+                " because no memory was free for it. The copies are too slow, or the state outgrows its memory."
+                " Training goes on; 'lmres status' shows the lag, and this warning is not repeated",
+                MAX_LOSS_S,
+                fields["rank"],
+                fields["steps"],
+                fields["work_s"],
+            )
 
     def _report_loss(self, level: int, reason: str) -> None:
         if level > self._reported_loss:
@@ -150,6 +180,12 @@ def durable_directory(policy: Policy) -> str | None:
     """Return the URL or the absolute path, because the vault does not run in the folder of the agent."""
     directory = policy.checkpoint.durable.directory
     return None if directory is None else paths.directory(directory, what="checkpoint.durable.directory")
+
+
+def keep_every(policy: Policy) -> int:
+    """Return the step whose multiples are written and stay in files; 0 if there is none."""
+    durable = policy.checkpoint.durable
+    return durable.keep_every or 0 if durable.directory is not None else 0
 
 
 def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:

@@ -37,6 +37,7 @@ class Vault:
     log = memoryview(mmap.mmap(-1, 1 << 20))
     pid = os.getppid()
     round_s = 0.0
+    soon = 0
     memories = property(lambda _: tuple(NOTES.memories))
 
     def reserve(self, *, shared_bytes, own_bytes, layout):

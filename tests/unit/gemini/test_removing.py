@@ -32,7 +32,7 @@ def steps(directory: Path) -> list[int]:
 
 def test_a_failed_step_does_not_take_along_the_last_complete_one_that_the_vault_has_not_listed(tmp_path: Path) -> None:
     services = SimpleNamespace(
-        options=SimpleNamespace(run_id=RUN, durable_directory=str(tmp_path)),
+        options=SimpleNamespace(keep_every=0, run_id=RUN, durable_directory=str(tmp_path)),
         writing=SimpleNamespace(run=lambda work, done: done(work(), None)),
     )
     persister = Persister(services, on_change=lambda: None)
@@ -65,7 +65,7 @@ def test_a_save_makes_room_only_in_a_full_store_and_keeps_what_a_new_job_would_t
     mark_banned(tmp_path, RUN, Key(30, 1))
     write(tmp_path, 40, 0, 1, of=3)
     unused = dict.fromkeys(("copies", "files", "on_disk", "is_held", "round_s", "until"))
-    saver = Saver(SimpleNamespace(options=SimpleNamespace(run_id=RUN)), world_size=lambda: 2, **unused)
+    saver = Saver(SimpleNamespace(options=SimpleNamespace(keep_every=0, run_id=RUN)), world_size=lambda: 2, **unused)
     saver._write_once = fail
     with pytest.raises(DurableError):
         saver._write_image(str(tmp_path), make(step=50, length=8).image)

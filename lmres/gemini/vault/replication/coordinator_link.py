@@ -6,6 +6,7 @@ hub costs only time. While the hub cannot be reached, no key becomes safe and no
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
@@ -49,6 +50,7 @@ class CoordinatorLink:
         self._anchors: set[Key] = set()
         self._certifier: Certifier | None = None  # also kept while another vault is the hub
         self._world_size = 0
+        self._ordered_s: float | None = None  # when files were last ordered, by any hub: restarts do not put them off
 
     @property
     def safe(self) -> Key | None:
@@ -61,6 +63,8 @@ class CoordinatorLink:
     def assign(self, assignment: Assignment, safe: Key | None, *, new: bool) -> None:
         options = self._services.options
         is_hub = assignment.hub is None or assignment.hub.node_id == options.node_id
+        if self._ordered_s is None:
+            self._ordered_s = time.monotonic()
         if new:
             self._generation = assignment.generation
             self.verdict = GroupVerdict(number=-1, safe=safe)
@@ -90,6 +94,8 @@ class CoordinatorLink:
                     safe=safe,
                     durable_interval=options.durable_every,
                     keep=options.durable_keep,
+                    keep_every=options.keep_every,
+                    has_files=options.durable_directory is not None,
                     certifier=certifier,
                 )
             self._hub.members = members
@@ -186,6 +192,9 @@ class CoordinatorLink:
     def _judge(self) -> None:
         collected, self._collected = [item for item in self._collected if item[0] is self._hub], []
         if self._hub is not None and collected:
+            every_s = self._services.options.durable_every_s
+            if every_s is not None and self._ordered_s is not None:
+                self._hub.files.is_time = time.monotonic() - self._ordered_s >= every_s
             verdict = self._hub.report(*(report for _, report, _ in collected))
             self._send_verdict(verdict, to=[c for _, _, c in collected if c is not None and not c.closed])
 
@@ -223,6 +232,8 @@ class CoordinatorLink:
         if self._hub.certifier is not None:
             self._report_findings(self._hub.certifier)
         self._report_files(self._hub.files)
+        while self._hub.not_kept:
+            self._services.emit("not_kept", {"step": self._hub.not_kept.pop(0)})
         is_new, self._sent_number = verdict.number != self._sent_number, verdict.number
         for channel in list(self._listeners) if is_new else to:
             channel.send(messages.Verdict(self._generation, self._hub.verdict_for(self._listeners.get(channel, ""))))
@@ -237,14 +248,16 @@ class CoordinatorLink:
         if verdict.number <= self.verdict.number:
             return
         moved = _pace_of(verdict) != _pace_of(self.verdict)
+        if verdict.persist and verdict.persist != self.verdict.persist:
+            self._ordered_s = time.monotonic()
         self.verdict = verdict
         if verdict.anchor is not None:
             self._anchors = {*sorted(self._anchors)[-_MAX_ANCHORS:], verdict.anchor}
         self._on_verdict(verdict, moved)
 
 
-def _pace_of(verdict: GroupVerdict) -> tuple[int, int, int]:
-    return verdict.gate, verdict.interval, verdict.replay_interval
+def _pace_of(verdict: GroupVerdict) -> tuple[int, int, int, int]:
+    return verdict.gate, verdict.soon, verdict.interval, verdict.replay_interval
 
 
 def whole_keys(by_rank: Sequence[tuple[int, dict[Key, bool]]]) -> tuple[frozenset[Key], frozenset[Key], int]:
