@@ -33,6 +33,7 @@ from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paus
 from lmres.rendezvous.workers import patch
 from lmres.rendezvous.workers.admission import WHO_ATTACHES, not_attached
 from lmres.rendezvous.workers.device_memory import DeviceMemory
+from lmres.rendezvous.workers.memory_watch import MemoryWatch
 from lmres.rendezvous.workers.monitor import WorkerMonitor
 from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, LastWords, last_lines, last_progress, last_text
 from lmres.rendezvous.workers.process import WorkerProcess
@@ -109,6 +110,7 @@ class WorkerGroup:
         self._pause_coordinator = PauseCoordinator(context, lock=self._lock, monitor=self.monitor)
         self._on_error = on_error
         self._oom = OomWatch()
+        self._memory = MemoryWatch(self.monitor.workers, on_error)
         self._device_memory = DeviceMemory()
         self.generation = 0
         self.started_ms: int | None = None
@@ -149,6 +151,7 @@ class WorkerGroup:
         if self._forks is not None:
             self._forks.start()
         self.monitor.start()
+        self._memory.start()
         patch.install(self.monitor)
 
     def close(self) -> None:
@@ -157,6 +160,7 @@ class WorkerGroup:
         if self._forks is not None:
             self._forks.close()
         self._oom.close()
+        self._memory.close()
         self._device_memory.close()
 
     def why_killed(self, pid: int) -> str:
@@ -541,7 +545,7 @@ class WorkerGroup:
             on_way_back=self._restored is not None and not worker.reported.stepped,
             in_set_up=status > 0 and self._is_in_set_up(worker),
         )
-        self.add_evidence(cause, finding.weight, at_ms)
+        self.add_evidence(self._memory.explained(worker, cause), finding.weight, at_ms)
 
     def _is_in_set_up(self, worker: WorkerProcess) -> bool:
         """Return whether the first forward is known not to have begun. Only a watched worker marks it."""

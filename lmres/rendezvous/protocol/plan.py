@@ -53,6 +53,7 @@ class Cause:
     - ``on_way_back``: the worker had restored a captured state and had not yet completed a new step.
     - ``in_set_up``: the program has raised an exception or exited before its first forward.
     - ``output``: the last lines that it printed, if torchrun writes them to a file.
+    - ``has_leaked``: its memory has grown with its steps until it was killed or got no more.
     """
 
     failure_class: Recorded
@@ -72,6 +73,7 @@ class Cause:
     on_way_back: bool = False
     in_set_up: bool = False
     output: tuple[str, ...] = ()
+    has_leaked: bool = False
 
     def headline(self) -> str:
         """Return the rank or node and what happened to it, in one line."""

@@ -404,7 +404,8 @@ def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
         undecided = rules.wait_if_lost(head, state, made, has_failed=True)  # an unknown state may be progress
         return undecided or Commit(plan=_keeping(rules, head, plan, state, made), settle="brief")
     lost = frozenset(v.node.node_id for v in vacancies if v.hard)
-    charged = blame.charged_node(first, head, lost) if choice.is_counted else None
+    is_leak = first is not None and first.cause.has_leaked and state is not None and state.step > head.recovery_step
+    charged = blame.charged_node(first, head, lost) if choice.is_counted and not is_leak else None
     strikes = blame.next_strikes(head, first, charged if clear else None, streak, run_ms, policy)
     vacancies = merged([*vacancies, *struck(view, head, charged, strikes, run_ms, policy)])
     return rules.fill(
