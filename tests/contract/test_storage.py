@@ -338,3 +338,15 @@ def test_a_bucket_that_does_not_exist_is_named() -> None:
     scans = [layout.scan("s3://typo/ck", RUN), layout.scan("s3://typo", RUN, [0], Key(10, 1))]
     for text in (probe("s3://typo").problem, *(scan.unreadable for scan in scans)):
         assert "s3://typo does not exist" in text
+
+
+def test_a_finished_step_is_listed_as_such_and_pruned_like_any_other(directory: str) -> None:
+    for step in (10, 20, 30):
+        make(step=step).write(directory)
+    for _ in range(2):  # each host marks it
+        write.mark_finished(directory, RUN, Key(20, 1))
+    for ranks in (None, [0]):
+        scanned = layout.scan(directory, RUN, ranks)
+        assert [image.step for image in scanned.images if image.is_finished] == [20] and not scanned.problems
+    assert [step.key.step for step in Directory(directory).steps() if step.copies[0].is_finished] == [20]
+    assert layout.prune(directory, RUN, {(30, 1)}).removed == (Key(10, 1), Key(20, 1))
