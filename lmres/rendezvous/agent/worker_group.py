@@ -35,6 +35,7 @@ from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paus
 from lmres.rendezvous.workers import patch
 from lmres.rendezvous.workers.admission import WHO_ATTACHES, not_attached
 from lmres.rendezvous.workers.device_memory import DeviceMemory
+from lmres.rendezvous.workers.memory_watch import MemoryWatch
 from lmres.rendezvous.workers.monitor import WorkerMonitor
 from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, LastWords, last_lines, last_progress, last_text
 from lmres.rendezvous.workers.process import WorkerProcess
@@ -111,6 +112,7 @@ class WorkerGroup:
         self._pause_coordinator = PauseCoordinator(context, lock=self._lock, monitor=self.monitor)
         self._on_error = on_error
         self._oom = OomWatch()
+        self._memory = MemoryWatch(self.monitor.workers, on_error)
         self._device_memory = DeviceMemory()
         self.generation = 0
         self.started_ms: int | None = None
@@ -155,6 +157,7 @@ class WorkerGroup:
         if self._forks is not None:
             self._forks.start()
         self.monitor.start()
+        self._memory.start()
         patch.install(self.monitor)
 
     def close(self) -> None:
@@ -163,6 +166,7 @@ class WorkerGroup:
         if self._forks is not None:
             self._forks.close()
         self._oom.close()
+        self._memory.close()
         self._device_memory.close()
 
     def why_killed(self, pid: int) -> str:
@@ -587,7 +591,7 @@ class WorkerGroup:
             in_set_up=status > 0 and self._is_in_set_up(worker),
             after_loop=worker.reported.loop_ended_at == worker.progress.step,
         )
-        self.add_evidence(cause, finding.weight, at_ms)
+        self.add_evidence(self._memory.explained(worker, cause), finding.weight, at_ms)
 
     def _is_in_set_up(self, worker: WorkerProcess) -> bool:
         """Return whether the first forward is known not to have begun. Only a watched worker marks it."""

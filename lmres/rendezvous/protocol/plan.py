@@ -54,6 +54,7 @@ class Cause:
     - ``in_set_up``: the program has raised an exception or exited before its first forward.
     - ``after_loop``: it had left its training loop, and the state at that moment is captured.
     - ``output``: the last lines that it printed, if torchrun writes them to a file.
+    - ``has_leaked``: its memory has grown with its steps until it was killed or got no more.
     """
 
     failure_class: Recorded
@@ -74,6 +75,7 @@ class Cause:
     in_set_up: bool = False
     after_loop: bool = False
     output: tuple[str, ...] = ()
+    has_leaked: bool = False
 
     def headline(self) -> str:
         """Return the rank or node and what happened to it, in one line."""
