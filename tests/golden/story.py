@@ -202,6 +202,7 @@ class Story:
             step=what["step"],
             on_way_back=what["on_way_back"],
             in_set_up=what.get("in_set_up", False),
+            after_loop=what.get("after_loop", False),
         )
         self.sees(node, cause, weight=finding.weight, at_ms=what["at_ms"], boot=what["boot"])
         where = " (in its set-up)" if cause.in_set_up else " (on its way back)" if cause.on_way_back else ""

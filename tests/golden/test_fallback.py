@@ -124,7 +124,7 @@ def failure_at_the_end_follows_each_restore() -> Story:
 
 
 def failure_at_the_end_follows_each_restore_of_the_last_step() -> Story:
-    story, missing = _restored(), ("FileNotFoundError", "best.pt")
+    story, missing = _restored().has_own_checkpoint(), ("FileNotFoundError", "best.pt")
     _fails(story, 1, *missing, step=40, key="40/2")
     return _fails(story, 2, *missing, step=40, key="40/2", on_way_back=True)
 
