@@ -43,6 +43,9 @@ PLAN = Plan(
     run_ms=99,
 )
 RECORDS: tuple[Any, ...] = (
+    records.Signalled(generation=1, node_id="a", incarnation="a.1", number=1, name="SIGTERM"),
+    records.Delivery(revision=7),
+    records.OwnCheckpoint(use="saved"),
     PLAN,
     records.Begun(has_begun=True),
     records.Epoch(
