@@ -18,8 +18,9 @@ import yaml
 from tests.e2e.cluster import wait_until
 from tests.e2e.hosts import Hosts, hosts, ip
 from tests.e2e.pods import Pods
-from tests.e2e.running import PROGRAMS
+from tests.e2e.running import PROGRAMS, clean_end
 from tests.e2e.slurm import Slurm, slurm
+from tests.e2e.test_frameworks import BEFORE_IMPORTS, COLD, PYTHON
 from tests.e2e.test_hosts import WITHOUT_TORCH
 
 pytestmark = pytest.mark.timeout(600)
@@ -55,11 +56,11 @@ def workers(folder: Path) -> dict[str, int]:
     return found
 
 
-def submit(cluster: Slurm, folder: Path, *options: str, standbys: int = 0) -> str:
+def submit(cluster: Slurm, folder: Path, *options: str, standbys: int = 0, **more: str) -> str:
     """Submit the recipe and return the number of the job."""
     env = {"PATH": PATH, "STANDBYS": str(standbys), "STEP_S": "0.1", "OMP_NUM_THREADS": "1", "TMPDIR": str(folder)}
     small = ("--parsable", "--cpus-per-task=1", "--gpus-per-node=1", "--output=log")
-    job = cluster.ask("sbatch", *small, *options, "train.sbatch", folder=folder, env=env)
+    job = cluster.ask("sbatch", *small, *options, "train.sbatch", folder=folder, env=env | more)
     assert job.isdecimal(), cluster.logs()
     return job
 
@@ -175,3 +176,38 @@ def test_slurm_requeues_a_job_that_can_continue(tmp_path: Path) -> None:
         wait_until("the other job fails", lambda: cluster.state(hopeless) == "FAILED")
         assert [p.read_text() for p in (fails / "ended" / hopeless).glob("*/*")] == ["76\n"]
         assert "Restarts=0" in cluster.ask("scontrol", "show", "job", hopeless)
+
+
+@pytest.mark.parametrize("command", ["with_transformers.py", "with_lightning.py --requeue"])
+def test_three_jobs_with_a_time_limit_end_like_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    env = dict(each.split("=") for each in BEFORE_IMPORTS)
+    for name, value in env.items():
+        monkeypatch.setenv(name, value)
+    folder, (program, *options) = project(tmp_path / "project", "slurm"), command.split()
+    shutil.copy(PROGRAMS / "state" / program, folder / "train.py")
+    script = (folder / "train.sbatch").read_text()
+    (folder / "train.sbatch").write_text(script.replace("train.py\n", f"train.py {folder} {' '.join(options)}\n"))
+    with (folder / "policy.yaml").open("a") as policy:
+        policy.write(COLD)
+    env |= {"PATH": f"{PYTHON.parent}:{PATH}", "STEP_S": "0.3", "FINAL_DIR": str(folder)}
+
+    def log() -> str:
+        return (folder / "log").read_text(errors="replace") if (folder / "log").exists() else ""
+
+    with slurm(tmp_path / "slurm", "h1") as cluster:
+        job = submit(cluster, folder, "--nodes=1", **env)
+        for number in (1, 2):
+            wait_until(f"steps of job {number}", lambda known=steps(log()): steps(log())[len(known) + 2 :], START_S)
+            cluster.ask("scancel", "--batch", "--signal=USR1", job)
+            wait_until("the next job", lambda: log().count("this agent is ") > number, START_S)  # noqa: B023
+        wait_until("the end", lambda: cluster.state(job) == "COMPLETED", START_S)
+        made, result = steps(log()), (folder / "final-0").read_text()
+        assert made == list(range(1, len(made) + 1)), log()
+        assert result == clean_end((program, "FOLDER"), 1, str(PYTHON))[0], log()
+        assert not options or log().count("Handling auto-requeue signal") == 2, log()
+
+        cluster.ask("scontrol", "requeue", job)
+        wait_until("the fourth job", lambda: log().count("the run succeeded\n") == 2, START_S)
+        assert "the run has finished" in log() and steps(log()) == made, log()

@@ -2,7 +2,7 @@
 checkpoints, unless ``--no-validation`` or ``--no-checkpoints``. With ``--bf16`` in mixed precision.
 ``--long``: epochs of 5 steps, progress bar, early stopping and TensorBoard. ``--drop``: rank 1 raises its dropout.
 ``--wide``: two epochs of 11 steps. ``--metric``: it logs an accuracy of TorchMetrics. ``--hidden``: a callback takes
-the learning rate from an iterator."""
+the learning rate from an iterator. ``--requeue``: with its own handler of Slurm's warning."""
 
 import itertools
 import os
@@ -15,6 +15,7 @@ import torchmetrics
 from common import Rows, finish, net, pace, written
 from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from lightning.pytorch.plugins.environments import SLURMEnvironment
 from torch.utils.data import DataLoader
 
 
@@ -83,6 +84,7 @@ def main():
     trainer = lightning.Trainer(
         accelerator="cpu",
         strategy="ddp",
+        plugins=[SLURMEnvironment()] if "--requeue" in sys.argv else None,
         devices=int(os.environ["LOCAL_WORLD_SIZE"]),
         num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
         max_epochs=2 if is_wide else 5,
