@@ -187,19 +187,22 @@ def test_three_jobs_with_a_time_limit_end_like_one(
         monkeypatch.setenv(name, value)
     folder, (program, *options) = project(tmp_path / "project", "slurm"), command.split()
     shutil.copy(PROGRAMS / "state" / program, folder / "train.py")
-    script = (folder / "train.sbatch").read_text()
+    script = (folder / "train.sbatch").read_text().replace("torchrun --", f"{PYTHON} -m torch.distributed.run --")
     (folder / "train.sbatch").write_text(script.replace("train.py\n", f"train.py {folder} {' '.join(options)}\n"))
     with (folder / "policy.yaml").open("a") as policy:
         policy.write(COLD)
-    env |= {"PATH": f"{PYTHON.parent}:{PATH}", "STEP_S": "0.3", "FINAL_DIR": str(folder)}
+    env |= {"STEP_S": "0.3", "FINAL_DIR": str(folder)}
 
     def log() -> str:
-        return (folder / "log").read_text(errors="replace") if (folder / "log").exists() else ""
+        text = (folder / "log").read_text(errors="replace") if (folder / "log").exists() else ""
+        assert "not requeued" not in text, text
+        return text
 
     with slurm(tmp_path / "slurm", "h1") as cluster:
         job = submit(cluster, folder, "--nodes=1", **env)
         for number in (1, 2):
-            wait_until(f"steps of job {number}", lambda known=steps(log()): steps(log())[len(known) + 2 :], START_S)
+            known = len(steps(log()))
+            wait_until(f"steps of job {number}", lambda: steps(log())[known + 2 :], START_S)  # noqa: B023
             cluster.ask("scancel", "--batch", "--signal=USR1", job)
             wait_until("the next job", lambda: log().count("this agent is ") > number, START_S)  # noqa: B023
         wait_until("the end", lambda: cluster.state(job) == "COMPLETED", START_S)
