@@ -38,6 +38,7 @@ from lmres.scout.hangs.wait_graph import rank_ranges
 TURN_S = 3.0
 """A member writes its position after this time, and compares after each further one, when the others have written."""
 _COLLECTIVES = ("allreduce", "allgather", "broadcast", "barrier")
+_GRADIENTS = "the reduction of gradients"
 _FIRST_UNITS = 16
 """So many units of a new group get no barrier, which would delay the step after a death."""
 _MAX_PAIRS = 4096
@@ -80,6 +81,8 @@ def deviation(positions: Mapping[int, LanePosition], rank: int) -> str:
     others = rank_ranges(each for each, position in positions.items() if position == usual)
     mine, theirs = (each.waits_in or "a collective of its replica" for each in (positions[rank], usual))
     text = f"rank {rank} calls other collectives than the rest: it waits in {mine}, but rank {others} in {theirs}"
+    if mine.startswith(_GRADIENTS) != theirs.startswith(_GRADIENTS):
+        text += " (ranks with different numbers of batches need DDP's join())"
     return text if 2 * count > len(positions) else f"{text}; {NO_MAJORITY}"
 
 
@@ -130,7 +133,7 @@ class DesyncWatch:
     def _position(self) -> LanePosition:
         frames = (frame.f_code for frame, _ in traceback.walk_stack(None))
         calls = (code.co_name for code in frames if code.co_filename == program_group.__file__)
-        name = next((call for call in calls if call in _COLLECTIVES), "the reduction of gradients")
+        name = next((call for call in calls if call in _COLLECTIVES), _GRADIENTS)
         unfinished = [units for units in self._replicas.units if units.finished < units.begun]
         shapes = [f"{str(t.dtype).removeprefix('torch.')}{list(t.shape)}" for u in unfinished for t in u.writes[:1]]
         text = f"{name} ({', '.join(shapes)})" if shapes else name

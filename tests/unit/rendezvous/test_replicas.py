@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.policy.schema import Quorum
@@ -10,6 +12,7 @@ from lmres.rendezvous.protocol.planner.decide import Finish
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Banned, Epoch, EpochMember, Stepped
 from lmres.rendezvous.protocol.rounds import Freeze, ShowSuccess, StopWorkers
+from lmres.scout.evidence import DESYNC_TYPE
 from lmres.store.tcp.engine import StoreEngine
 from tests.golden.replica_story import ReplicaStory
 from tests.sim.run import as_large
@@ -100,6 +103,22 @@ def test_the_end_does_not_wait_for_a_node_that_replica_0_has_dismissed() -> None
     story.of(1).exits("b", -9, step=9).holds("b").commits()
     story.trains(1).epoch(finished=(1,)).succeeds("b")
     assert isinstance(story.decides(), Finish)
+
+
+@pytest.mark.parametrize("slot", [0, 2])
+def test_a_replica_that_calls_other_collectives_for_good_ends_the_whole_run(slot: int) -> None:
+    """The others would end with 0, although they may be those that have too few batches."""
+    story = ReplicaStory(Quorum(), min_nodes=3, checkpointing=True)
+    story.joins(*"abc")
+    for group, node in enumerate("abc"):
+        story.of(group).holds(node)
+    story.commits()
+    story.trains(0, 1, 2).epoch(0, 1, 2).of(slot).forms(restarts_left={"abc"[slot]: 0})
+    story.raises("abc"[slot], DESYNC_TYPE, "it calls other collectives", step=9)
+    for group, node in enumerate("abc"):
+        story.of(group).holds(node)
+    plan = story.commits()
+    assert (plan.action, plan.exit_code) == ("stop", ExitCode.TRAINING_FAILED)
 
 
 def test_a_damaged_state_is_banned_only_for_its_replica() -> None:

@@ -5,7 +5,8 @@
   If a person or a scheduler asked for it, it also leaves without a standby, as long as ``min_replicas`` others train.
   So does a slow one, which all would wait for, unless it has rank 0: only that rank may save the program's results.
 - A slot may stay empty. The wait for a standby has a limit only while the training needs that slot.
-- A group that fails for good gives up its node. That ends the run only if too few others train.
+- A group that fails for good gives up its node. That ends the run only if too few others train, or if it calls other
+  collectives than they do: then the program is wrong, and it may be wrong in those that are left.
 - The run succeeds with one result. A group that comes after the others have finished does not train. If it had work to
   do at the end, because it has rank 0 or has failed by its own fault, all groups start again together.
 """
@@ -340,7 +341,8 @@ def _recover(run: _Run, head: Plan) -> Decisions:
     for group in sorted(range(len(views)), key=lambda n: is_complete(views[n])):
         decision = _of_group(run, group, taken)
         if isinstance(decision, Commit) and decision.plan.action == "stop":
-            if run.whole.policy.on_no_standby == "fail" or len(run.of(group).donors) < run.quorum.min_replicas:
+            ends_all = run.whole.policy.on_no_standby == "fail" or decision.plan.failure_class == "collective_desync"
+            if ends_all or len(run.of(group).donors) < run.quorum.min_replicas:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
                 end = preemption.Shutdown(reason=f"replica {group} has failed", whole=True, exit_code=code)
                 return _together(run, {**_last_parts(run, head, end), group: decision}, lead=group)
