@@ -5,7 +5,7 @@ They add three to those of ``adapters/resume/other_rank.py``:
 1. The batch that the loop has taken stays in its place through all writes. Its loader fills it again.
 2. A stream is read on from where it is.
 3. If the slot's own state was restored first, a value stays that the donor's loop has never changed. Rank 0 may
-   evaluate the model alone, and keep the best result.
+   evaluate the model alone, and keep the best result. ``own_variables.py`` has newer values, also on a new node.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Unchanged:
             before = first[was].parts() if was is not None and index else {}
             for place, part in node.parts().items() if before else ():
                 is_named = type(place) is not int and place not in self.of_loops
-                if is_named and _is_as_before(graph, part, first, before.get(place, MISSING)):
+                if is_named and is_as_before(graph, part, first, before.get(place, MISSING)):
                     found[path, place] = index, part
         self._steps.add(captured.step)
         self._found = {key: each for key, each in found.items() if self._found is None or key in self._found}
@@ -104,7 +104,7 @@ class Unchanged:
         return places
 
 
-def _is_as_before(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
+def is_as_before(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
     """Return whether a part is that of the baseline, and holds no object that may have changed."""
     if not compare.is_unchanged(graph, part, first, was):
         return False

@@ -50,6 +50,7 @@ from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.epoch import StateLost
 from lmres.quorum.healing import buckets
 from lmres.quorum.healing.donor import Donor, EarlierLife, Taken, Unchanged
+from lmres.quorum.healing.own_variables import OwnVariables
 from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.records import ForNewcomer, SharedRoute
 from lmres.system.file_times import dividing_time
@@ -79,10 +80,11 @@ class Newcomer:
         stored: Restored | None,
         received: ForNewcomer | None,
         fail: Callable[[ResumeError | StateError], None],
+        variables: OwnVariables | None,
     ) -> None:
         self._parts, self._replicas, self._receiver, self._shared = attachment, replicas, receiver, shared
         self._engine, self._contents = engine, contents = attachment.engine, attachment.contents
-        self._report, self._on_failure = report, fail
+        self._report, self._on_failure, self._variables = report, fail, variables
         self._stored, self._answer, self._is_together = stored, received, received is not None
         self._own = _readable(stored)
         self._has_joined = self._is_together
@@ -200,6 +202,8 @@ class Newcomer:
         engine, contents, own = self._engine, self._contents, self._own
         engine.end_set_up()
         self._fresh = contents.begin(frame)
+        if self._variables is not None:
+            self._variables.read()
         self._join()
         captured = self._read(self._answer)
         self._early = self._writer(captured, Donor(captured, contents, None, lacking=self._lacking))
@@ -252,11 +256,11 @@ class Newcomer:
             return
         if step and not self._answer.is_whole:
             self._answer = self._receiver.next(self._answer, snapshot, is_ready=False)
-        before_s, rounds, is_ready, has_own = float("inf"), 0, False, step > 0
+        before_s, rounds, is_ready, own_step = float("inf"), 0, False, step
         while True:
             began_s, answer = time.perf_counter(), self._answer
             captured = self._read(answer)
-            unchanged = self._unchanged.add(captured) if has_own else {}
+            unchanged = self._unchanged.add(captured) if own_step else {}
             rules = Donor(
                 captured, contents, taken, steps=captured.step - step, unchanged=unchanged, lacking=self._lacking
             )
@@ -264,6 +268,8 @@ class Newcomer:
                 captured, rules, self._writer(captured, rules), (frame, arguments, loop), is_whole=answer.is_whole
             )
             if answer.is_whole:
+                if self._variables is not None:
+                    self._variables.put_back(frame, captured, own_step)
                 self._take_part(captured, answer.as_restored(), began_s, is_at_forward=arguments is not None)
                 return
             took_s, step, rounds = time.perf_counter() - began_s, captured.step, rounds + 1

@@ -23,6 +23,7 @@ from lmres.quorum.collectives.transport import Joined
 from lmres.quorum.epoch import MemberProgress
 from lmres.quorum.healing import buckets
 from lmres.quorum.healing.digests import digests, large_tensors, without_items
+from lmres.quorum.healing.own_variables import OwnVariables
 from lmres.quorum.healing.precopy import PreCopySender
 from lmres.quorum.healing.records import ForNewcomer, SharedRoute
 from lmres.quorum.healing.updates import largest_update, repeatable_bytes
@@ -41,9 +42,10 @@ def give(
     snapshot: Callable[[Moment], ProgramSnapshot],
     route: SharedRoute,
     *before: Callable[[int], None],
+    variables: OwnVariables | None = None,
 ) -> None:
     """Let this program hand its state to newcomers, between two steps. ``before`` are called there first."""
-    sender = HealSender(engine, replicas, snapshot, route, before)
+    sender = HealSender(engine, replicas, snapshot, route, before, variables)
     engine.follow_with(sender)
     replicas.hand_over.state, replicas.hand_over.on_link = sender.state, sender.begin_precopy
     replicas.on_reconfiguration = sender.at_reconfiguration
@@ -59,8 +61,9 @@ class HealSender:
         snapshot: Callable[[Moment], ProgramSnapshot],
         route: SharedRoute,
         before: Sequence[Callable[[int], None]],
+        variables: OwnVariables | None,
     ) -> None:
-        self._engine, self._replicas, self._before = engine, replicas, before
+        self._engine, self._replicas, self._before, self._variables = engine, replicas, before, variables
         self._take_snapshot, self._route = snapshot, route
         self._moment: Moment | None = None
         self._told: set[tuple[Any, ...]] = set()
@@ -72,6 +75,8 @@ class HealSender:
     def at_boundary(self, step: int, frame: FrameType, arguments: Arguments | None) -> None:
         engine, replicas = self._engine, self._replicas
         replicas.first_results = None
+        if self._variables is not None and engine.is_protected:
+            self._variables.at_boundary(step, frame)
         for call in self._before:
             call(step)
         if not engine.is_protected:

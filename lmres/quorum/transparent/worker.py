@@ -38,6 +38,7 @@ from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption.search import CorruptionSearch, SearchSettings
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.healing.newcomer import Newcomer
+from lmres.quorum.healing.own_variables import OwnVariables
 from lmres.quorum.healing.precopy import PreCopyReceiver
 from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.records import Begun, SharedRoute
@@ -180,9 +181,15 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
             engine, attachment.checkpointer, replicas, program, reporter, settings.search, leave=end, averaged=averaged
         )
         before.append(search.at_boundary)
-    give(engine, replicas, attachment.checkpointer.snapshot, route, *before)
+    variables = None
+    if replicas.size > 1:
+        own = RunStore(store.clone(), f"{keys.quorum}program/")
+        variables = OwnVariables(engine, attachment.contents, own, replicas.threads, rank, ranks)
+        variables.follow(attachment.saves)
+    give(engine, replicas, attachment.checkpointer.snapshot, route, *before, variables=variables)
     receiver = HealReceiver(replicas, membership, begun, PreCopyReceiver(engine, replicas), stored)
-    lead(attachment, replicas, receiver, route, resume, reporter, stored=stored, is_new=is_new, fail=on_failure)
+    parts = attachment, replicas, receiver, route, resume, reporter
+    lead(*parts, stored=stored, is_new=is_new, fail=on_failure, variables=variables)
     replicas.least = settings.least
     replicas.nccl = NcclUse() if settings.backend == "nccl" else None
     ProgramGroup.replicas = replicas
@@ -201,6 +208,7 @@ def lead(
     stored: Restored | None,
     is_new: bool,
     fail: Callable[[Failure], None],
+    variables: OwnVariables | None = None,
 ) -> None:
     """Choose how the program gets to the step of the others. ``is_new``: they have begun without this replica."""
     engine, attachment.verdict.is_alone = attachment.engine, True
@@ -208,7 +216,15 @@ def lead(
     state = received.as_restored() if received is not None else stored
     if is_new or (received is not None and Captured(state).has_graph):
         attachment.way_back = Newcomer(
-            attachment, replicas, receiver, route, report, stored=stored, received=received, fail=fail
+            attachment,
+            replicas,
+            receiver,
+            route,
+            report,
+            stored=stored,
+            received=received,
+            fail=fail,
+            variables=variables,
         )
     elif state is not None:  # as after a restart
         engine.aim_at(state.step)
