@@ -58,6 +58,7 @@ NEEDS = {
     "e2e/test_recipes.py": "namespaces",
     "e2e/test_recipes.py::test_slurm_requeues_a_job_that_can_continue": "slurm",
     "e2e/test_resizing.py::test_a_trainer_continues_on_fewer_ranks": "frameworks",
+    "e2e/test_resizing_place.py::test_a_trainer_completes_its_epochs_on_more_ranks": "frameworks",
     "e2e/test_saving.py::test_save_pretrained_may_work_between_its_files": "frameworks",
     "e2e/test_size.py": "size",
     "e2e/test_watching.py": "browser",

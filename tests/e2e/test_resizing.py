@@ -217,7 +217,7 @@ def test_the_files_of_each_release_are_continued_on_three_ranks(tmp_path: Path, 
 @pytest.mark.parametrize(
     ("program", "modules", "steps"),
     [
-        (("with_transformers.py", "--wide", "--stock", "--no-workers"), IMPORTED["with_transformers.py"], 25),
+        (("with_transformers.py", "--wide", "--stock", "--no-workers"), IMPORTED["with_transformers.py"], 26),
         (("with_lightning.py", "--wide"), IMPORTED["with_lightning.py"], 26),
     ],
     ids=["transformers", "lightning"],

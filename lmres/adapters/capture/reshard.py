@@ -72,14 +72,17 @@ class Resharding:
     def change(self) -> str:
         return f"the number of ranks has changed from {self.old_count} to {self.count}"
 
-    def meaning(self, rate: str = "") -> str:
-        """Return the message for the user. ``rate``: what happens to the learning rate, if it does not stay."""
-        return (
-            f"{self.change} after step {self._source.key.step}. Model and optimizer are as they were. The global batch"
-            f" is {self.count}/{self.old_count} of what it was, unless the program derives its batch from the world"
-            " size. Samples of this epoch may be repeated or left out."
-            f" {rate or 'The learning rate is not scaled, and follows its schedule'}"
+    def meaning(self, batch: tuple[int, int] | None = None) -> str:
+        """Return the message for the user. ``batch``: the global batch then and now, if the ranks divide one order of
+        the samples among themselves."""
+        data = (
+            f"The global batch of the data loader was {batch[0]}, and is {batch[1]}. The epoch continues with its"
+            " unused samples, to within one batch"
+            if batch is not None
+            else f"The global batch is {self.count}/{self.old_count} of what it was, unless the program derives its"
+            " batch from the world size. Samples of this epoch may be repeated or left out"
         )
+        return f"{self.change} after step {self._source.key.step}. Model and optimizer are as they were. {data}"
 
     def refusal(self, why: str) -> ReshardRefused:
         return ReshardRefused(

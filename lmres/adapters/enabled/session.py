@@ -111,7 +111,7 @@ class EnabledSession(Session):
         if (resharding := self._found.resharding) is not None:
             self._keep_own_generators(resharding, before)
             if ranks.rank == 0:
-                say(resharding.meaning())
+                say(f"{resharding.meaning()}. The learning rate is not scaled, and follows its schedule")
         return step
 
     def _keep_own_generators(self, resharding: Resharding, before: generators.States) -> None:

@@ -24,6 +24,7 @@ from lmres.adapters.resume import generators
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.loaders.mover import Mover
+from lmres.adapters.resume.progress import Head
 from lmres.adapters.variables import values
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import Kind, Node, is_node
@@ -44,6 +45,9 @@ class OtherRank:
     def __init__(self, captured: Captured, contents: ProgramContents, mover: Mover | None = None) -> None:
         self.mover = mover or Mover(contents.passes, captured.graph, is_others=True)
         self._captured, self._contents = captured, contents
+
+    def at_head(self, head: Head) -> None:
+        """Note a running loop, on the way to the captured one."""
 
     def own_generators(self) -> list[Callable[[], object]]:
         """Return what sets those generators of the process to their present state that this rank must keep."""

@@ -21,6 +21,7 @@ from lmres.adapters.resume.fence import NOTHING
 from lmres.adapters.resume.loaders.mover import Mover
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.outputs import bars, places
+from lmres.adapters.resume.progress import Head
 from lmres.adapters.resume.source import Loop
 from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.adapters.spi.engine import Memory
@@ -163,6 +164,9 @@ class ProgramWriter:
         """Move a loop whose iterator cannot be seen into: take its items up to the captured one, without its body.
         Return why it is not at its place, or an empty text."""
         node, slots = self._scope(frame), flow_of(frame.f_code).iterators(frame.f_lasti)
+        if self._other is not None and node is not None:
+            iterator = node.items[len(slots) - 1] if loop.target and 0 < len(slots) <= len(node.items) else None
+            self._other.at_head(Head(loop, node, iterator))
         if (
             loop.target is None
             or node is None

@@ -1,13 +1,14 @@
 """Continue with a state that another number of ranks has captured.
 
 This rank has the state of one old rank, its *donor*, and takes it by the rules of ``other_rank``. Several ranks may
-have the same donor. Shards in the program's variables are restored only if they can be resharded.
+have the same donor. ``progress`` converts its counts of batches and steps. Shards in the program's variables are
+restored only if they can be resharded.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -16,15 +17,21 @@ from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.other_rank import OtherRank
+from lmres.adapters.resume.progress import Head, Progress
+from lmres.adapters.resume.registry import ProgramObjects
 from lmres.adapters.resume.settings import ResumeSettings
-from lmres.adapters.resume.verdict import Verdict
+from lmres.adapters.resume.verdict import Verdict, sentence
+from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.variables import nodes
+from lmres.adapters.variables.compare import Difference
 from lmres.adapters.variables.nodes import Kind
 from lmres.adapters.variables.tensors import Described, Holds
 from lmres.adapters.variables.walk import Walk
 from lmres.errors import ReshardRefused
 from lmres.policy.messages import listed
+from lmres.system.log_output import say
+from lmres.system.torch_names import describe
 
 
 def resharding(captured: Captured, source: Any, settings: ResumeSettings, report: Reporter) -> Resharding:
@@ -40,14 +47,50 @@ def resharding(captured: Captured, source: Any, settings: ResumeSettings, report
     return made
 
 
+def report_later(
+    resharded: Resharding, progress: Progress | None, objects: ProgramObjects, settings: Sequence[Difference]
+) -> Callable[[], None]:
+    """Return what prints the meaning of the change. Call it after the next step: only then is a learning rate known
+    that the program computes by itself. ``objects`` must still have the captured rate."""
+    then, more = _rate(objects), []
+    if progress is not None and progress.left is not None:
+        more.append("The loop had at most {} steps left, and now has at most {}".format(*progress.left))
+    if progress is not None and progress.counters:
+        more.append(f"These counters follow the new length of an epoch: {sentence(progress.counters)}")
+    if settings:
+        more.append(f"These settings of the program take effect: {sentence(settings)}")
+    meaning = resharded.meaning(progress.batch if progress is not None else None)
+
+    def report() -> None:
+        now = _rate(objects)
+        rate = [f"The learning rate was {then}, and is {now}"] if then and now else []
+        say(f"lmres: {'. '.join([meaning, *rate, *more])}")
+
+    return report
+
+
+def _rate(objects: ProgramObjects) -> str:
+    rates = (group.get("lr") for optimizer in objects.optimizers for group in optimizer.param_groups)
+    return next((f"{float(rate):.4g}" for rate in rates if isinstance(rate, (int, float, torch.Tensor))), "")
+
+
 class OldRank(OtherRank):
     """The rules for the state of a rank from before the change."""
 
     def __init__(self, captured: Captured, contents: ProgramContents, resharded: Resharding, verdict: Verdict) -> None:
         super().__init__(captured, contents)
+        self.progress = Progress(captured, resharded.old_count / resharded.count)
         self._resharded, self._verdict = resharded, verdict
 
+    def at_head(self, head: Head) -> None:
+        self.progress.heads.append(head)
+
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
+        try:
+            self.progress.convert(twins, present, self._contents.baseline.graph)
+        except Exception as error:  # a sampler of the program, for example. The state is worth more than its place
+            pass_on(error)
+            self._verdict.differences.append(f"the counts of steps could not be converted ({describe(error):.300})")
         captured, resharded, lost = self._captured, self._resharded, set()
         trained = [each for each in present.objects if issubclass(type(each), torch.Tensor) and each.requires_grad]
         parameters = [each for each in trained if hasattr(type(each), "device_mesh")]

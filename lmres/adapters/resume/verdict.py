@@ -36,6 +36,8 @@ class Verdict:
         """The other ranks have not restarted, as in quorum mode."""
         self.is_strict = settings.exact_only
         """The run ends rather than continue at a lower level."""
+        self.after_step: Callable[[], None] | None = None
+        """Called once, after the first new step."""
         self._evidence, self._settings, self._report, self._fail = evidence, settings, report, fail
         self._expected: dict[Subject, dict[int, int]] = {}
         self._equal: set[Subject] = set()
@@ -96,6 +98,9 @@ class Verdict:
         if pending is not None:
             self._evidence.poll(waits=True)
             pending()
+        after_step, self.after_step = self.after_step, None
+        if after_step is not None:
+            after_step()
 
     def _judge(self) -> None:
         found = [sentence([*self.differences, *self.doubts]) if self.differences else "", sentence(self.doubts)]

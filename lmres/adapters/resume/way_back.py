@@ -385,13 +385,15 @@ class WayBack:
             self._own.before_load is None or self._settings.is_new_job
         )  # else they may follow from its first step
         built = tuning.changes(then, self._contents.set_up["built"]) if is_known else []
-        if built or (self._settings.is_new_job and writer is not None and writer.has_new_settings):
-            self._tuning.apply(built, writer.stretch if writer is not None else 1)
+        progress = self._other.progress if self._other is not None else None
         if self._resharding is None:
             self._verdict.differences += map(str, built)
         elif ranks.decides():
-            settings = f"These settings of the program take effect: {sentence(built)}" if built else ""
-            say(f"lmres: {self._resharding.meaning(settings)}")
+            self._verdict.after_step = resizing.report_later(self._resharding, progress, self._engine.objects, built)
+        if progress is not None and progress.stretch is not None:
+            self._tuning.apply(built, progress.stretch, has_total=progress.has_total)
+        elif built or (self._settings.is_new_job and writer is not None and writer.has_new_settings):
+            self._tuning.apply(built, tuning.Stretch(1, writer.stretch if writer is not None else 1))
 
     def _note_findings(self, *, is_at_forward: bool) -> None:
         engine, differences = self._engine, self._verdict.differences
