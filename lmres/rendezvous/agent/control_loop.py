@@ -268,6 +268,8 @@ class ControlLoop:
         self._reporter.vault_event(kind, fields)
         if kind == "corruption":
             self._detectors.report_corruption(fields)
+        elif kind == "safe":
+            self.workers.safe_step = fields["step"]
 
     # -- torch's main thread ------------------------------------------------------------------------------------------
 

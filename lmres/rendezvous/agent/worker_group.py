@@ -66,6 +66,7 @@ HIDDEN_SIGNAL = "killed by a signal (a wrapper hides which)"
 UNKILLABLE_S = 30.0
 RELEASE_S = 30.0
 """How long new workers wait for killed processes to end and for their GPU memory."""
+LAST_STEP_MS = 10_000
 SUSPECT_STEPS = 10
 """If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
 
@@ -121,6 +122,8 @@ class WorkerGroup:
         self.faults: tuple[Evidence, ...] = ()
         self.banned: tuple[Banned, ...] = ()
         self.signalled: Signalled | None = None
+        self.safe_step = 0
+        """The newest step of this generation that all ranks have captured."""
         self._delivered = 0
         self._own_checkpoints = OwnCheckpoints(context)
         self._output: LastOutput | None = None
@@ -146,7 +149,13 @@ class WorkerGroup:
         """Records for the other agents. Banned states come first, so that no plan restores a state that caused a
         failure."""
         others = (fact for fact in (self.signalled, self.paused, self._output) if fact is not None)
-        return (*self.banned, *self._own_checkpoints.facts, *self.faults, *others)
+        return (*self.banned, *self._own_checkpoints.facts, *filter(self._is_due, self.faults), *others)
+
+    def _is_due(self, evidence: Evidence) -> bool:
+        """A failure after the loop waits until the last step is safe. Its report would freeze the vaults of ranks that
+        are still capturing that step."""
+        cause, safe = evidence.cause, max(self.safe_step, self._restored[0] if self._restored is not None else 0)
+        return not cause.after_loop or (cause.step or 0) <= safe or now_ms() - evidence.at_ms > LAST_STEP_MS
 
     @property
     def paused(self) -> Paused | None:
@@ -203,7 +212,7 @@ class WorkerGroup:
             self._stopper, self._saves_end_s, self.signalled = None, math.inf, None
             self._pause_coordinator.begin(generation, expected=expected, restored_step=restored[0] if restored else 0)
             # The number is set last: a thread that reads the new number must not find data of the old generation.
-            self._expected, self._launched = expected, 0
+            self._expected, self._launched, self.safe_step = expected, 0, 0
             self._restored, self._origin = restored, origin
             self.generation = generation
         self.monitor.set_generation(generation, env)
