@@ -16,6 +16,8 @@ TESTS = (
     "contract/quorum/test_lanes.py::test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor",
     "contract/test_resizing.py::test_fsdp2_from_4_ranks_to_3_and_back_with_failures_between",
     "contract/test_export_groups.py",
+    "contract/test_exits.py",
+    "e2e/test_signals.py::test_a_handler_that_ends_the_loop_is_no_success[all]",
     "e2e/test_state.py::test_a_worker_then_a_node_killed_at_random[0]",
     "e2e/test_quorum.py::test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back",
     "e2e/test_quorum.py::test_agents_start_the_replicas_of_a_manager",

@@ -87,15 +87,13 @@ def test_an_error_in_the_set_up_ends_the_run_and_the_state_is_set_aside(tmp_path
         assert list(whole_in_files(layout.scan(directory, run.cluster.run_id).images)) == [(step, 1)]
 
 
-def test_a_crash_after_each_restore_goes_down_the_levels_and_the_state_is_set_aside(tmp_path: Path) -> None:
+def test_a_crash_after_each_restore_ends_the_run_with_its_state_in_files(tmp_path: Path) -> None:
     settings = with_files(tmp_path, max_restarts=2, env={"HOLD_AT": "8", "STUMBLE": "end"})
     with running(tmp_path, "stumbles.py", **settings) as run:
         killed_once(run)
-        run.assert_bitwise()
-        assert [plan["recovery_step"] > 0 for plan in plans(run)] == [False, True, True, False]
-        told = run.cluster.all_events("checkpoint_set_aside")
-        assert told and all(not e["problem"] and Path(e["folder"]).is_dir() for e in told)
-        assert told[0]["step"] in steps_in(tmp_path)
+        assert exit_codes(run) == {76}
+        assert [plan["recovery_step"] for plan in plans(run)[2:]] == [20, 20, 20]
+        assert 20 in steps_in(tmp_path)
 
 
 def test_the_state_outlasts_a_fault_of_the_program_and_jobs_that_can_not_use_it(tmp_path: Path) -> None:

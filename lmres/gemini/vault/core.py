@@ -70,6 +70,7 @@ class VaultCore:
         self._conditions = Conditions(services.loop)
         self._verified_s = -_REPORT_S
         self._anchor: Key | None = None
+        self._told_safe: Key | None = None
         self._reported_safe = False
         self._opened = -1
         self.lag = LagMeter()
@@ -418,6 +419,7 @@ class VaultCore:
             is_safe = self.coordinator.safe is not None and self.coordinator.safe.step == step  # also a restored one
             is_sealed = is_safe or (rank.table.find(key) is not None and not rank.unwanted(key))
             answer(messages.Opened(step=step, is_sealed=is_sealed))
+            self._tell_if_insisted()
             return True
 
         self._conditions.until(ready)
@@ -541,12 +543,19 @@ class VaultCore:
                     keys[key] = is_whole
         return rank.last_step, keys
 
+    def _tell_if_insisted(self) -> None:
+        safe = self.coordinator.safe
+        if safe is not None and safe != self._told_safe and any(r.insisted == safe.step for r in self.ranks.values()):
+            self._told_safe = safe
+            self._services.emit("insisted_safe", {"step": safe.step})
+
     def _on_verdict(self, verdict: GroupVerdict, gate_moved: bool) -> None:
         self._mark_verified(verdict)
         self.ever = self.ever or verdict.safe is not None
         if verdict.safe is not None and not self._reported_safe and self._holds(verdict.safe):
             self._reported_safe = True
             self._services.emit("safe", {"step": verdict.safe.step})
+        self._tell_if_insisted()
         if verdict.safe is not None and verdict.safe.origin == self.generation:
             self.lag.became_safe(verdict.safe.step, time.monotonic())
             self._retired.close()

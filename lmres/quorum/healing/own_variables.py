@@ -224,11 +224,11 @@ def _assign(owner: Any, place: str | list[Any], frozen: bytes) -> None:
     value = thaw(frozen, {"value": MISSING})["value"]
     if value is MISSING:
         raise ValueError(f"{place} cannot be made again")
-    held = owner.variables() if type(owner) is Scope else views.look(owner).parts()
+    held: dict[Any, Any] = owner.variables() if type(owner) is Scope else views.look(owner).parts()
     live = held.get(place if isinstance(place, str) else tuple(place))
     if type(live) is type(value) and isinstance(value, views.CONTAINERS):
-        is_keyed = isinstance(value, dict)
-        views.set_items(live, list(value) if is_keyed else None, list(value.values() if is_keyed else value))
+        keys, items = (list(value), value.values()) if isinstance(value, dict) else (None, value)
+        views.set_items(live, keys, list(items))
     elif isinstance(place, str):
         views.set_attribute(owner, place, value)
     else:

@@ -268,8 +268,9 @@ class ControlLoop:
         self._reporter.vault_event(kind, fields)
         if kind == "corruption":
             self._detectors.report_corruption(fields)
-        elif kind == "safe":
+        elif kind == "insisted_safe":
             self.workers.safe_step = fields["step"]
+            self._poke()
 
     # -- torch's main thread ------------------------------------------------------------------------------------------
 

@@ -123,7 +123,7 @@ class WorkerGroup:
         self.banned: tuple[Banned, ...] = ()
         self.signalled: Signalled | None = None
         self.safe_step = 0
-        """The newest step of this generation that all ranks have captured."""
+        """The step at the end of a loop, once all ranks of this generation have captured it."""
         self._delivered = 0
         self._own_checkpoints = OwnCheckpoints(context)
         self._output: LastOutput | None = None
