@@ -117,7 +117,8 @@ def _become_server(args: list[str], env: dict[str, str], agent: int, channel: in
     for each in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(each, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    for each in (signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(each, signal.SIG_IGN)
     os.environ.clear()
     os.environ.update(env, **{FD_VARIABLE: str(channel)})
     sys.orig_argv = args

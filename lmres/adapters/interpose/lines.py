@@ -89,7 +89,6 @@ class _Traced:
         if code.co_flags & SUSPENDS or code in _OURS or sys.gettrace() != self._at_call:
             return None
         sys.settrace(None)
-        frame.f_trace_lines = False
         return _Left(self)
 
     def _at_event(self, frame: FrameType, event: str, argument: Any) -> None:

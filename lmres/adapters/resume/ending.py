@@ -10,6 +10,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import functools
+import operator
 import sys
 import types
 import warnings
@@ -85,12 +86,15 @@ class LoopEnd:
 
 def _at_header(frame: FrameType, loop: Loop) -> Exit | None:
     if loop.target is None:
-        return Exit(loop.statement, frame.f_lasti, {}, isinstance(loop.statement.node.test, ast.Compare))
+        compares = getattr(loop.statement.node.test, "ops", [None])[0]
+        return Exit(loop.statement, frame.f_lasti, {}, isinstance(compares, (ast.Lt, ast.LtE, ast.Gt, ast.GtE)))
     if frame.f_lasti not in loop.gates:
         return None
     offset, slot = _asking(frame)
-    iterator = frames.on_stack(frame, slot)
-    return Exit(loop.statement, offset, {slot: iterator if _counts(iterator) else iter(())}, _counts(iterator))
+    ranges = _ranges(iterator := frames.on_stack(frame, slot))
+    return Exit(
+        loop.statement, offset, {slot: iterator if ranges else iter(())}, not all(map(operator.length_hint, ranges))
+    )
 
 
 def _in_body(frame: FrameType, statement: Statement) -> Exit:
@@ -120,10 +124,10 @@ def _asking(frame: FrameType) -> tuple[int, int]:
     return offset, flow.iterators(offset)[-1]
 
 
-def _counts(iterator: Any) -> bool:
-    """Return whether a range ends this iterator. Any other one is captured as empty."""
+def _ranges(iterator: Any) -> list[Any]:
+    """Return the iterators of ranges that end this one. One without any is captured as empty."""
     parts = iterator.__reduce__()[1] if type(iterator) in (zip, enumerate) else ()
-    return type(iterator) is _RANGE or any(map(_counts, parts))
+    return [iterator] if type(iterator) is _RANGE else [each for part in parts for each in _ranges(part)]
 
 
 def _is_raising(frame: FrameType, line: int) -> bool:
@@ -171,7 +175,7 @@ def at_header(frame: FrameType, loop: Loop) -> Iterator[None]:
         yield
         return
     offset, slot = _asking(frame)
-    if not _counts(fresh := frames.on_stack(frame, slot)):
+    if not _ranges(fresh := frames.on_stack(frame, slot)):
         frames.put_on_stack(frame, slot, iter(()))
     with frames.shown_at(frame, offset, {}):
         yield

@@ -1,8 +1,8 @@
 """Tell the end of the training from an interruption, and capture the last step.
 
 A loop that ends after a signal has been interrupted, and nothing more is captured. Only one that has used up its count
-is complete all the same. An outer loop may do that because each inner one ends at once, so there no flag that a handler
-has set may be left.
+is complete all the same. But a handler may change the limit of a ``while``, or end each inner loop at once. Where that is
+possible, no change by a handler may be left.
 """
 
 from __future__ import annotations
@@ -46,9 +46,11 @@ class TrainingEnd:
         engine, checkpointer, signals = self._engine, self._checkpointer, self._signals
         step, is_idle = engine.steps, engine.steps == engine.started_at
         if signals is not None and signals.is_interrupted:
-            if not found.is_counted or (engine.loops.may_cut_rounds() and self._handlers.has_flag(frame)):
+            may_be_cut = not found.iterators or engine.loops.may_cut_rounds()
+            if not found.is_counted or (may_be_cut and self._handlers.has_changes(frame)):
                 if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
                     checkpointer.before_step([step])
+                signals.report_interruption()
                 return
             signals.forget()
         if is_idle and self.refusal is not None:
@@ -56,4 +58,5 @@ class TrainingEnd:
         if self.has_vault and (is_idle or checkpointer.capture_last(step, (frame, None))):
             self._report.loop_ended(step)
         if signals is not None:
+            signals.has_trained = True
             signals.deliver(frame)

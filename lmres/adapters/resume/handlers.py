@@ -46,15 +46,11 @@ class HandlerChanges:
             if before is not None and (after := self._walk(frame)) is not None:
                 self._note(dict(_by_object(before)), after)
 
-    def has_flag(self, frame: FrameType) -> bool:
-        """Return whether a variable is still set that was false or None before a handler."""
+    def has_changes(self, frame: FrameType) -> bool:
+        """Return whether a variable is still as a handler has set it."""
         if self._changes and (found := self._walk(frame)) is not None:
             self.hide(found)
-        return any(
-            old in (False, None, []) and type(old) is not int
-            for each in self._changes.values()
-            for old, _ in each.values()
-        )
+        return any(self._changes.values())
 
     def hide(self, found: Walk) -> None:
         """Put the earlier values into a graph."""

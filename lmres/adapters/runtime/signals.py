@@ -36,6 +36,8 @@ the signal of another rank everywhere."""
 _DUE = int(signal.SIGRTMAX) - 5
 _POLL_S = 0.005
 _WATCHED = (*END_SIGNALS, *USER_SIGNALS)
+inherited: dict[int, Any] = {}
+"""In a forked child, the handlers that it has from the program."""
 
 
 class Program(Protocol):
@@ -66,7 +68,10 @@ class Signals:
 
     def __init__(self, session: WorkerSession) -> None:
         self.program: Program | None = None
+        self.has_trained = False
+        """The loop has reached its end. A user signal whose handler returns then interrupts nothing."""
         self._session = session
+        self._of_libraries: set[int] = set()
         self._held: dict[int, Any] = {}
         self._held_s, self._held_word = 0.0, 0
         self._got: set[int] = set()
@@ -98,10 +103,16 @@ class Signals:
         self._got, self._cleared_word = set(), self._word(DELIVERY_AT)
         self._session.send(b'{"kind": "trained"}')
 
+    def report_interruption(self) -> None:
+        """Say that the loop has ended early. The program may have heard of another rank's signal."""
+        if not self._got:
+            self._session.send(b'{"kind": "signal", "name": "a signal"}')
+
     # -- the main thread -----------------------------------------------------------------------------------------------
 
     def at_step(self) -> None:
         """Stand in for the handlers that the program has now."""
+        self.has_trained = False
         self._steps_since_word = self._steps_since_word + 1 if self._word(DELIVERY_AT) != self._cleared_word else 0
         if self._steps_since_word > FORGOTTEN_AFTER:
             self._cleared_word = self._word(DELIVERY_AT)
@@ -111,7 +122,10 @@ class Signals:
         elif threading.current_thread() is threading.main_thread() and self._session.attached:
             for number in _WATCHED:
                 action = _getsignal(number)
-                is_default = action == signal.SIG_DFL and number in END_SIGNALS
+                is_default = action == signal.SIG_DFL and number in END_SIGNALS and number not in self._of_libraries
+                if is_default and _is_caught(number):  # by faulthandler or a library in C
+                    self._of_libraries.add(number)
+                    continue
                 if type(action) is not _Holder and (callable(action) or is_default):
                     signal.signal(number, _Holder(self, action))
 
@@ -153,6 +167,8 @@ class Signals:
             action(number, frame)
         else:
             self.program.run_handler(lambda: action(number, frame), frame)
+            if self.has_trained and self._got <= set(USER_SIGNALS):
+                self.forget()
 
     def _take_wakeups(self) -> None:
         if (theirs := signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)) != -1:
@@ -166,6 +182,7 @@ class Signals:
         for number in _WATCHED:
             if type(holder := signal.getsignal(number)) is _Holder:
                 signal.signal(number, holder.action)
+            inherited[number] = signal.getsignal(number)
 
     # -- any thread ----------------------------------------------------------------------------------------------------
 
@@ -215,6 +232,12 @@ def _set_in_libc(number: int, action: int) -> None:
     handle = ctypes.CDLL(None).signal
     handle.argtypes, handle.restype = (ctypes.c_int, ctypes.c_void_p), ctypes.c_void_p
     handle(number, int(action))
+
+
+def _is_caught(number: int) -> bool:
+    with contextlib.suppress(OSError), open("/proc/self/status", "rb") as status:
+        return any(int(line.split()[1], 16) >> number - 1 & 1 for line in status if line.startswith(b"SigCgt:"))
+    return False
 
 
 def _die(number: int) -> None:

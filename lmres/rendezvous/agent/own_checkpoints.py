@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -41,7 +42,9 @@ class OwnCheckpoints:
         """A folder is complete when rank 0 is done with it. Other replicas may still write, though."""
         moved, is_alone = [], not self._context.is_replica
         for worker in stopped:
-            moved += move_torn(worker.reported.saves, moves_folders=is_alone and worker.place.rank == 0)
+            moved += move_torn(
+                filter(os.path.exists, worker.reported.saves), moves_folders=is_alone and worker.place.rank == 0
+            )
         failed = [w.reported.loads for w in stopped if w.reported.loads and (w.reported.failed or w.exit_status())]
         if not self._has_moved_load and (found := move_torn(failed, unchanged_since=self._began_s)):
             self._has_moved_load, moved = True, moved + found

@@ -4,7 +4,7 @@ Only what is certainly incomplete is moved, and nothing is deleted:
 
 - a folder of ``torch.distributed.checkpoint`` without its metadata;
 - a file of ``torch.save`` or safetensors that ends too early;
-- a folder that is named after a step, if it has such a file, or lacks one that the folders of other steps have.
+- a folder that is named after a step, if it has such a file, or is the newest and lacks one that the others have.
 
 It goes to ``lmres-torn`` beside the folder that it was in, since a program may take any entry there for a checkpoint.
 """
@@ -22,7 +22,7 @@ from pathlib import Path
 log = logging.getLogger("lmres")
 
 FOLDER = "lmres-torn"
-_OF_A_STEP = re.compile(r"(?i)(.*(?:step|iter|iteration|checkpoint|ckpt|epoch)s?[-_=.]?)[0-9]+")
+_OF_A_STEP = re.compile(r"(?i)((?:global_)?(?:step|iter|iteration|checkpoint|ckpt|epoch)[-_=.]?)[0-9]+")
 _MAX_HEADER_BYTES = 100_000_000
 
 
@@ -55,8 +55,9 @@ def _torn(path: Path) -> Path | None:
     elif path.is_file():
         is_torn = _ends_early(path)
     else:
-        others = (each for each in path.parent.parent.iterdir() if named and each.name.startswith(named[1]))
-        is_torn = path.parent.is_dir() and any((each / path.name).exists() for each in others)
+        steps = [each for each in path.parent.parent.iterdir() if named and _OF_A_STEP.fullmatch(each.name)]
+        newest = max(steps, key=lambda each: int(re.sub(r"\D", "", each.name)), default=None)
+        is_torn = newest == path.parent and any((each / path.name).exists() for each in steps)
     return (path.parent if named and not _OF_A_STEP.fullmatch(path.name) else path) if is_torn else None
 
 
@@ -91,4 +92,4 @@ def _move(path: Path) -> Path:
         folder.mkdir(exist_ok=True)
         return path.rename(folder / name)
     except OSError:  # that folder is of another user or file system
-        return path.rename(around / f".{FOLDER}")
+        return path.rename(around / f".{FOLDER}.{name}")

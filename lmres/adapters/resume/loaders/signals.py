@@ -6,6 +6,7 @@ needs the signal blocked. Another program would inherit the block, so a thread t
 
 from __future__ import annotations
 
+import math
 import multiprocessing
 import os
 import signal
@@ -13,33 +14,41 @@ import sys
 import threading
 import time
 
-from lmres.system.linux import END_SIGNALS
+from lmres.adapters.runtime.signals import HOLD_S, inherited
+from lmres.system.linux import END_SIGNALS, USER_SIGNALS
 
-OUTLIVES_S = 60.0
+OUTLIVES_S = HOLD_S + 30
+_DEFAULTS = (signal.SIG_DFL, signal.default_int_handler)
 _POLL_S = 0.02
 _STARTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork", "os.forkpty"})
 
 
 def outlive_signals() -> None:
-    """Call it in a loader worker, before that has other threads."""
+    """Call it in a loader worker, before that has other threads. What it has set for itself stays in force."""
     if (parent := multiprocessing.parent_process()) is None:
         return
-    signal.pthread_sigmask(signal.SIG_BLOCK, END_SIGNALS)
-    sys.addaudithook(lambda event, _: _unblock() if event in _STARTS else None)
-    threading.Thread(target=_wait, args=(parent.pid, os.getppid()), name="lmres-signals", daemon=True).start()
+    actions = {number: signal.getsignal(number) for number in (*END_SIGNALS, *USER_SIGNALS)}
+    blocked = {number for number, action in actions.items() if action in (*_DEFAULTS, inherited.get(number))}
+    fatal = {number for number in END_SIGNALS if actions[number] in _DEFAULTS}
 
+    def at_event(event: str, arguments: object) -> None:
+        if event in _STARTS:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
 
-def _unblock() -> None:
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, END_SIGNALS)
+    def wait(first_parent: int) -> None:
+        """That is another process than the program if a fork server has made this one."""
+        found: signal.struct_siginfo | None = signal.sigwaitinfo(blocked)
+        end_s = math.inf
+        while os.getppid() == first_parent and not (
+            found and found.si_pid == parent.pid and found.si_signo in END_SIGNALS
+        ):
+            if found is not None and found.si_signo in fatal:
+                end_s = min(end_s, time.monotonic() + OUTLIVES_S)
+            if time.monotonic() > end_s:
+                os._exit(1)
+            found = signal.sigtimedwait(blocked, _POLL_S)
+        os._exit(0)
 
-
-def _wait(program: int | None, parent: int) -> None:
-    """``parent`` is another process than the ``program`` if a fork server has made this one."""
-    first = signal.sigwaitinfo(END_SIGNALS)
-    sender, end_s = first.si_pid, time.monotonic() + OUTLIVES_S
-    while sender != program and os.getppid() == parent:
-        if time.monotonic() > end_s:
-            os._exit(128 + first.si_signo)
-        found = signal.sigtimedwait(END_SIGNALS, _POLL_S)
-        sender = found.si_pid if found is not None else 0
-    os._exit(0)
+    signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
+    sys.addaudithook(at_event)
+    threading.Thread(target=wait, args=(os.getppid(),), name="lmres-signals", daemon=True).start()
