@@ -1,8 +1,8 @@
 """Tell the end of the training from an interruption, and capture the last step.
 
 A loop that ends after a signal has been interrupted, and nothing more is captured. Only one that has used up its count
-is complete all the same. But a handler may change the limit of a ``while``, or end each inner loop at once. Where that is
-possible, no change by a handler may be left.
+is complete all the same. But a handler may change the limit of a ``while``, or end each inner loop at once. Where that
+is possible, no change by a handler may be left.
 """
 
 from __future__ import annotations
