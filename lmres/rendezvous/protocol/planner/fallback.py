@@ -32,7 +32,6 @@ from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan, Streak
 from lmres.rendezvous.protocol.planner.blame import device_origin
 from lmres.scout.failures import traits_of
-from lmres.system.linux import END_SIGNALS
 
 NO_WAY_BACK = "lmres.errors.ResumeError"
 """The exception type in the report of a worker that could not restore its state in this attempt."""
@@ -54,7 +53,9 @@ MAX_FAILURES = 3
 OUTSIDE_FACTOR = 5
 """The limit for equal failures is this many times higher for failures from outside. They still count, because the
 kernel may kill a program that needs too much memory, and this can not always be detected."""
-_SIGNALS_FROM_OUTSIDE = frozenset({0, -signal.SIGKILL, *(-number for number in END_SIGNALS)})
+_SIGNALS_FROM_OUTSIDE = frozenset(
+    {0, *(-signal.Signals[f"SIG{name}"] for name in ("KILL", "TERM", "INT", "HUP", "QUIT", "XCPU"))}
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
