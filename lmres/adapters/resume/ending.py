@@ -100,10 +100,8 @@ def _at_header(frame: FrameType, loop: Loop) -> Exit | None:
 def _in_body(frame: FrameType, statement: Statement) -> Exit:
     flow = flow_of(frame.f_code)
     iterators = {slot: frames.on_stack(frame, slot) for slot in flow.iterators(frame.f_lasti)}
-    before = (
-        at for at in range(flow.index(frame.f_lasti), -1, -1) if statement.first <= flow.lines[at] <= statement.last
-    )
-    return Exit(statement, flow.instructions[next(before, flow.index(frame.f_lasti))].offset, iterators)
+    begins = (at for at in sorted(flow.depths) if statement.first <= flow.lines[at] <= statement.last)
+    return Exit(statement, flow.instructions[next(begins, flow.index(frame.f_lasti))].offset, iterators)
 
 
 def _by_handler(frame: FrameType, loop: Loop, line: int) -> Exit | None:
@@ -194,11 +192,14 @@ def _counts_up_to(numbers: Iterator[Any], last: int) -> bool:
     return False
 
 
-def jump_to(frame: FrameType, loop: Loop, statement: Statement | None) -> bool:
-    """Jump from the head of the loop to this statement, or else out of the loop. Return whether Python allows it."""
-    for line in (*([statement.first] if statement is not None else []), *loop.exits()):
+def go_to(frame: FrameType, loop: Loop, statement: Statement | None) -> int:
+    """Jump from the head of the loop to this statement, and return 0. Python allows no jump into a block, and 3.10 none
+    past a ``break``. Then return its line, to which the program must run, or jump out of the loop. -1: nothing works.
+    """
+    decides = statement is not None and isinstance(statement.node, (ast.If, ast.Try))
+    for line in (*([statement.first] if statement is not None else []), *(() if decides else loop.exits())):
         with contextlib.suppress(ValueError), warnings.catch_warnings():
             warnings.simplefilter("ignore")  # of variables that are not assigned yet
             frame.f_lineno = line  # type: ignore[misc]
-            return True
-    return False
+            return 0
+    return statement.first if statement is not None and decides else -1

@@ -142,6 +142,7 @@ class _Follower:
         self._inside: dict[Loop, Site | None] = {}
         self._begun: set[Loop] = set()
         self._gates: dict[int, Any] = {}
+        self._exit: tuple[int, Loop] | None = None
         self._is_guarded = not is_on_route
 
     def __call__(self, frame: FrameType, event: str, _: Any) -> Any:
@@ -193,10 +194,14 @@ class _Follower:
                         seeker._stops.at_head(frame, loop, is_last=True)
             elif loop.head == frame.f_lasti:
                 self._begun.add(loop)
-                if is_last and route.exit and not ending.jump_to(frame, loop, function_of(frame).find(route.exit)):
+                line = ending.go_to(frame, loop, function_of(frame).find(route.exit)) if is_last and route.exit else 0
+                if line < 0:
                     seeker._stops.is_lost(site)
                 else:
-                    seeker._stops.at_head(frame, loop, is_last=is_last)
+                    self._exit = (line, loop) if line else None
+                    seeker._stops.at_head(frame, loop, is_last=is_last and not line)
+        if self._exit is not None and self._exit[0] == frame.f_lineno and seeker._is_on:
+            seeker._stops.at_head(frame, self._exit[1], is_last=True)
 
 
 def _is_loop(site: Site, frame: FrameType, loop: Loop) -> bool:
