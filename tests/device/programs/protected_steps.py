@@ -86,7 +86,9 @@ def protect():
         topology="",
         replay_every=0,
     )
-    return build(settings, Vault(), None, report, ignore, on_failure=NOTES.problems.append)
+    attachment = build(settings, Vault(), None, report, ignore, on_failure=NOTES.problems.append)
+    attachment.end.has_vault = False  # this one cannot wait for a last step
+    return attachment
 
 
 def train(kind, habit, settle):
