@@ -96,7 +96,7 @@ def test_what_cannot_be_restored_is_compared(program: Start) -> None:
 def test_an_exception_from_a_signal_handler_reaches_the_program(program: Start) -> None:
     recorded = program("interrupted.py").recorded()
     assert recorded.out[0].count("preempted") == 1
-    assert max(note[1] for note in recorded.noted("captured")) == 8
+    assert max(note[1] for note in recorded.noted("captured")) == 9
 
 
 def test_a_compiled_step(program: Start) -> None:

@@ -688,8 +688,9 @@ def test_a_signal_does_not_make_a_waiting_process_run_the_program(pair: Pair, nu
     pair.warm_up()
     first = pair.server.pid
     os.kill(first, number)
-    until(lambda: first in pair.gone, "it has ended")
-    assert (pair.folder / "ran").read_text() == "x"
+    pair.finish(pair.launch(script))
+    assert pair.server.pid == first and first not in pair.gone
+    assert (pair.folder / "ran").read_text() == "xx", "once for each worker"
 
 
 def test_too_little_memory(tmp_path: Path) -> None:
