@@ -54,7 +54,8 @@ def test_what_is_stored_changes_only_with_the_format(tmp_path):
     with continued(tmp_path, tmp_path / "new", STEP_S="0.15") as run:
         (node,) = run.cluster.form("a")
         assert node.wait_exit() == 0, run.logs()
-    assert kit.structure(kit.newest(tmp_path / "new")) == stored
+    in_the_loop = sorted((tmp_path / "new").rglob("rank-000000.json"))[-2]  # the newest is of the loop's end
+    assert kit.structure(in_the_loop) == stored
 
 
 def test_enable_continues_from_the_files_of_each_release(tmp_path):

@@ -129,7 +129,7 @@ def test_a_newcomer_says_why_it_gets_no_state(
         (members, here), (others, newcomer) = both.create(0), both.create(1)
         here.enter(members.join().number, Holds.ALIKE, least=1)
         unprotected: Any = SimpleNamespace(is_protected=False)
-        sender, steps = HealSender(unprotected, here, unprotected, unprotected, ()), itertools.count(1)
+        sender, steps = HealSender(unprotected, here, unprotected, unprotected, (), unprotected), itertools.count(1)
         sender.at_boundary(next(steps), sys._getframe(), None)
         assert not caplog.messages, "no newcomer is there"
         join(others, newcomer)
