@@ -301,10 +301,6 @@ def _writer_forgotten(*args: Any, **settings: Any) -> Any:
 # -- the fallback -----------------------------------------------------------------------------------------------------
 
 
-def _nothing_set_aside(plan: Any, state: Any) -> Any:
-    return planning.resumed(replace(plan, set_aside=None), state)
-
-
 def _rehearse_anywhere(rules: Any, head: Any) -> Any:
     """Restarts from the newest captured step, without a pause."""
     state = rules.resume(head, head.active)
@@ -342,7 +338,7 @@ MUTANTS: dict[str, Patch] = {
     "safe_image_overwritten": _replaced(GroupVerdict, "reusable", _own_buffer_only),
     "way_back_taken_for_ever": _replaced(fallback, "way_back_failed", lambda *_, **__: False),
     "state_given_up_at_once": _replaced(fallback, "MAX_FAILURES", 1),
-    "state_not_set_aside": _replaced(deciding, "resumed", _nothing_set_aside),
+    "state_not_set_aside": _replaced(deciding, "_unless_kept", lambda newest, state: None),
     "silence_means_no_state": _replaced(deciding, "unknown", lambda view, known: {}),
     "any_history_pruned": _replaced(layout, "_may_remove", lambda *_: True),
     "rehearsal_without_pause": _replaced(deciding, "_run_on", _rehearse_anywhere),
@@ -387,7 +383,7 @@ def planted(name: str | None) -> Iterator[None]:
 
 
 FIRST_SEEDS = {
-    "any_history_pruned": 495,
+    "any_history_pruned": 639,
     "banned_state_taken": 293,
     "broken_connection_blames": 1,
     "copies_elsewhere_overlooked": 28,
