@@ -93,3 +93,15 @@ def test_a_signal_that_is_only_for_the_program_changes_nothing(tmp_path: Path) -
         run.assert_bitwise()
         assert all("handles SIGUSR2" in node.log for node in run.cluster.active(1).values())
         assert run.generation() == 1 and steps(run) == list(range(1, STEPS + 1))
+
+
+@pytest.mark.parametrize("way", ["property", "number", "tensor", "unheeded"])
+def test_a_flag_that_follows_from_a_signal_is_not_captured(tmp_path: Path, way: str) -> None:
+    with running(tmp_path, "late_stop.py", way, env={"STEP_S": "0.25"}) as run:
+        run.cluster.form("a", "b")
+        run.wait_step(1)
+        os.kill(run.cluster.active(1)[1].worker_pids(1)[0], signal.SIGTERM)
+        run.assert_bitwise()
+        assert "handles SIGTERM" in run.logs()
+        has_stopped = way != "unheeded"
+        assert ("can end the loop" in run.logs(), run.generation()) == (has_stopped, 1 + has_stopped), run.logs()

@@ -91,6 +91,9 @@ class Checkpointer(ReleasedState):
         """``vault`` is a ``WorkerVault``."""
         self.is_at_forwards = settings.resume == "env"
         """Capture at forwards and not at heads, since the program starts its loop at the step by itself."""
+        self.objection: Callable[[FrameType], str] = lambda frame: ""
+        """Returns why the state at a boundary must not be captured."""
+        self._objected = ""
         self._engine, self._settings, self._vault, self._report = engine, settings, vault, report
         self._contents, self._own, self._evidence, self._verdict = contents, own, evidence, verdict
         self._saves = ranks.Saves()
@@ -290,10 +293,12 @@ class Checkpointer(ReleasedState):
             self._guarded(lambda: self._try_guesses(moment))
         is_unsure = self._first_guesses or self._gradients.are_unknown
         is_waiting = self._pending is not None or (is_unsure and self._reserved is None)
-        if pace.is_kept(step) and self._may_insist:
+        if self._is_due(step) or self._pause.is_asked(step):
+            self._objected = self.objection(moment[0])
+        if pace.is_kept(step) and self._may_insist and not self._objected:
             with profiled("lmres::capture"):
                 self._may_insist = self._insist(step, moment, flushes=False)
-        elif self._engine.is_protected and self._is_due(step) and not is_waiting:
+        elif self._engine.is_protected and self._is_due(step) and not (is_waiting or self._objected):
             self._is_asked = False
             with profiled("lmres::capture"):
                 self._guarded(lambda: self._capture(step, moment))
@@ -311,7 +316,12 @@ class Checkpointer(ReleasedState):
         pace, vault = self._pace, self._vault
         step_s = pace.step_s or self._meter.since_s / max(1, self._steps)
         work_s = (self._steps - 1) * step_s  # this boundary may still capture
-        if pace.is_measured and self._begun_step and work_s > OVERDUE_S and not self._is_overdue_told:
+        if (
+            pace.is_measured
+            and self._begun_step
+            and work_s > OVERDUE_S
+            and not (self._is_overdue_told or self._objected)
+        ):
             self._is_overdue_told = True
             vault.overdue(steps=self._steps - 1, work_s=work_s)
         soon = pace.make_up(step, step_s)
@@ -416,6 +426,8 @@ class Checkpointer(ReleasedState):
 
     def _save(self, step: int, moment: Moment) -> bool:
         """Capture exactly this step. Return False until the vault is done with it. Raises CanNotSave."""
+        if self._objected:
+            raise CanNotSave(problem=self._objected)
         flushing, self._flushing_step = self._flushing_step, -1  # if the vault has died, the step is captured again
         if flushing != step and not self._capture_now(step, moment):
             return False

@@ -34,7 +34,7 @@ class TrainingEnd:
         self.has_vault = True
         self._engine, self._checkpointer, self._report, self._signals = engine, checkpointer, report, signals
         self._handlers = HandlerChanges(engine, contents)
-        contents.edit = self._handlers.hide
+        contents.edit, checkpointer.objection = self._handlers.hide, self._handlers.objection
         if signals is not None:
             signals.program = self._handlers
 
@@ -45,9 +45,9 @@ class TrainingEnd:
     def left_loop(self, frame: FrameType, found: Exit) -> None:
         engine, checkpointer, signals = self._engine, self._checkpointer, self._signals
         step, is_idle = engine.steps, engine.steps == engine.started_at
-        if signals is not None and signals.is_interrupted:
+        if signals is not None and ((flag := self._handlers.changed_flag(frame)) or signals.is_interrupted):
             may_be_cut = not found.iterators or engine.loops.may_cut_rounds()
-            if not found.is_counted or (may_be_cut and self._handlers.has_changes(frame)):
+            if not found.is_counted or (may_be_cut and (flag or self._handlers.has_changes(frame))):
                 if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
                     checkpointer.before_step([step])
                 signals.report_interruption()

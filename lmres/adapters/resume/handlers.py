@@ -1,7 +1,8 @@
 """Keep what the program's signal handlers change out of its state. A restored ``should_stop`` would end the next job.
 
 The program is walked before and after a handler. Later captures get the earlier value of each plain variable that
-differs, until the program itself changes that again.
+differs, until the program itself changes that again. What the program derives from such a variable cannot be told from
+its training. So nothing is captured while a flag that can end its loop has changed since a signal (``exit_flags``).
 """
 
 from __future__ import annotations
@@ -12,14 +13,18 @@ from typing import Any
 
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.resume.exit_flags import ExitFlags
+from lmres.adapters.runtime.signals import FORGOTTEN_AFTER
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import Kind, Node, is_node, same
 from lmres.adapters.variables.scopes import Scope, scopes
 from lmres.adapters.variables.walk import Walk
+from lmres.system.log_output import say
 
 _ITEMS = None
 """The place of all items of a list or a set."""
 MAX_ITEMS = 256
+_UNREADABLE = "its variables cannot be read"
 
 
 class HandlerChanges:
@@ -29,6 +34,10 @@ class HandlerChanges:
         self._engine, self._contents = engine, contents
         self._changes: dict[tuple[int, str], dict[Any, tuple[Any, Any]]] = {}
         """By object and place, the values before and after."""
+        self._flags: ExitFlags | None = None
+        """As they were before a signal, while that may still change one."""
+        self._signalled_at = 0
+        self._told = ""
 
     @property
     def is_protected(self) -> bool:
@@ -38,7 +47,33 @@ class HandlerChanges:
     def is_training(self) -> bool:
         return self.is_protected and self._engine.phase == "live" and not self._engine.has_left_loop
 
+    def note_signal(self, frame: FrameType | None) -> None:
+        self._signalled_at = self._engine.steps
+        if self._flags is None and self.is_training and (found := self._walk(frame)) is not None:
+            self.hide(found)
+            self._flags = self._engine.tried(_UNREADABLE, ExitFlags, frame, found)
+
+    def changed_flag(self, frame: FrameType) -> str:
+        """Return the name of a flag that can end the loop and has changed since a signal, "" if there is none."""
+        if self._flags is None or (found := self._walk(frame)) is None:
+            return ""
+        self.hide(found)
+        name: str = self._engine.tried(_UNREADABLE, self._flags.changed, found) or ""
+        may_come = any(type(new) is bool for changes in self._changes.values() for _, new in changes.values())
+        if not (name or may_come) and self._engine.steps > self._signalled_at + FORGOTTEN_AFTER:
+            self._flags = None
+        return name
+
+    def objection(self, frame: FrameType) -> str:
+        """Return why the present state must not be captured, "" if it may."""
+        why = (name := self.changed_flag(frame)) and f"'{name}' has changed after a signal, and can end the loop"
+        if why and why != self._told:
+            self._told = why
+            say(f"lmres: {why}. No step from {self._engine.steps} on is captured until it has its earlier value")
+        return why
+
     def run_handler(self, call: Callable[[], object], frame: FrameType | None) -> None:
+        self.note_signal(frame)
         before = self._walk(frame)
         try:
             call()
@@ -63,7 +98,7 @@ class HandlerChanges:
     def _walk(self, frame: FrameType | None) -> Walk | None:
         if not (self.is_protected and self._contents.set_up):
             return None
-        found: Walk | None = self._engine.tried("its variables cannot be read", self._contents.walk, scopes(frame))
+        found: Walk | None = self._engine.tried(_UNREADABLE, self._contents.walk, scopes(frame))
         return found
 
     def _note(self, before: dict[tuple[int, str], Node], after: Walk) -> None:

@@ -47,6 +47,9 @@ class Program(Protocol):
     @property
     def is_training(self) -> bool: ...
 
+    def note_signal(self, frame: FrameType | None) -> None:
+        """Called before the program can know of a signal, also one to another rank."""
+
     def run_handler(self, call: Callable[[], object], frame: FrameType | None) -> None: ...
 
 
@@ -75,7 +78,7 @@ class Signals:
         self._held: dict[int, Any] = {}
         self._held_s, self._held_word = 0.0, 0
         self._got: set[int] = set()
-        self._got_at = self._cleared_word = self._steps_since_word = 0
+        self._got_at = self._cleared_word = self._noted_word = self._steps_since_word = 0
         self._is_due = self._is_delivering = self._has_handled_stop = False
         self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         _show_as_default()
@@ -130,7 +133,11 @@ class Signals:
                     signal.signal(number, _Holder(self, action))
 
     def at_forward(self, frame: FrameType) -> None:
-        if self._held and self._word(DELIVERY_AT) != self._held_word:
+        word = self._word(DELIVERY_AT)
+        if word != self._noted_word and self.program is not None:
+            self._noted_word = word
+            self.program.note_signal(frame)
+        if self._held and word != self._held_word:
             self.deliver(frame)
 
     def receive(self, number: int, action: Any, frame: FrameType | None) -> None:

@@ -1,0 +1,68 @@
+"""A program that remembers a signal in a way of its own, and stops at the end of the epoch."""
+
+import os
+import signal
+import sys
+import threading
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from common import Rows, finish, net, pace
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
+
+WAY = sys.argv[1]
+signalled, on_device = threading.Event(), torch.zeros(1)
+
+
+class Control:
+    def __init__(self):
+        self.goes_on = True
+
+    @property
+    def is_done(self):
+        return not self.goes_on
+
+
+def on_signal(number, frame):
+    os.write(1, f"rank {os.environ['RANK']} handles {signal.Signals(number).name}\n".encode())
+    on_device.fill_(1) if WAY == "tensor" else signalled.set()
+
+
+def on_any_rank(flag):
+    count = torch.as_tensor(flag, dtype=torch.float).clone()
+    dist.all_reduce(count)
+    return count.item()
+
+
+def main():
+    signal.signal(signal.SIGTERM, on_signal)
+    dist.init_process_group("gloo")
+    torch.manual_seed(1)
+    sampler = DistributedSampler(Rows(), seed=3)
+    loader = DataLoader(Rows(), batch_size=4, sampler=sampler)
+    model = net()
+    parallel = DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(parallel.parameters(), lr=1e-2)
+    step, control, state, is_warm = 0, Control(), {"leaving": 0}, False
+    for epoch in range(3):
+        sampler.set_epoch(epoch)
+        for x, y in loader:
+            loss = F.cross_entropy(parallel(x), y)
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            step += 1
+            pace(step)
+            is_warm = step > 6
+            if WAY == "property" and on_any_rank(signalled.is_set()):
+                control.goes_on = False
+            elif WAY == "number":
+                state["leaving"] += on_any_rank(signalled.is_set())
+        if control.is_done or state["leaving"] > 0 or on_any_rank(on_device):
+            break
+    finish(model, optimizer, step, is_warm, loss.item())
+
+
+main()
