@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests import journal, leaks, parts
+from tests.contract.resume_kit import Nursery
 from tests.device.needs import why_skipped
 
 JOURNAL = pytest.StashKey[str]()
@@ -73,3 +74,10 @@ def leaves_nothing(request: pytest.FixtureRequest, module_leaves_nothing: leaks.
         module_leaves_nothing.update(dict.fromkeys(leaks.running() - before, request.node.name))
     else:
         leaks.fail_if_left(before, {})
+
+
+@pytest.fixture(scope="module")
+def nursery() -> Iterator[Nursery]:
+    found = Nursery()
+    yield found
+    found.close()

@@ -20,13 +20,6 @@ def workers_end(leaves_nothing: None) -> Iterator[None]:
         worker.close()
 
 
-@pytest.fixture(scope="module")
-def nursery() -> Iterator[Nursery]:
-    found = Nursery()
-    yield found
-    found.close()
-
-
 @pytest.fixture
 def program(nursery: Nursery, tmp_path: Path) -> Start:
     return lambda name, *arguments, ranks=1: Trial(nursery, tmp_path, name, *arguments, ranks=ranks)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,13 +10,6 @@ from tests.contract.resume_kit import Nursery, Trial
 from tests.contract.test_bookmarks import NEAR, comes_back, fetched
 
 pytestmark = pytest.mark.e2e
-
-
-@pytest.fixture(scope="module")
-def nursery() -> Iterator[Nursery]:
-    found = Nursery()
-    yield found
-    found.close()
 
 
 @pytest.mark.parametrize("words", ["map 1 16", "stream 2 30 persistent"])

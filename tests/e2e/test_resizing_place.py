@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,13 +13,6 @@ from tests.contract.test_resizing_place import IN_SECOND_EPOCH, check_place, ste
 from tests.e2e.test_frameworks import IMPORTED, TORCHRUN, nursery_with
 
 pytestmark = pytest.mark.e2e
-
-
-@pytest.fixture(scope="module")
-def nursery() -> Iterator[Nursery]:
-    found = Nursery()
-    yield found
-    found.close()
 
 
 @pytest.mark.parametrize(

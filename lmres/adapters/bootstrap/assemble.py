@@ -14,7 +14,6 @@ from lmres.adapters.interpose import patches
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume.checkpointer import Checkpointer
 from lmres.adapters.resume.contents import ProgramContents
-from lmres.adapters.resume.ends import TrainingEnd
 from lmres.adapters.resume.engine import ResumeEngine, Return
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.limits import Limits
@@ -24,6 +23,7 @@ from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
 from lmres.adapters.resume.patches import compute, steps
 from lmres.adapters.resume.pause import PAUSE_ROUNDS
 from lmres.adapters.resume.settings import ResumeSettings
+from lmres.adapters.resume.training_end import TrainingEnd
 from lmres.adapters.resume.verdict import Verdict
 from lmres.adapters.resume.way_back import Failure, WayBack
 from lmres.adapters.runtime import agent_link, graphs

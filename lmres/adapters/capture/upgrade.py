@@ -10,7 +10,7 @@ format release     differs from the next line in
 4                  values and tensors by path, at a forward; no graph of the variables, and no route to the loop
 5                  no extra state of modules, and no tensor subclasses (``subclasses``)
 6                  the parts of Grain's iterators, not their states
-7                  no state at the exit of a loop (``resume.ending``)
+7                  no state at the exit of a loop (``resume.loop_end``)
 8
 ====== =========== ===================================================================================================
 

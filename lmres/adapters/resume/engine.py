@@ -25,7 +25,7 @@ from types import FrameType
 from typing import Any, Protocol
 
 from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, STEPLESS_FORWARDS, Boundaries
-from lmres.adapters.resume.ending import Exit
+from lmres.adapters.resume.loop_end import Exit
 from lmres.adapters.resume.registry import ProgramObjects
 from lmres.adapters.resume.route import LoopWatch
 from lmres.adapters.runtime import graphs
@@ -79,7 +79,7 @@ class Replica(Protocol):
 
 
 class Ending(Protocol):
-    """What the engine tells ``ends.TrainingEnd``, which documents the methods."""
+    """Is told of each training forward, and of the end of the outermost loop: ``training_end.TrainingEnd``."""
 
     refusal: Callable[[], None] | None
 

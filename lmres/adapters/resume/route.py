@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.interpose.tracing import OnEvent, Tracing
-from lmres.adapters.resume.ending import Exit, LoopEnd
+from lmres.adapters.resume.loop_end import Exit, LoopEnd
 from lmres.adapters.resume.source import Loop, Statement, Text, function_of
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
@@ -43,7 +43,7 @@ class Site(NamedTuple):
 
 
 class Route(NamedTuple):
-    """``running``: outermost first; the last one is at its head, or at the statement ``exit`` (``ending``)."""
+    """``running``: outermost first; the last one is at its head, or at the statement ``exit`` (``loop_end``)."""
 
     running: Sequence[Site]
     ended: Sequence[Site]
@@ -202,9 +202,9 @@ class LoopWatch:
 
     def watch_end(self) -> None:
         """Watch the loop in which a new process has just arrived. It may end before its next step."""
-        for frame in stack(sys._getframe()):
+        for frame in (running := stack(sys._getframe())):
             if loops := [loop for loop in function_of(frame).loops if loop.has(frame.f_lineno or 0)]:
-                self.end.watch(frame, loops[0], has_arrived=frame is stack(sys._getframe())[-1])
+                self.end.watch(frame, loops[0], has_arrived=frame is running[-1])
                 return
 
     def _left(self, frame: FrameType, found: Exit) -> None:

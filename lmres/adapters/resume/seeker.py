@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Any, Protocol
 
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.resume import ending
+from lmres.adapters.resume import loop_end
 from lmres.adapters.resume.fence import Fence
 from lmres.adapters.resume.route import Route, Site, calls_to
 from lmres.adapters.resume.source import Loop, Text, function_of
@@ -190,11 +190,11 @@ class _Follower:
             is_last = site == route.running[-1]
             if is_last and route.exit == route.running[-1].loop:
                 if loop.target is None or frame.f_lasti in loop.gates:
-                    with ending.at_header(frame, loop):
+                    with loop_end.at_header(frame, loop):
                         seeker._stops.at_head(frame, loop, is_last=True)
             elif loop.head == frame.f_lasti:
                 self._begun.add(loop)
-                line = ending.go_to(frame, loop, function_of(frame).find(route.exit)) if is_last and route.exit else 0
+                line = loop_end.go_to(frame, loop, function_of(frame).find(route.exit)) if is_last and route.exit else 0
                 if line < 0:
                     seeker._stops.is_lost(site)
                 else:

@@ -8,13 +8,12 @@ from typing import Any, NamedTuple
 
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import BESIDE, IMMUTABLE, Graph, Kind, Node, is_node, path_of, same
+from lmres.adapters.variables.scopes import OF_ANYONE
 from lmres.adapters.variables.tensors import Described, Holds
 from lmres.adapters.variables.values import SHARED
 from lmres.adapters.variables.views import REFERENCE
 
 _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
-_OF_ANYONE = ("builtins", "collections", "types", "argparse", "itertools", "")
-"""The objects of these modules belong to whoever holds them."""
 _SHOWN = 80
 
 
@@ -134,7 +133,7 @@ def differences(
             continue
         seen.add(a[0])
         module = node.label.partition(":")[0] if ":" in node.label else ""
-        is_own = is_own if module in _OF_ANYONE else is_own_module(module)
+        is_own = is_own if module in OF_ANYONE else is_own_module(module)
         if a[0] in lost or _is_lost(node, old, now[b[0]]):
             yield Difference(path, _shown(then, a), MISSING, is_settled=False)
         elif node.kind in _WITH_PARTS:

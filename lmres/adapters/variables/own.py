@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from lmres.adapters.variables.nodes import Graph, Kind, is_node, path_of
-from lmres.adapters.variables.scopes import is_own_module
-
-_OF_ANYONE = ("builtins", "collections", "types", "argparse")
+from lmres.adapters.variables.scopes import OF_ANYONE, is_own_module
 
 
 def own_paths(graph: Graph) -> dict[int, str]:
@@ -19,7 +17,7 @@ def own_paths(graph: Graph) -> dict[int, str]:
             if type(place) is not int and is_node(part) and part[0] not in paths:
                 node = graph[part[0]]
                 module = node.label.partition(":")[0]
-                if node.kind is Kind.OBJECT and (module in _OF_ANYONE or is_own_module(module)):
+                if node.kind is Kind.OBJECT and (module in OF_ANYONE or is_own_module(module)):
                     paths[part[0]] = path_of(paths[index], graph[index], place)
                     waiting.append(part[0])
     return paths

@@ -16,6 +16,8 @@ from typing import Any
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 
+OF_ANYONE = ("builtins", "collections", "types", "argparse", "itertools", "")
+"""The objects of these modules belong to whoever holds them."""
 _INSTALLED = ["site-packages/", "dist-packages/"]
 _FOREIGN = (*(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib")), f"{Path(__file__).parents[2]}/")
 _MACHINERY = frozenset({"torch", "lmres", *sys.stdlib_module_names})

@@ -289,8 +289,12 @@ class WorkerGroup:
 
     def _stop(self, workers: tuple[WorkerProcess, ...], at_once: bool) -> None:
         generation = self.generation
-        try:
+
+        def let_saves_end() -> None:
             await_saves(workers, lambda: min(self._saves_end_s, self._last_saves_end_s))
+
+        try:
+            let_saves_end()
             _wait_until(lambda: at_once or not any(_is_printing(w) for w in workers), TRACEBACK_S)
             for worker in workers:
                 worker.release()
@@ -303,7 +307,7 @@ class WorkerGroup:
                 spare=spare,
                 wrapped=[w.attached.pid for w in workers if w.attached is not None and not w.attached.has_ended],
                 on_told=lambda: self._release_pause(workers),
-                on_late=lambda: await_saves(workers, lambda: min(self._saves_end_s, self._last_saves_end_s)),
+                on_late=let_saves_end,
             )
             if report.killed and not at_once:
                 log.warning(

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from lmres.adapters.interpose.lines import RETURNS, SUSPENDS, Lines
 from lmres.adapters.resume.source import Function, Loop, Statement, blocks, function_of
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import Flow, flow_of
 from lmres.adapters.variables.scopes import scope_of
 
 _EXITS = ("sys.exit(0)", "sys.exit()", "exit(0)", "exit()", "quit()", "raise SystemExit(0)", "raise SystemExit")
@@ -90,7 +90,7 @@ def _at_header(frame: FrameType, loop: Loop) -> Exit | None:
         return Exit(loop.statement, frame.f_lasti, {}, isinstance(compares, (ast.Lt, ast.LtE, ast.Gt, ast.GtE)))
     if frame.f_lasti not in loop.gates:
         return None
-    offset, slot = _asking(frame)
+    offset, slot = _asking(flow_of(frame.f_code), frame.f_lasti)
     ranges = _ranges(iterator := frames.on_stack(frame, slot))
     return Exit(
         loop.statement, offset, {slot: iterator if ranges else iter(())}, not all(map(operator.length_hint, ranges))
@@ -100,8 +100,14 @@ def _at_header(frame: FrameType, loop: Loop) -> Exit | None:
 def _in_body(frame: FrameType, statement: Statement) -> Exit:
     flow = flow_of(frame.f_code)
     iterators = {slot: frames.on_stack(frame, slot) for slot in flow.iterators(frame.f_lasti)}
+    return Exit(statement, _beginning(flow, statement, frame.f_lasti), iterators)
+
+
+@functools.lru_cache(maxsize=64)
+def _beginning(flow: Flow, statement: Statement, offset: int) -> int:
+    """Return the offset at which a statement begins; ``offset`` if it has no instruction."""
     begins = (at for at in sorted(flow.depths) if statement.first <= flow.lines[at] <= statement.last)
-    return Exit(statement, flow.instructions[next(begins, flow.index(frame.f_lasti))].offset, iterators)
+    return flow.instructions[next(begins, flow.index(offset))].offset
 
 
 def _by_handler(frame: FrameType, loop: Loop, line: int) -> Exit | None:
@@ -115,10 +121,10 @@ def _by_handler(frame: FrameType, loop: Loop, line: int) -> Exit | None:
     return None
 
 
-def _asking(frame: FrameType) -> tuple[int, int]:
-    """Return the offset of the ``FOR_ITER`` that the frame is about to run, after its prefixes, and its slot."""
-    flow = flow_of(frame.f_code)
-    offset = next(each.offset for each in flow.instructions[flow.index(frame.f_lasti) :] if each.opname == "FOR_ITER")
+@functools.lru_cache(maxsize=64)
+def _asking(flow: Flow, at: int) -> tuple[int, int]:
+    """Return the offset of the ``FOR_ITER`` that runs next, after its prefixes, and its slot."""
+    offset = next(each.offset for each in flow.instructions[flow.index(at) :] if each.opname == "FOR_ITER")
     return offset, flow.iterators(offset)[-1]
 
 
@@ -172,7 +178,7 @@ def at_header(frame: FrameType, loop: Loop) -> Iterator[None]:
     if loop.target is None:
         yield
         return
-    offset, slot = _asking(frame)
+    offset, slot = _asking(flow_of(frame.f_code), frame.f_lasti)
     if not _ranges(fresh := frames.on_stack(frame, slot)):
         frames.put_on_stack(frame, slot, iter(()))
     with frames.shown_at(frame, offset, {}):

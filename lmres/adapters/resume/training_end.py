@@ -12,9 +12,9 @@ from types import FrameType
 
 from lmres.adapters.resume.checkpointer import Checkpointer
 from lmres.adapters.resume.contents import ProgramContents
-from lmres.adapters.resume.ending import Exit
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.handlers import HandlerChanges
+from lmres.adapters.resume.loop_end import Exit
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.signals import Signals
 
