@@ -29,13 +29,17 @@ KEPT_OUTPUTS = (str(PROGRAMS / "kept_outputs.py"),)
 OVERDUE = "a fault would cost more than 5 s of work"
 
 
-def test_multiples_of_keep_every_are_written_exactly_whatever_the_interval(tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", ["restart", "quorum"])
+def test_multiples_of_keep_every_are_written_exactly_whatever_the_interval(tmp_path: Path, mode: str) -> None:
     files, env = tmp_path / "files", {"STEPS": "60", "STEP_S": "0.03"}
-    policy = f"checkpoint: {{interval_steps: 4, durable: {{directory: {files}, keep: 1, keep_every: 11}}}}\n"
+    policy = (
+        f"mode: {mode}\ncheckpoint: {{interval_steps: 4, durable: {{directory: {files}, keep: 1, keep_every: 11}}}}\n"
+    )
     with cluster(tmp_path, nnodes="2:2", policy=policy, program=KEPT_OUTPUTS, env=env, run_id="kept") as made:
         assert [node.wait_exit() for node in made.form("a", "b")] == [0, 0]
-    written = {(copy.step, copy.rank) for copy in scan(files, "kept").images if copy.step < 55}
-    assert written == {(step, rank) for step in (11, 22, 33, 44) for rank in (0, 1)}
+    run_id, ranks = ("kept", (0, 1)) if mode == "restart" else ("kept.0", (0,))
+    written = {(copy.step, copy.rank) for copy in scan(files, run_id).images if copy.step < 55}
+    assert written == {(step, rank) for step in (11, 22, 33, 44) for rank in ranks}
 
 
 def test_a_capture_that_needs_more_memory_is_made_before_the_next_interval(tmp_path: Path) -> None:
