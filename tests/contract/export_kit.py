@@ -21,6 +21,7 @@ from lmres.cli.main import main
 from lmres.gemini.files.write import write_image
 from lmres.gemini.memory import digest_of
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, StatePart
+from lmres.system.linux import memfd_create
 
 
 class Net(nn.Module):
@@ -70,7 +71,7 @@ def save(directory: Path, state: State, *, rank: int = 0, ranks: int = 1, run: s
     usual = {"step": 5, "origin": 1, "history": 1, "has": PART_NAMES, "finite": True, "trust": "unverified"}
     copy = Copy(rank=rank, place="durable", topology=f"{ranks} ranks", **parts, **usual | fields)
     with contextlib.ExitStack() as opened:
-        files = {name: opened.enter_context(os.fdopen(os.memfd_create(name), "wb")) for name in data}
+        files = {name: opened.enter_context(os.fdopen(memfd_create(name), "wb")) for name in data}
         for name, file in files.items():
             file.write(data[name])
             file.flush()

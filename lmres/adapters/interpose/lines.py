@@ -8,8 +8,9 @@ goes first, and the lines are then not followed.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from threading import get_ident
 from types import CodeType, FrameType
@@ -22,6 +23,31 @@ RETURNS = 0
 SUSPENDS = CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR
 _TOOLS = (4, 3)
 """The ids that Python reserves for no kind of tool."""
+
+
+def _take_tool() -> int | None:
+    monitoring: Any = vars(sys).get("monitoring")
+    for tool in _TOOLS if monitoring else ():
+        if monitoring.get_tool(tool) is None:
+            monitoring.use_tool_id(tool, "lmres")
+            return tool
+    return None
+
+
+@contextlib.contextmanager
+def instructions_kept() -> Iterator[None]:
+    """Let a trace function that is set in here keep the events of instructions when a profile function joins it.
+
+    Since Python 3.12, code forgets who traces its instructions when a second tool first shares an event with the first.
+    So one does that from the start. It has no callback, and its event is rare.
+    """
+    with contextlib.ExitStack() as stack:
+        if (tool := _take_tool()) is not None:
+            monitoring = vars(sys)["monitoring"]
+            stack.callback(monitoring.free_tool_id, tool)
+            stack.callback(monitoring.set_events, tool, 0)
+            monitoring.set_events(tool, monitoring.events.STOP_ITERATION)
+        yield
 
 
 class _Monitored:
@@ -38,10 +64,9 @@ class _Monitored:
             return
         self.stop()
         if self._tool is None:
-            self._tool = next((tool for tool in _TOOLS if monitoring.get_tool(tool) is None), None)
+            self._tool = _take_tool()
             if self._tool is None:
                 return
-            monitoring.use_tool_id(self._tool, "lmres")
             monitoring.register_callback(self._tool, monitoring.events.LINE, self._at_line)
             monitoring.register_callback(self._tool, monitoring.events.PY_RETURN, self._at_return)
         self._code = frame.f_code

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import Any, Protocol
 
+from lmres.adapters.interpose.lines import instructions_kept
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume import loop_end
 from lmres.adapters.resume.fence import Fence
@@ -53,6 +54,7 @@ class Seeker:
         self._before: Any = None
         self._is_on = self._has_begun = False
         self._traced: dict[int, int] = {}
+        self._while_on = contextlib.ExitStack()
         for traced in (Seeker._on_call, _Follower.__call__):
             untraced(traced.__code__, all_below=True)
 
@@ -66,6 +68,7 @@ class Seeker:
 
     def start(self) -> None:
         self._before, self._is_on = sys.gettrace(), True
+        self._while_on.enter_context(instructions_kept())
         sys._getframe().f_trace_opcodes = True  # Python 3.12 traces no instructions unless a frame has asked before
         frame = sys._getframe().f_back
         while frame is not None:
@@ -78,6 +81,7 @@ class Seeker:
         if self._is_on:
             self._is_on = False
             sys.settrace(self._before)
+            self._while_on.close()
         self._untrace_frames()
 
     @staticmethod
