@@ -17,6 +17,10 @@ TESTS = (
     "contract/test_resizing.py::test_fsdp2_from_4_ranks_to_3_and_back_with_failures_between",
     "contract/test_export_groups.py",
     "contract/test_exits.py",
+    *(
+        f"corpus/test_failing.py::test_a_killed_program_ends_like_a_clean_run[{row}]"
+        for row in ("small/cycle x2", "small/averages x2", "effects/bucket buffer")
+    ),
     "e2e/test_signals.py::test_a_handler_that_ends_the_loop_is_no_success[all]",
     "e2e/test_state.py::test_a_worker_then_a_node_killed_at_random[0]",
     "e2e/test_quorum.py::test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back",

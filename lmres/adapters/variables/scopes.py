@@ -91,7 +91,10 @@ class Scope:
 
 
 def scope_of(frame: FrameType) -> Scope:
-    return Scope(frame, None if frame.f_code.co_flags & CO_OPTIMIZED else frame.f_locals)
+    if frame.f_code.co_flags & CO_OPTIMIZED:
+        return Scope(frame)
+    names = frame.f_locals  # in Python 3.12 only a copy, once a module with a comprehension has been traced
+    return Scope(frame, frame.f_globals if frame.f_code.co_name == "<module>" and "__name__" in names else names)
 
 
 def scopes(frame: FrameType | None, *, of_set_up: bool = False) -> dict[str, Scope]:
