@@ -73,10 +73,17 @@ class Changes:
             return "process"
         return "loaded" if self.before_load is not None else "setting"
 
-    def other_data(self, found: Iterable[Difference], job_began_s: float) -> list[Difference]:
-        """Return the differences that show other data: its values, or another path that was there before the job."""
+    def other_data(
+        self, found: Collection[Difference], job_began_s: float, parameters: Iterable[str]
+    ) -> list[Difference]:
+        """Return the differences that show other data: its values, or another path that was there before the job.
+        A variable with entries named like ``parameters`` holds a checkpoint, and no data."""
+        keys = tuple(f"{name.removeprefix('module.')}']" for name in parameters if self.before_load is not None)
+        checkpoints = {each.path.partition("[")[0] for each in found if each.path.endswith(keys)}
 
         def is_data(each: Difference) -> bool:
+            if each.path.removeprefix("the length of ").partition("[")[0] in checkpoints:
+                return False
             if isinstance(each.then, Description) and isinstance(each.now, Description):
                 is_array = each.then.startswith(("a tensor", "an array"))
                 return is_array or (each.is_own and each.then == each.now)

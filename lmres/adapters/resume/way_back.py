@@ -291,7 +291,8 @@ class WayBack:
         settings, step = self._settings, self._captured.step
         if not settings.is_new_job or self._resharding is not None:  # which says what changes
             return
-        data = changes.other_data(writer.at_set_up, settings.job_began_s)
+        parameters = (name for root in self._engine.objects.roots for name, _ in root.named_parameters())
+        data = changes.other_data(writer.at_set_up, settings.job_began_s, parameters)
         if data and ranks.decides():
             say(f"lmres: this job has other data than the one that has made step {step}: {sentence(data)}")
         if settings.is_finished and (data or writer.has_new_settings) and self._engine.ending is not None:

@@ -114,3 +114,12 @@ def test_what_the_loop_has_set_in_its_process_is_carried_without_secrets(monkeyp
 def test_the_programs_counters_tell_whether_its_checkpoint_is_newer(counters: list[Any], step: int | None) -> None:
     found = [Difference("x", then, now, first, is_settled=False) for first, then, now in counters]
     assert step_of_counters(found, 10) == step
+
+
+def test_a_loaded_checkpoint_is_no_data() -> None:
+    paths = ["saved['model']['module.0.weight']", "saved['optimizer']['state'][0]['exp_avg']", "rows['train']"]
+    found = [
+        Difference(path, Description("a tensor with hash 1"), Description("a tensor with hash 2")) for path in paths
+    ]
+    changes = Changes(then={}, now={}, before_load=set(), is_new_job=True)
+    assert [each.path for each in changes.other_data(found, 0.0, ["0.weight"])] == ["rows['train']"]
