@@ -44,6 +44,7 @@ def newest(folder: Path, capsys) -> dict:
 def test_a_finished_run_is_in_files_and_later_jobs_know_it(tmp_path: Path, mode: str, capsys) -> None:
     with job(tmp_path, "first", "--after", "saves", mode=mode) as first:
         assert codes(first) == [0, 0], first.logs()
+        assert mentions(first.cluster.nodes["a"].log, "has succeeded", f"step {LAST}")
     assert newest(tmp_path / "files", capsys).items() >= {"step": LAST, "finished": True}.items()
     out = tmp_path / "final.safetensors"
     assert main(["checkpoints", "export", str(tmp_path / "files"), "--to", str(out)]) == 0

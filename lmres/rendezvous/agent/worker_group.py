@@ -463,6 +463,8 @@ class WorkerGroup:
     def _signalled(self, worker: WorkerProcess, name: str, *, is_held: bool) -> None:
         if self._stopping or worker.place.generation != self.generation:
             return
+        if name != worker.reported.signal and name.startswith("SIG"):
+            log.info("rank %d has received %s", worker.place.rank, name)
         worker.reported.signal = name
         if is_held:
             me, number = self._context.me, self.signalled.number + 1 if self.signalled is not None else 1

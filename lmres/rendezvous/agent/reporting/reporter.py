@@ -154,7 +154,8 @@ class AgentReporter:
         self._end_reported = True
         outcome = "succeeded" if end.exit_code == 0 else "failed"
         self._events.emit("run_finished", self._agent.view.generation, outcome=outcome, reason=end.reason)
-        if end.exit_code == 0 and self._context.is_replica:  # it says which replicas were missing
+        has_news = self._context.is_replica or self._context.policy.checkpoint.durable.directory is not None
+        if end.exit_code == 0 and has_news:  # which replicas were missing, and which step is in files
             log.info("the run has succeeded: %s", end.reason)
 
     def worker_note(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
