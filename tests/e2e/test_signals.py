@@ -95,13 +95,24 @@ def test_a_signal_that_is_only_for_the_program_changes_nothing(tmp_path: Path) -
         assert run.generation() == 1 and steps(run) == list(range(1, STEPS + 1))
 
 
-@pytest.mark.parametrize("way", ["property", "number", "tensor", "unheeded"])
+@pytest.mark.parametrize("way", ["property", "number", "tensor", "limit", "unheeded"])
 def test_a_flag_that_follows_from_a_signal_is_not_captured(tmp_path: Path, way: str) -> None:
     with running(tmp_path, "late_stop.py", way, env={"STEP_S": "0.25"}) as run:
         run.cluster.form("a", "b")
         run.wait_step(1)
-        os.kill(run.cluster.active(1)[1].worker_pids(1)[0], signal.SIGTERM)
-        run.assert_bitwise()
-        assert "handles SIGTERM" in run.logs()
         has_stopped = way != "unheeded"
+        for slot in (1,) if has_stopped else (0, 1):
+            os.kill(run.cluster.active(1)[slot].worker_pids(1)[0], signal.SIGTERM)
+        run.assert_bitwise()
+        assert "handles SIGTERM" in run.logs() and "rank 1 has received SIGTERM" in run.logs()
         assert ("can end the loop" in run.logs(), run.generation()) == (has_stopped, 1 + has_stopped), run.logs()
+
+
+@pytest.mark.parametrize("way", ["limit", "inner"])
+def test_a_replica_that_stops_for_the_signal_of_another_has_not_finished(tmp_path: Path, way: str) -> None:
+    with running(tmp_path, "late_stop.py", way, policy="mode: quorum\n", env={"STEP_S": "0.25"}) as run:
+        nodes = run.cluster.form("a", "b")
+        run.wait_step(1)
+        os.kill(run.cluster.active(1)[1].worker_pids(1)[0], signal.SIGTERM)
+        assert [node.wait_exit() for node in nodes] == [0, 0] and "handles SIGTERM" in run.logs()
+        assert set(steps(run)) == set(range(1, STEPS + 1)), run.logs()

@@ -4,7 +4,7 @@ A state with such a flag would end the next process early, and without a signal 
 value cannot be put in its place, since the flag may have changed for a good reason. So no such state is captured.
 
 A *flag* is a truth value that a condition reads which ends a running loop, directly or through one function. It is
-known by its name.
+known by its name. A *limit* is an integer in such a condition that no loop counts. It has changed if it is lower.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from lmres.adapters.variables.nodes import Kind, is_node
 from lmres.adapters.variables.scopes import stack
 from lmres.adapters.variables.walk import Walk
 
+Key = tuple[str, str]
+"""The class or function that holds a variable, and its name."""
 _EXITS = frozenset({"exit", "_exit", "quit", "SystemExit"})
 
 
@@ -36,21 +38,30 @@ class ExitFlags:
         self._names.update(*(code.co_names for code in [*_codes(self._names, owners), *called]))
         self._numbers = _names(each for test in tests for each in _deciding(test))
         """A number is a flag only where it decides alone. Elsewhere it is a count."""
-        self._before = self._read(found)
+        nodes = [node for loop in loops for node in ast.walk(loop)]
+        counts = _names(node.target for node in nodes if isinstance(node, (ast.AugAssign, ast.For)))
+        self._limits = _names(tests) - counts
+        self._before, self._lowest = self._read(found)
 
     def changed(self, found: Walk) -> str:
         """Return the name of a flag that has a value which it did not have before, "" if there is none."""
-        now = self._read(found).items()
-        return next((key[1] for key, values in now if values - self._before.get(key, {False})), "")
+        flags, limits = self._read(found)
+        changed = [key for key, values in flags.items() if values - self._before.get(key, {False})]
+        changed += [key for key, limit in limits.items() if limit < self._lowest.get(key, limit)]
+        return changed[0][1] if changed else ""
 
-    def _read(self, found: Walk) -> dict[tuple[str, str], set[bool]]:
-        """Return the truth values by class or function, and name."""
-        flags: dict[tuple[str, str], set[bool]] = {}
+    def _read(self, found: Walk) -> tuple[dict[Key, set[bool]], dict[Key, int]]:
+        """Return the values of the flags, and the lowest value of each limit."""
+        flags: dict[Key, set[bool]] = {}
+        limits: dict[Key, int] = {}
         for node in found.graph[1:]:
             for name, part in [*zip(node.names, node.values, strict=True), *zip(node.keys or (), node.items)]:  # noqa: B905
                 if type(name) is str and name in self._names:
-                    flags.setdefault((node.label, name), set()).update(_truths(part, found, name in self._numbers))
-        return flags
+                    key = node.label, name
+                    flags.setdefault(key, set()).update(_truths(part, found, name in self._numbers))
+                    if type(part) is int and name in self._limits:
+                        limits[key] = min(part, limits.get(key, part))
+        return flags, limits
 
 
 def _truths(part: Any, found: Walk, may_be_number: bool) -> Iterator[bool]:

@@ -2,7 +2,7 @@
 
 A loop that ends after a signal has been interrupted, and nothing more is captured. Only one that has used up its count
 is complete all the same. But a handler may change the limit of a ``while``, or end each inner loop at once. Where that
-is possible, no change by a handler may be left.
+is possible, no change by a handler may be left. A rank that got no signal itself cannot see the handler's changes.
 """
 
 from __future__ import annotations
@@ -46,8 +46,9 @@ class TrainingEnd:
         engine, checkpointer, signals = self._engine, self._checkpointer, self._signals
         step, is_idle = engine.steps, engine.steps == engine.started_at
         if signals is not None and ((flag := self._handlers.changed_flag(frame)) or signals.is_interrupted):
-            may_be_cut = not found.iterators or engine.loops.may_cut_rounds()
-            if not found.is_counted or (may_be_cut and (flag or self._handlers.has_changes(frame))):
+            has_changes, may_cut_rounds = bool(flag) or self._handlers.has_changes(frame), engine.loops.may_cut_rounds()
+            is_cut = (has_changes or not signals.has_own) if may_cut_rounds else has_changes and not found.iterators
+            if is_cut or not found.is_counted:
                 if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
                     checkpointer.before_step([step])
                 signals.report_interruption()

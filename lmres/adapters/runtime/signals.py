@@ -95,6 +95,11 @@ class Signals:
         return bool(self._got) or self._word(DELIVERY_AT) != self._cleared_word or self._is_stopped
 
     @property
+    def has_own(self) -> bool:
+        """Whether this program has got a signal itself."""
+        return bool(self._got)
+
+    @property
     def _is_stopped(self) -> bool:
         return bool(self._word(STOPPED_AT))
 

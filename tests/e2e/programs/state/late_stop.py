@@ -1,4 +1,4 @@
-"""A program that remembers a signal in a way of its own, and stops at the end of the epoch."""
+"""A program that remembers a signal in a way of its own, and stops some steps later."""
 
 import os
 import signal
@@ -27,7 +27,10 @@ class Control:
 
 def on_signal(number, frame):
     os.write(1, f"rank {os.environ['RANK']} handles {signal.Signals(number).name}\n".encode())
-    on_device.fill_(1) if WAY == "tensor" else signalled.set()
+    if WAY == "tensor":
+        on_device.fill_(1)
+    elif WAY != "unheeded":
+        signalled.set()
 
 
 def on_any_rank(flag):
@@ -46,9 +49,12 @@ def main():
     parallel = DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(parallel.parameters(), lr=1e-2)
     step, control, state, is_warm = 0, Control(), {"leaving": 0}, False
-    for epoch in range(3):
+    epoch, epochs = 0, 3
+    while epoch < epochs:
         sampler.set_epoch(epoch)
         for x, y in loader:
+            if WAY == "inner" and on_any_rank(signalled.is_set()):
+                break
             loss = F.cross_entropy(parallel(x), y)
             loss.backward()
             optimizer.step()
@@ -60,6 +66,9 @@ def main():
                 control.goes_on = False
             elif WAY == "number":
                 state["leaving"] += on_any_rank(signalled.is_set())
+            elif WAY == "limit" and on_any_rank(signalled.is_set()):
+                epochs = epoch + 1
+        epoch += 1
         if control.is_done or state["leaving"] > 0 or on_any_rank(on_device):
             break
     finish(model, optimizer, step, is_warm, loss.item())
