@@ -63,6 +63,21 @@ def capture_again(worker: WorkerVault, step: int) -> None:
     until(once, f"step {step} is captured")
 
 
+def test_a_message_between_the_end_of_a_connection_and_its_notice_only_costs_the_capture(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.assign(1, 0)
+    worker = training(node)
+    closed, disconnect, may_notice = threading.Event(), worker._disconnect, threading.Event()
+    monkeypatch.setattr(worker, "_disconnect", lambda why: (closed.set(), may_notice.wait(BOUND_S), disconnect(why)))
+    kill(node)
+    assert closed.wait(BOUND_S)
+    with pytest.raises(VaultAway):
+        worker.insist(1)
+    may_notice.set()
+    worker.close()
+
+
 def test_a_worker_continues_with_the_next_vault_and_a_complete_log(node: Node) -> None:
     node.assign(1, 0)
     worker = training(node)

@@ -338,7 +338,8 @@ class WorkerVault:
     def _send(self, message: messages.Message) -> None:
         with self._changed:
             self._check()
-            assert self._connection is not None
+            if self._connection is None:  # the thread has closed it, and has not said why yet
+                raise VaultAway("the vault is gone")
             try:
                 self._connection.send(message)
             except VaultAway as error:
