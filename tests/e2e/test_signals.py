@@ -108,6 +108,16 @@ def test_a_flag_that_follows_from_a_signal_is_not_captured(tmp_path: Path, way: 
         assert ("can end the loop" in run.logs(), run.generation()) == (has_stopped, 1 + has_stopped), run.logs()
 
 
+def test_variables_that_change_by_chance_after_a_signal_do_not_end_the_captures(tmp_path: Path) -> None:
+    with running(tmp_path, "guarded.py", env={"STEP_S": "0.04", "HOLD_AT": "175"}) as run:
+        node, _ = run.cluster.form("a", "b")
+        run.wait_held()
+        os.kill(node.worker_pids(1)[0], signal.SIGKILL)
+        run.assert_bitwise()
+        assert "'is_warm' has changed" in node.log and "'score' has changed" not in node.log
+        assert node.wait_event("plan_committed", to_generation=2)["recovery_step"] > 100
+
+
 @pytest.mark.parametrize("way", ["limit", "inner"])
 def test_a_replica_that_stops_for_the_signal_of_another_has_not_finished(tmp_path: Path, way: str) -> None:
     with running(tmp_path, "late_stop.py", way, policy="mode: quorum\n", env={"STEP_S": "0.25"}) as run:

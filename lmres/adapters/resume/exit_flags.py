@@ -33,9 +33,10 @@ class ExitFlags:
         loops = [loop.statement.node for each in running for loop in function_of(each).running(each)]
         tests = [node.test for loop in loops for node in _ends(loop)]
         owners = [*(each.f_globals for each in running), *_namespaces(found)]
-        self._names = _names(tests)
-        called = (code for code in _codes(_names(loops), owners) if _EXITS.intersection(code.co_names))
-        self._names.update(*(code.co_names for code in [*_codes(self._names, owners), *called]))
+        called = [code for code in _codes(_names(loops), owners) if _EXITS.intersection(code.co_names)]
+        self._names = _read_by(tests, owners).union(*(code.co_names for code in called))
+        inner = [node.test for loop in loops[-1:] for node in _ends(loop)]
+        self._of_each_step = _read_by(inner, owners) - _read_by([test for test in tests if test not in inner], owners)
         self._numbers = _names(each for test in tests for each in _deciding(test))
         """A number is a flag only where it decides alone. Elsewhere it is a count."""
         nodes = [node for loop in loops for node in ast.walk(loop)]
@@ -43,10 +44,14 @@ class ExitFlags:
         self._limits = _names(tests) - counts
         self._before, self._lowest = self._read(found)
 
+    def pass_innermost(self) -> None:
+        """Forget the flags that only the innermost loop reads: it has had its time to end by them."""
+        self._names -= self._of_each_step
+
     def changed(self, found: Walk) -> str:
         """Return the name of a flag that has a value which it did not have before, "" if there is none."""
         flags, limits = self._read(found)
-        changed = [key for key, values in flags.items() if values - self._before.get(key, {False})]
+        changed = [key for key, values in flags.items() if values - (self._before.get(key) or {False})]
         changed += [key for key, limit in limits.items() if limit < self._lowest.get(key, limit)]
         return changed[0][1] if changed else ""
 
@@ -70,7 +75,8 @@ def _truths(part: Any, found: Walk, may_be_number: bool) -> Iterator[bool]:
     elif is_node(part):
         node, value = found.graph[part[0]], found.objects[part[0]]
         if node.kind is Kind.TENSOR and value.numel() == 1 and not value.is_meta:
-            yield bool(value.item())
+            if (number := value.item()).real % 1 == 0 or may_be_number:  # a loss is no flag
+                yield bool(number)
         elif node.label == "builtins:list":
             yield from (each for each in node.items if type(each) is bool)
 
@@ -83,8 +89,10 @@ def _ends(loop: ast.AST) -> Iterator[ast.If | ast.While]:
 
 
 def _deciding(test: ast.expr) -> Iterator[ast.expr]:
-    """Yield ``x`` for the conditions ``x``, ``x > 0``, ``x == 1``, ``x is not None`` and ``x or y``."""
+    """Yield ``x`` for the conditions ``x``, ``x.item()``, ``x > 0``, ``x == 1``, ``x is not None`` and ``x or y``."""
     match test:
+        case ast.Call(func=ast.Attribute(value=value, attr="item")):
+            yield from _deciding(value)
         case ast.BoolOp(op=ast.Or(), values=values):
             yield from (each for value in values for each in _deciding(value))
         case ast.Compare(left=left, comparators=[ast.Constant(value=0 | None)]):
@@ -102,6 +110,12 @@ def _name(node: ast.AST) -> Any:
 
 def _names(trees: Iterable[ast.AST]) -> set[str]:
     return {name for tree in trees for node in ast.walk(tree) if type(name := _name(node)) is str}
+
+
+def _read_by(tests: list[ast.expr], owners: list[Any]) -> set[str]:
+    """Return the names in these conditions, and in the functions that they name."""
+    names = _names(tests)
+    return names.union(*(code.co_names for code in _codes(names, owners)))
 
 
 def _namespaces(found: Walk) -> list[Any]:

@@ -58,9 +58,11 @@ class HandlerChanges:
         if self._flags is None or (found := self._walk(frame)) is None:
             return ""
         self.hide(found)
-        name: str = self._engine.tried(_UNREADABLE, self._flags.changed, found) or ""
         may_come = any(type(new) is bool for changes in self._changes.values() for _, new in changes.values())
-        if not (name or may_come) and self._engine.steps > self._signalled_at + FORGOTTEN_AFTER:
+        if is_over := not may_come and self._engine.steps > self._signalled_at + FORGOTTEN_AFTER:
+            self._flags.pass_innermost()
+        name: str = self._engine.tried(_UNREADABLE, self._flags.changed, found) or ""
+        if is_over and not name:
             self._flags = None
         return name
 
@@ -69,7 +71,7 @@ class HandlerChanges:
         why = (name := self.changed_flag(frame)) and f"'{name}' has changed after a signal, and can end the loop"
         if why and why != self._told:
             self._told = why
-            say(f"lmres: {why}. No step from {self._engine.steps} on is captured until it has its earlier value")
+            say(f"lmres: {why}. No step from {self._engine.steps} on is captured while it may still do so")
         return why
 
     def run_handler(self, call: Callable[[], object], frame: FrameType | None) -> None:
