@@ -333,11 +333,15 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
     is_last = has_result or not absent or epoch is None or epoch.is_last
     if not ended or len(ended) + len(absent) < len(views) or not is_last:
         return None
-    is_fixed = run.quorum.world == "fixed"
+    is_fixed, causes = run.quorum.world == "fixed", {n: _head(views[n]).cause for n in late}
+    last = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
+    for n, cause in causes.items():
+        if has_result and cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= last:
+            why = f"the others have ended the program where replica {n} went on: {cause.detail}"
+            return _fail(run, head, why, ExitCode.NO_PROGRESS)
     if has_result and is_fixed and run.whole.checkpointing.enabled:
         if absent == [0] and len(candidates(views[0])) >= run.quorum.replica_nodes:
             return None
-        causes = {n: _head(views[n]).cause for n in late}
         owing = [n for n, cause in causes.items() if n == 0 or (cause and _has_work_left(cause))]
         if owing and all(map(is_complete, views)):
             why = f"replica {some_names(owing)} came back too late for the end of the program, so all repeat it"
@@ -352,7 +356,8 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
             f"; replica {some_names(left_out)} was not there at the end, so what only its ranks do then is not done"
         )
         if 0 in left_out:
-            return _without_rank_0(run, head, reason)
+            why = f"{reason}. It has rank 0, so the job must be started again"
+            return _fail(run, head, why, ExitCode.INFRASTRUCTURE_LOST)
     files = {n: final_files(run.of(n), _head(views[n])) for n in ended if n not in late or not has_result}
     if waits := [each for each in files.values() if isinstance(each, Wait)]:
         frozen = Wait(reason="", freeze=True)
@@ -368,10 +373,9 @@ def _has_work_left(cause: Cause) -> bool:
     return cause.exit_status == 0 or not fallback.is_from_outside(cause)
 
 
-def _without_rank_0(run: _Run, head: Plan, reason: str) -> Decisions:
-    """End a run that has trained to its end without the rank that usually saves the results."""
-    reason += ". It has rank 0, so the job must be started again"
-    end = preemption.Shutdown(reason=reason, whole=True, exit_code=ExitCode.INFRASTRUCTURE_LOST, sets_aside=True)
+def _fail(run: _Run, head: Plan, reason: str, code: ExitCode) -> Decisions:
+    """End a run that is no success although its workers have ended with 0. Its state goes to files."""
+    end = preemption.Shutdown(reason=reason, whole=True, exit_code=code, sets_aside=True)
     return _together(run, _last_parts(run, head, end))
 
 
