@@ -116,14 +116,14 @@ def test_the_last_finite_state_is_in_files(tmp_path: Path) -> None:
         assert any("step 9" in event["reason"] for event in run.cluster.all_events("protection_off")), run.logs()
 
 
-def test_a_state_that_a_smaller_group_gives_up_serves_a_later_job(tmp_path: Path) -> None:
+def test_a_state_that_does_not_fit_a_smaller_group_serves_a_later_job(tmp_path: Path) -> None:
     """The workers find that they can not reshard it, when the vaults have already entered the smaller group."""
     policy, program = "recovery: {on_no_standby: shrink}\n", ("resized.py", "zero", "--steps=20")
     with running(tmp_path / "first", *program, nnodes="2:2", policy=policy, run_id=RUN) as run:
         a, b = run.cluster.form("a", "b")
         run.wait_steps(6)
         b.kill_node()
-        assert a.wait_exit() == 0, run.logs()
+        assert a.wait_exit() == 75 and "ZeroRedundancyOptimizer" in a.log, run.logs()
         (event,) = a.events("checkpoint_set_aside")
         assert (event["ranks"], event["problem"]) == ([0, 1], "")
         assert event["directory"] in a.log

@@ -54,21 +54,6 @@ def test_fsdp2_shrinks_with_its_state_and_grows_again(tmp_path: Path) -> None:
         assert (status["world_size"], status["advice"]) == (3, "")
 
 
-def test_zero_gives_up_its_state_once_and_does_not_grow(tmp_path: Path) -> None:
-    settings = {"nnodes": "2:3", "policy": POLICY, "max_restarts": 0, "env": {"HOLD_AT": "6"}}
-    with running(tmp_path, "resized.py", "zero", *LONG, **settings) as run:
-        a = shrink(run, "a", "b")
-        plan = a.wait_event("plan_committed", generation=3)
-        assert (plan["recovery_step"], plan["charged"]) == (0, []) and "ZeroRedundancyOptimizer" in plan["reason"]
-        aside = a.wait_event("checkpoint_set_aside")
-        assert (aside["ranks"], aside["problem"]) == ([0, 1], "")
-        run.cluster.start("c").wait_event("agent_joined")
-        a.wait_event("checkpoint_captured", generation=3)
-        run.wait_step(run.steps() + 60)  # longer than the wait of a standby
-        assert "resharded" in json.loads(lmres(run.cluster, "status", "--json"))["advice"]
-        assert run.generation() == 3
-
-
 def test_a_newcomer_that_can_not_run_the_program_costs_no_step(tmp_path: Path) -> None:
     settings = {"nnodes": "2:3", "policy": POLICY, "max_restarts": 0, "env": {"HOLD_AT": "6"}}
     with running(tmp_path, "resized.py", "ddp", *LONG, **settings) as run:

@@ -322,7 +322,8 @@ def test_a_replica_that_dies_after_the_others_have_ended_does_not_train_alone(tm
         assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
         assert run.notes(0)[-1]["digest"] == run.notes(1)[-1]["digest"]
         assert (notes / f"{slot} has saved").exists() == (slot == 0)
-        assert len({note["pid"] for note in run.notes(1 - slot)}) == 2 - slot
+        assert sum(node.log.count(f"rank {1 - slot} begins") for node in run.agents.nodes.values()) == 2 - slot
+        assert {note["pid"] for note in run.notes(1 - slot)} == {other}, "no step is made again"
         assert ("replica 1 was not there" in run.holder(victim).events("run_finished")[0]["reason"]) == (slot == 1)
 
 

@@ -23,10 +23,12 @@ import torch
 def main():
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    for step in range(2):
+    for step in range(3):
         model(torch.ones(1, 2)).sum().backward()
+        if step == 2:
+            last_step(os.environ["LMRES_GENERATION"], os.environ["RANK"])
         optimizer.step()
-    generation, rank = os.environ["LMRES_GENERATION"], os.environ["RANK"]
+def last_step(generation, rank):
     print(f"generation {generation} rank {rank}", file=sys.stderr, flush=True)
     if generation == "1":
         while not os.path.exists(os.environ["GO"]):

@@ -24,7 +24,6 @@ for step in range(1, int(os.environ["STEPS"]) + 1):
             outputs = model.module(torch.randn(50_000, 64))
         if os.environ.get("NO_MEMORY"):
             WorkerVault.poll_grant = lambda *_: None
-dist.barrier()
-if os.environ.get("FAILS") and os.environ["LMRES_GENERATION"] == "1" and dist.get_rank() == 1:
-    raise ValueError(f"failed with {len(outputs)} outputs")
+    if step == 199 and os.environ.get("FAILS") and os.environ["LMRES_GENERATION"] == "1" and dist.get_rank() == 1:
+        raise ValueError(f"failed with {len(outputs)} outputs")
 dist.barrier()
