@@ -93,6 +93,17 @@ def test_when_all_repeat_the_end_a_drained_node_keeps_its_slot_without_a_standby
     assert rank_0_came_too_late().operator("drain", "c").commits().active_map() == {"0": "a", "1": "b", "2": "c"}
 
 
+def test_a_repeated_end_without_rank_0_is_no_success() -> None:
+    """No replica makes a step in it."""
+    story = rank_0_came_too_late()
+    story.commits()
+    for group in range(3):
+        story.of(group).forms()
+    story.goes("a").epoch(finished=(1, 2))
+    story.of(1).succeeds("b").holds("b", "0@9/3").of(2).succeeds("c").holds("c", "0@9/3")
+    assert story.commits().exit_code == 75
+
+
 def test_the_end_does_not_wait_for_a_node_that_replica_0_has_dismissed() -> None:
     """The host of the store stays although it is dismissed, and only the newest plan of the run had said so."""
     story = ReplicaStory(Quorum(), min_nodes=2, checkpointing=True)

@@ -328,7 +328,8 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
     views, epoch = group_views(run.view), run.view.get(Epoch)
     ended = [n for n, own in enumerate(views) if have_all(own, Done)]
     absent = [n for n, own in enumerate(views) if n not in ended and not is_complete(own)]
-    late = [n for n in ended if not have_all(views[n], Stepped)]
+    finished = epoch.finished if epoch is not None else ()  # from the final state, no step is left to make
+    late = [n for n in ended if not have_all(views[n], Stepped) and n not in finished]
     has_result = len(late) < len(ended)
     is_last = has_result or not absent or epoch is None or epoch.is_last
     if not ended or len(ended) + len(absent) < len(views) or not is_last:
