@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 from lmres.cli.main import main
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import Run, clean_end, ends, running
+from tests.e2e.test_reports import incidents_in_files
 from tests.e2e.test_signals import steps
 from tests.messages import mentions
 
@@ -77,6 +78,13 @@ def test_a_failure_after_the_last_step_costs_no_step(tmp_path: Path, mode: str, 
     with job(tmp_path, "mended", mode=mode) as run:
         assert codes(run) == [0, 0] and steps(run) == [], run.logs()
         assert mode == "quorum" or ends(run.folder) == clean_end(("endings.py",), 2)
+
+
+def test_an_end_that_works_the_second_time_is_a_recovery(tmp_path: Path) -> None:
+    with job(tmp_path, "run", "--after", "raises once") as run:
+        assert codes(run) == [0, 0] and steps(run) == list(range(1, LAST + 1)), run.logs()
+        assert ends(run.folder) == clean_end(("endings.py",), 2)
+        assert incidents_in_files(run.cluster) == [("recovered", "state", 0)]
 
 
 @pytest.mark.parametrize(("own", "lost"), [("dcp", "worker"), ("dcp", "node"), ("file", "worker"), ("folder", "node")])

@@ -119,6 +119,10 @@ class Attempt:
         elif kind == "began" and (self.made or self._begins_again):
             self._lower("own_checkpoint" if message.get("loaded") is True else "start", step, reason or self._why)
 
+    def ended_without_step(self) -> None:
+        """Note that the restored workers have only run the part after the loop."""
+        self._lower("state", max(self.made, self.plan.recovery_step), "no step was left, so nothing was compared")
+
     def _lower(self, level: str, step: int, reason: str) -> None:
         said = self._said
         if said is None or depth(level) > depth(said.level):

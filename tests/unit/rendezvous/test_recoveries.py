@@ -39,6 +39,7 @@ class Agent:
         self.worker_group = SimpleNamespace(
             generation=number, started_ms=now_ms(), stopped_ms=None, step=0 if attached else None, has_failure=False
         )
+        self.worker_group.succeeded = 0
         self.page = SimpleNamespace(in_loop=False)
         worker = SimpleNamespace(
             training_pid=1, reported=SimpleNamespace(seeks=False), progress=SimpleNamespace(look=lambda _: self.page)

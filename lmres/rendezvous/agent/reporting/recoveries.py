@@ -1,7 +1,7 @@
 """Report how each recovery went on this node: its level, the steps that it lost, and the time of its phases.
 
-Nothing is reported before the workers have made a step, so an attempt that fails on its way back is never called a
-recovery. Only where steps can not be seen at all is the start of the workers reported, without a level.
+Nothing is reported before the workers have made a step or ended well, so an attempt that fails on its way back is never
+called a recovery. Only where steps can not be seen at all is the start of the workers reported, without a level.
 
 The control thread calls this after each round, and the monitor of the workers with each of their messages.
 """
@@ -155,7 +155,11 @@ class Recoveries:
                 self._is_in_loop, marks.set_up_ms = True, now_ms()
             self._is_blind = attempt.plan.from_generation > 0 and (not attempt.made or worker_group.step is None)
             is_late = self._is_blind and now_ms() - started_ms > FIRST_STEP_MS and not worker_group.has_failure
-            if marks.first_step_ms is not None or not self._context.attach or is_late:
+            has_ended = marks.restored_ms is not None and worker_group.succeeded == marks.generation
+            if has_ended and not attempt.stepped and attempt.plan.from_generation > 0:
+                attempt.ended_without_step()
+                self._complete(attempt, replace(marks, first_step_ms=marks.restored_ms))
+            elif marks.first_step_ms is not None or not self._context.attach or is_late:
                 self._complete(attempt, marks)
 
     def _report_level(self, attempt: Attempt) -> None:

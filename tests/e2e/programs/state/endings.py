@@ -20,7 +20,7 @@ options.add_argument("--epochs", type=int, default=3)
 options.add_argument("--handler", choices=["none", "flag", "exits", "counts"], default="none")
 options.add_argument("--workers", type=int, default=0)
 options.add_argument("--data", type=int, default=0)
-options.add_argument("--after", choices=["nothing", "raises", "saves"], default="nothing")
+options.add_argument("--after", choices=["nothing", "raises", "raises once", "saves"], default="nothing")
 options.add_argument("--own", choices=["none", "dcp", "file", "folder"], default="none")
 options.add_argument("--folder", type=Path)
 args = options.parse_args()
@@ -97,6 +97,9 @@ def main():
     os.write(1, f"rank {dist.get_rank()} is after the loop, at {step}\n".encode())
     if args.after == "raises":
         raise ConnectionError(f"the upload has failed at {time.time()}") if dist.get_rank() else OSError("disk full")
+    if args.after == "raises once" and dist.get_rank() == 0 and not (args.folder / "tried").exists():
+        (args.folder / "tried").touch()
+        raise ConnectionError("the upload has failed")
     if args.after == "saves" and dist.get_rank() == 0:
         torch.save(model.state_dict(), args.folder / "model.pt")
     finish(model, optimizer, step, loss.item())
