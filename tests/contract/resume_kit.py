@@ -407,7 +407,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         unsought=note("unsought"),
         loop_ended=note("loop_ended"),
         saves=lambda path: None,
-        loads=lambda path, is_new: None,
+        loads=lambda path, written_s: None,
         pause_at=lambda: 0,
     )
     settings = ResumeSettings(

@@ -84,3 +84,13 @@ def test_the_own_checkpoint_is_the_next_rung(tmp_path: Path) -> None:
         assert all(e["step"] == 10 and 1 <= e["steps_lost"] < 10 and e["reason"] for e in told), told
         aside = run.cluster.all_events("checkpoint_set_aside")
         assert {rank for e in aside if not e["problem"] and e["step"] > 10 for rank in e["ranks"]} == {0, 1}
+
+
+def test_a_cache_of_the_set_up_is_no_checkpoint(tmp_path: Path) -> None:
+    env = {"PLANT": "restore:raises", "HOLD_AT": "15"}
+    policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"
+    with running(tmp_path, "faulty.py", "--cache", "FOLDER/tokens.pt", nnodes="2:2", env=env, policy=policy) as run:
+        a, b = run.cluster.form("a", "b")
+        run.wait_held()
+        run.kill_worker(random.Random(1))
+        assert (a.wait_exit(), b.wait_exit()) == (75, 75) and "rather than train again from step 0" in a.log

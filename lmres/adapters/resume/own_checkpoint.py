@@ -57,10 +57,10 @@ class OwnCheckpoints:
             self._report.saves(path)
             return
         try:
-            is_new = os.stat(path).st_mtime >= self._job_began_s  # noqa: PTH116
+            written_s = os.stat(path).st_mtime  # noqa: PTH116
         except (OSError, ValueError):  # the program's own call says that
-            is_new = False
-        self._report.loads(path, is_new=is_new)
+            written_s = 0.0
+        self._report.loads(path, written_s if written_s >= self._job_began_s else 0.0)
 
     def _loading(self) -> None:
         if self._engine.phase == "setup" and self.before_load is None:

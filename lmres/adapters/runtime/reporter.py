@@ -71,9 +71,9 @@ class Reporter:
     def saves(self, path: str) -> None:
         self._send({"kind": "saves", "path": path})
 
-    def loads(self, path: str, *, is_new: bool) -> None:
-        """Report what the set-up begins to load. ``is_new``: it was written in this job."""
-        self._send({"kind": "loads", "path": path, "is_new": is_new})
+    def loads(self, path: str, written_s: float) -> None:
+        """Report what the set-up begins to load. ``written_s``: when this job wrote it, in Unix seconds; else 0."""
+        self._send({"kind": "loads", "path": path, "written_s": written_s})
 
     def nonfinite(self, step: int) -> None:
         """Report once that parameters are not finite: they do not recover by themselves."""

@@ -20,6 +20,8 @@ class OwnCheckpoints:
         self.facts: frozenset[OwnCheckpoint] = frozenset()
         self._context = context
         self._began_s = 0.0
+        self._first_step_s = 0.0
+        """What was written before it is no checkpoint, but a cache of the set-up."""
         self._has_moved_load = False
         """A set-up is tried only once without a checkpoint, or a wrong program would lose them all in turn."""
 
@@ -31,12 +33,15 @@ class OwnCheckpoints:
         match message.get("kind"), message.get("path"):
             case "saves", str(path):
                 worker.reported.saves.append(path)
-                self.facts |= {OwnCheckpoint(use="saved")}
+                self.facts |= {OwnCheckpoint(use="saved")} if self._first_step_s else set()
             case "loads", str(path):
                 worker.reported.loads = path
-                self.facts |= {OwnCheckpoint(use="loaded")} if message.get("is_new") is True else set()
-            case "first_step" | "seeks", _:
+                if isinstance(written_s := message.get("written_s"), float) and written_s > self._first_step_s:
+                    self.facts |= {OwnCheckpoint(use="loaded")}
+            case "first_step" | "seeks" as kind, _:
                 worker.reported.loads, self._has_moved_load = "", False
+                if kind == "first_step":
+                    self._first_step_s = self._first_step_s or time.time()
 
     def move_torn(self, stopped: Sequence[WorkerProcess]) -> None:
         """A folder is complete when rank 0 is done with it. Other replicas may still write, though."""

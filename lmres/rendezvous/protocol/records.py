@@ -270,7 +270,7 @@ class StopRequest:
 @stored("reg/own-checkpoint/{use}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OwnCheckpoint:
-    """The program has ``saved`` a file of its own, or its set-up has ``loaded`` one that was written in this job."""
+    """The program has ``saved`` a file of its own after a step of this job, or its set-up has ``loaded`` one."""
 
     use: Literal["saved", "loaded"]
 

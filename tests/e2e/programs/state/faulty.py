@@ -54,6 +54,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--own", default="")
+    parser.add_argument("--cache", type=Path)
     parser.add_argument("--adam", action="store_true")
     options = parser.parse_args()
     if os.environ.get("PLANT"):
@@ -64,6 +65,8 @@ def main() -> None:
     kind, more = (torch.optim.Adam, {}) if options.adam else (torch.optim.SGD, {"momentum": 0.9})
     optimizer = kind(model.parameters(), lr=0.05, **more)
     first = 0
+    if options.cache and dist.get_rank() == 0:
+        torch.load(options.cache) if options.cache.exists() else torch.save(torch.arange(9), options.cache)
     if options.own and Path(options.own).exists():
         saved = torch.load(options.own)
         model.load_state_dict(saved["model"])
