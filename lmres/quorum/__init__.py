@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from lmres.quorum import checkpointing, data, ddp, local_sgd, manager, optim, process_group
+    from lmres.quorum import checkpointing, coordination, data, ddp, local_sgd, manager, optim, process_group
     from lmres.quorum.data import DistributedSampler
     from lmres.quorum.ddp import DistributedDataParallel
     from lmres.quorum.local_sgd import DiLoCo, LocalSGD
@@ -34,6 +34,7 @@ __all__ = [
     "ProcessGroupNCCL",
     "ProcessGroupXCCL",
     "checkpointing",
+    "coordination",
     "data",
     "ddp",
     "local_sgd",

@@ -15,12 +15,16 @@ from datetime import timedelta
 import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link
-from lmres.errors import ConfigError
+from lmres.errors import ConfigError, StoreLost
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
+from lmres.quorum.lighthouse.address import host_and_port, joined
+from lmres.quorum.lighthouse.client import CONF, settings_of
+from lmres.quorum.lighthouse.quorums import Settings
 from lmres.quorum.membership.heartbeat import Heartbeat
+from lmres.quorum.membership.heartbeat_main import INTERVAL_S
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.agent.connect import StoreConnection, connect
 from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
@@ -33,12 +37,16 @@ from lmres.system.listen import ANY, Ports
 log = logging.getLogger("lmres")
 
 ENDPOINT = "LMRES_QUORUM_ENDPOINT"
-CONF = "LMRES_QUORUM_CONF"
-"""As ``--rdzv-conf``: the keys about the store, such as ``store_type=etcd,secret_file=/etc/lmres``, and ``ports``."""
+LIGHTHOUSE = "TORCHFT_LIGHTHOUSE"
 RUN = "LMRES_QUORUM_RUN"
 ADDRESS = "LMRES_QUORUM_LOCAL_ADDR"
 """As ``--local-addr``."""
 _TIMEOUT_S = 60.0
+_LEAST_SILENCE_S = 4 * INTERVAL_S
+
+
+class NoLighthouse(StoreLost, TimeoutError):
+    """torchft's programs expect the second class."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,30 +127,58 @@ def _tell_agent(participation: Participation) -> None:
         session.send(json.dumps({"kind": "participation", **asdict(participation)}).encode())
 
 
-def endpoint() -> str:
-    """Return host and port of the store. Raises ConfigError if none is named."""
-    found = os.environ.get(ENDPOINT, "")
-    if not found:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Connection:
+    """``lighthouse``: its settings, None if the store is that of agents or of a replica."""
+
+    membership: Membership
+    replicas: Replicas
+    store: StoreConnection
+    lighthouse: Settings | None = None
+
+    def close(self) -> None:
+        self.replicas.close()
+        if self.store.supervisor is not None:
+            self.store.supervisor.stop()
+        self.store.store.bye(timeout_ms=1000)
+
+
+def connect_replica(
+    place: RankPlace,
+    *,
+    timeout_s: float,
+    lighthouse: str | None = None,
+    connect_s: float | None = None,
+    address: str | None = None,
+) -> Connection:
+    """Connect to the store at ``LMRES_QUORUM_ENDPOINT``, which agents set, or else to the lighthouse. ``connect_s``:
+    how long it may take to answer. See ``join_replicas``. Raises ConfigError and StoreLost."""
+    run, endpoint = os.environ.get(RUN, "quorum"), os.environ.get(ENDPOINT, "")
+    config = {"timeout": _TIMEOUT_S if connect_s is None else connect_s, **split_conf(os.environ.get(CONF, ""))}
+    lighthouse = "" if endpoint else lighthouse or os.environ.get(LIGHTHOUSE, "")
+    if lighthouse:
+        endpoint, config["is_host"] = joined(*host_and_port(lighthouse, f"{LIGHTHOUSE} or lighthouse_addr")), "false"
+    if not endpoint:
         raise ConfigError(
-            f"{ENDPOINT} is not set: give it host:port, the same for all replicas. The first replica on that host"
-            " starts the store there"
+            f"neither {LIGHTHOUSE} nor {ENDPOINT} is set. Start lmres lighthouse, and give the first its address."
+            " Or give the second host:port, the same for all replicas: the first replica on that host starts the store"
         )
-    return found
-
-
-def connect_replica(place: RankPlace, *, timeout_s: float) -> tuple[Membership, Replicas, StoreConnection]:
-    """Join the replicas at the endpoint (see ``join_replicas``), and return its store too. Raises ConfigError and
-    StoreLost."""
-    run = os.environ.get(RUN, "quorum")
-    config = {"timeout": _TIMEOUT_S, **split_conf(os.environ.get(CONF, ""))}
-    options = parse_options(
-        endpoint=endpoint(), run_id=run, min_nodes=1, max_nodes=2, local_addr=os.environ.get(ADDRESS), config=config
-    )
+    address = os.environ.get(ADDRESS, address)
+    options = parse_options(endpoint=endpoint, run_id=run, min_nodes=1, max_nodes=2, local_addr=address, config=config)
     folder = prepare_state_dir(default_state_dir(run_id=run, node_id="replicas"))
-    found = connect(options, client_id=uuid.uuid4().hex, state_dir=folder, heartbeat_timeout_s=None)
+    try:
+        found = connect(options, client_id=uuid.uuid4().hex, state_dir=folder, heartbeat_timeout_s=None)
+    except StoreLost as error:
+        if lighthouse:
+            why = f"no lighthouse has answered at {lighthouse} within {options.timeout_s:g} s"
+            raise NoLighthouse(f"{why}: start lmres lighthouse there, or correct the address") from error
+        raise
     if found.server is None and (found.supervisor is None or options.is_host is False):  # else the store writes there
         with contextlib.suppress(OSError):
             folder.rmdir()
+    settings = settings_of(found.store, lighthouse) if lighthouse else None
+    if settings is not None:
+        timeout_s = max(_LEAST_SILENCE_S, min(timeout_s, settings.heartbeat_timeout_ms / 1000))
     membership, replicas = join_replicas(
         place,
         found.store,
@@ -155,7 +191,7 @@ def connect_replica(place: RankPlace, *, timeout_s: float) -> tuple[Membership, 
         secret_file=options.store.secret_file,
         lost_after_s=options.read_timeout_s,
     )
-    return membership, replicas, found
+    return Connection(membership=membership, replicas=replicas, store=found, lighthouse=settings)
 
 
 def leave(replicas: Replicas, membership: Membership, *, has_failed: bool = False) -> None:

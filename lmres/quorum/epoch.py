@@ -99,9 +99,11 @@ class StateLost(RuntimeError):
 
 class Holds(IntEnum):
     """What a member knows of the training state. AWAY: nothing, and its program seeks its loop now, so the others go
-    on without it. INITIAL: what its program has at the start or has loaded from a file. ALIKE: the same, and all
+    on without it. SKIPPING: that of an earlier step, but its program has given up this step, so the others go on
+    without it too. INITIAL: what its program has at the start or has loaded from a file. ALIKE: the same, and all
     members begin with equal states. STORED: its vault has the state of an earlier step."""
 
+    SKIPPING = -2
     AWAY = -1
     NOTHING = 0
     INITIAL = 1
@@ -191,6 +193,9 @@ def agree(progress: Sequence[MemberProgress]) -> Agreement:
     Raises StateLost, and ValueError if the programs of the members have not called the same collectives.
     """
     best = max(each.holds for each in progress)
+    lead = max((each.step for each in progress if each.holds is Holds.SKIPPING), default=-1)
+    if best is not Holds.TRAINED and all(each.step < lead for each in progress if each.holds > Holds.AWAY):
+        return Agreement(hand_overs=(), present=())  # all wait for the member that has the newest state
     if best is Holds.NOTHING:
         raise StateLost(
             "no replica is left that has the training state: the program starts again, from its own checkpoint if"
@@ -202,7 +207,7 @@ def agree(progress: Sequence[MemberProgress]) -> Agreement:
         able = [next(i for i in able if progress[i].step == newest_step)]
     elif best is not Holds.TRAINED:
         able = [i for i in able if progress[i].step == newest_step]
-    receivers = tuple(i for i in range(len(progress)) if i not in able and progress[i].holds is not Holds.AWAY)
+    receivers = tuple(i for i in range(len(progress)) if i not in able and progress[i].holds > Holds.AWAY)
     orders = _hand_overs({i: progress[i].finished for i in able})
     if not receivers:
         return Agreement(hand_overs=orders, present=tuple(able))

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from lmres.adapters.runtime import agent_link
+from lmres.quorum.collectives.device import on_host_like
 from lmres.quorum.collectives.reductions import local_part
 from lmres.quorum.manager import Manager
 from lmres.quorum.outer_step import outer_step
@@ -96,11 +97,16 @@ class _Fragment:
         device: torch.device | None,
         bucket_bytes: int,
         alpha: float,
+        pins: bool,
+        quantizes: bool,
     ) -> None:
         self._manager, self._model, self._outer = manager, model, optimizer
-        self._bucket_bytes, self._alpha = bucket_bytes, alpha
+        self._bucket_bytes, self._alpha, self._quantizes = bucket_bytes, alpha, quantizes
+        device = torch.device(device or "cpu")
         self.original_parameters = {
-            name: torch.empty_like(local_part(parameter), device=device or "cpu")
+            name: on_host_like(local_part(parameter))
+            if pins and device.type == "cpu"
+            else torch.empty_like(local_part(parameter), device=device)
             for name, parameter in model.named_parameters()
         }
         self._grads: dict[str, torch.Tensor] = {}
@@ -132,7 +138,7 @@ class _Fragment:
 
     def _average_grads(self) -> None:
         for bucket in _buckets(self._grads.values(), self._bucket_bytes):
-            self._finish.append(_mean_of(self._manager, bucket))
+            self._finish.append(_mean_of(self._manager, bucket, quantizes=self._quantizes))
 
     def _set_grads(self) -> None:
         while self._finish:
@@ -174,10 +180,10 @@ def _buckets(tensors: Iterable[torch.Tensor], limit_bytes: int) -> list[list[tor
     return found
 
 
-def _mean_of(manager: Manager, tensors: list[torch.Tensor]) -> Callable[[], None]:
+def _mean_of(manager: Manager, tensors: list[torch.Tensor], *, quantizes: bool) -> Callable[[], None]:
     """Start to average tensors. The returned function waits for the result and writes it into them."""
     flat = torch.cat([tensor.reshape(-1) for tensor in tensors]) if len(tensors) > 1 else tensors[0]
-    work = manager.allreduce(flat, should_quantize=False)
+    work = manager.allreduce(flat, should_quantize=quantizes)
 
     def finish() -> None:
         work.wait()
@@ -200,10 +206,10 @@ class DiLoCo(_AfterStep):
         outer_optimizer: One for all fragments, or one for each.
         sync_every: The number of local steps in which each fragment is averaged once.
         backup_device: Where the global parameters are kept.
-        pin_memory: Has no effect.
+        pin_memory: Those of a GPU are kept in pinned memory, if they are kept on the host.
         use_bucketization: Average several tensors at once.
         bucket_cap_mb: The size of such a bucket.
-        should_quantize: Has no effect.
+        should_quantize: Send one byte for each number (see ``Manager.allreduce``).
         fragment_sync_delay: The number of steps for which an average may run beside the training.
         fragment_update_alpha: The share of the local parameters in the result.
 
@@ -250,6 +256,8 @@ class DiLoCo(_AfterStep):
                 device=backup_device,
                 bucket_bytes=(bucket_cap_mb or 1024) * 2**20 if use_bucketization else 0,
                 alpha=fragment_update_alpha,
+                pins=pin_memory,
+                quantizes=should_quantize,
             )
             for model, optimizer in zip(model_fragments, outer, strict=True)
         ]

@@ -10,6 +10,7 @@ import atexit
 import logging
 import os
 import re
+import threading
 import zlib
 from collections.abc import Callable
 from datetime import timedelta
@@ -21,6 +22,8 @@ import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link as attached
 from lmres.errors import ConfigError, ProgramError
+from lmres.policy.messages import shown
+from lmres.policy.values import number
 from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.device import restorer
@@ -31,10 +34,12 @@ from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
 from lmres.quorum.endpoint import RankPlace, connect_replica, leave
 from lmres.quorum.epoch import Holds, MemberProgress
 from lmres.quorum.kept_state import KeptState
-from lmres.quorum.process_group import ProcessGroupGloo, ProcessGroupNCCL
+from lmres.quorum.process_group import ProcessGroup, uses_nccl
 
 log = logging.getLogger("lmres")
 
+JOIN_S = 1.0
+"""How long a step waits for a replica that has begun to join, unless a lighthouse allows more."""
 _NO_DIGEST = -1 << 40
 """Of a rank that has averaged nothing. Less than any other one, with any sign."""
 
@@ -57,6 +62,9 @@ class Assigner(Protocol):
     def contributors(self) -> int:
         """Return how many gradients are in the sum that has just been computed."""
 
+    def reset(self) -> None:
+        """Forget what was fetched and not used."""
+
     def check_counted(self) -> None:
         """Raise RuntimeError if a step ends whose samples are not counted."""
 
@@ -64,24 +72,34 @@ class Assigner(Protocol):
 class Manager:
     """This process among the replicas.
 
-    Parameters that are not named here are accepted for torchft's programs. They have no effect on the results: there is
-    no server to connect to, and nothing fails that could be tried again.
-
     Args:
-        pg: Says which backend joins the replicas; gloo by default.
+        pg: Says which backend joins the replicas. By default NCCL for the tensors of GPUs, and gloo for all others.
         load_state_dict: Sets the program's state, which comes from another replica or the agent's vault.
         state_dict: Returns that state.
-        min_replica_size: Without so many replicas, training waits.
-        timeout: How long a replica may be silent before the others continue without it.
+        min_replica_size: Without so many replicas, training waits. The lighthouse may ask for more.
+        use_async_quorum: Must be False for ``DiLoCo``. Either way a step begins only when the replicas are known.
+        timeout: How long a replica may be silent before the others continue without it. With a lighthouse, its
+            ``heartbeat_timeout_ms`` counts if that is shorter.
+        quorum_timeout: The default of ``start_quorum``'s timeout.
+        connect_timeout: How long the lighthouse may take to answer at first; a minute by default.
         rank: The place of this process within its replica; ``RANK`` by default.
         world_size: The number of processes in a replica; ``WORLD_SIZE`` by default.
+        world_size_mode: Must be DYNAMIC.
         store_addr: The host of the store that these share; ``MASTER_ADDR`` by default.
         store_port: Its port; ``MASTER_PORT`` by default.
+        lighthouse_addr: ``TORCHFT_LIGHTHOUSE`` by default. Agents take the place of the lighthouse.
         replica_id: The digits at its end are the replica's slot. Without any, it gets a free one.
+        port: Not needed, and a warning says so: there is no server in a replica.
+        hostname: Where the other replicas reach this process.
+        heartbeat_interval: Not needed, and a warning says so.
+        checkpoint_transport: Not needed, and a warning says so: the state goes over the replicas' own connections.
         init_sync: All replicas start with the state of the first.
+        max_retries: ``should_commit`` raises if more steps than this are skipped in a row.
+        quorum_retries: Not needed, and a warning says so: a replica tries until its timeout.
 
     Raises:
-        ConfigError: ``LMRES_QUORUM_ENDPOINT`` is not set, or a parameter asks for what quorum mode does not have.
+        ConfigError: No lighthouse or endpoint is named, or a parameter asks for what quorum mode does not have.
+        TimeoutError: The lighthouse does not answer.
     """
 
     first: object = None
@@ -89,7 +107,7 @@ class Manager:
 
     def __init__(
         self,
-        pg: ProcessGroupGloo | None = None,
+        pg: ProcessGroup | None = None,
         load_state_dict: Callable[[Any], None] | None = None,
         state_dict: Callable[[], Any] | None = None,
         min_replica_size: int = 1,
@@ -107,19 +125,27 @@ class Manager:
         port: int | None = None,
         hostname: str | None = None,
         heartbeat_interval: timedelta | None = None,
-        checkpoint_transport: CheckpointTransport | None = None,
+        checkpoint_transport: CheckpointTransport[Any] | None = None,
         init_sync: bool = True,
         max_retries: int | None = None,
         quorum_retries: int = 0,
     ) -> None:
         _check_supported(pg, world_size_mode, checkpoint_transport)
+        _name_needless(
+            port=port,
+            heartbeat_interval=heartbeat_interval,
+            checkpoint_transport=checkpoint_transport,
+            quorum_retries=quorum_retries or None,
+        )
         _leave_state_to_replicas()
+        self._pg, self._max_retries, self._skipped = pg, max_retries, 0
+        self._timeout_s = _seconds("TORCHFT_TIMEOUT_SEC", timeout) or 5.0
+        self._quorum_s = _seconds("TORCHFT_QUORUM_TIMEOUT_SEC", quorum_timeout)
         self._use_async_quorum = use_async_quorum
         self._functions: dict[str, tuple[Callable[[Any], None], Callable[[], Any]]] = {}
         if load_state_dict is not None and state_dict is not None:
             self.register_state_dict_fn("default", load_state_dict, state_dict)
         self._step = self._batches = 0
-        self._least = min_replica_size
         self._initial = Holds.INITIAL if init_sync else Holds.ALIKE
         rank = rank if rank is not None else int(os.environ.get("RANK", "0"))
         ranks = world_size if world_size is not None else int(os.environ.get("WORLD_SIZE", "1"))
@@ -128,20 +154,31 @@ class Manager:
             host, place = store_addr or os.environ["MASTER_ADDR"], store_port or int(os.environ["MASTER_PORT"])
             attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun keeps this store for all attempts
             found = dist.TCPStore(host, place, is_master=False, wait_for_workers=False)
-            number = found.add(f"lmres/quorum/{attempt}/managers of {rank}", 1)  # this may not be the first one
-            local_store = dist.PrefixStore(f"lmres/quorum/{attempt}/{number}", found)
+            nth = found.add(f"lmres/quorum/{attempt}/managers of {rank}", 1)  # this may not be the first one
+            local_store = dist.PrefixStore(f"lmres/quorum/{attempt}/{nth}", found)
         digits = re.search(r"\d+$", replica_id or "")
-        self._membership, self.replicas, self._store = connect_replica(
+        self._connection = connect_replica(
             RankPlace(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, local_store=local_store),
-            timeout_s=timeout.total_seconds(),
+            timeout_s=self._timeout_s,
+            lighthouse=lighthouse_addr,
+            connect_s=_seconds("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),
+            address=hostname,
         )
+        self._membership, self.replicas = self._connection.membership, self._connection.replicas
+        lighthouse = self._connection.lighthouse
+        self._least = max(min_replica_size, lighthouse.min_replicas if lighthouse is not None else 1)
+        self._join_s = max(JOIN_S, lighthouse.join_timeout_ms / 1000 if lighthouse is not None else 0)
         self.replicas.hand_over.state = self._give
         self._kept: KeptState | None = None
-        self.replicas.nccl = NcclUse() if isinstance(pg, ProcessGroupNCCL) else None
+        self.replicas.nccl = NcclUse() if uses_nccl(pg) else None
         self._units = self.replicas.new_group()
         self.reductions = Reductions(self.replicas, self._units)
-        self._has_joined = self._is_shut_down = False
+        self._is_member = self._has_joined = self._is_shut_down = False
         self._error: Exception | None = None
+        self._timed_out: TimeoutError | None = None
+        """Of the last ``start_quorum``."""
+        self._own_step = 0
+        """The step with which the program has begun."""
         self.assigner: Assigner | None = None
         """Assigns the samples, if the program's sampler knows this manager."""
         atexit.register(self.shutdown)
@@ -209,49 +246,75 @@ class Manager:
     def start_quorum(
         self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
     ) -> None:
-        """Begin a step with all living replicas. New ones receive the state here, and wait for that.
+        """Begin a step with all living replicas. New ones receive the state here, and wait for that. So does one that
+        has skipped a step.
 
         Raises:
             ConfigError: ``allow_heal`` or ``shrink_only`` keeps new replicas out, but they always may join.
-            RuntimeError: An error was reported, or this manager was shut down.
+            TimeoutError: Too few replicas, or the state, have come within ``timeout``. Call it again to wait on.
+            RuntimeError: This manager was shut down.
         """
         if shrink_only or not allow_heal:
             raise ConfigError(
                 "start_quorum does not support shrink_only=True and allow_heal=False: replicas always join"
             )
-        self._raise_reported()
         if self._is_shut_down:
             raise ProgramError("this Manager has been shut down: create a new one to take part again")
+        if self._has_joined and self._timed_out is None:
+            self._share_error()
+        self._error = self._timed_out = None
         self.replicas.contributors.begin_step()
-        if self._has_joined:
+        limit_s = self._quorum_s if timeout is None else timeout.total_seconds()
+        try:
+            with self.replicas.connector.within(limit_s, f"a quorum, which needs {self._least} replicas"):
+                self._begin_step() if self._has_joined else self._join()
+        except TimeoutError as error:
+            self._timed_out = error
+            raise
+
+    def _begin_step(self) -> None:
+        replicas = self.replicas
+        if replicas.holds is not Holds.TRAINED:
+            replicas.step = self._step
+            if (received := replicas.come_back()) is not None:
+                self._load(received)
             if self._kept is not None:
-                self._kept.at_boundary(self._step)
-            self.replicas.at_boundary(self._step)
-            # If too few replicas are left to finish this step, a new one must be able to take part in it. The ranks of
-            # a larger replica could not agree on that.
-            self.replicas.can_give = self.replicas.local is None
-        else:
-            self._join()
+                self._kept.counter.reached(self._step)
+            return
+        if self._kept is not None:
+            self._kept.at_boundary(self._step)
+        replicas.connector.await_entry(self._join_s)
+        replicas.at_boundary(self._step)
+        # If too few replicas are left to finish this step, a new one must be able to take part in it. The ranks of a
+        # larger replica could not agree on that.
+        replicas.can_give = replicas.local is None
 
     def _join(self) -> None:
         """Take part with the state of those that train. If none does, with the newest that a member has."""
-        own, holds, worker = self._step, self._initial, attached.current()
-        if worker is not None and worker.managed is not None and self._functions:
-            self._kept = KeptState(worker, self._state, self.replicas.ranks.max_of)
-            if self._kept.load(own, self._load):
-                holds = Holds.ALIKE  # with STORED it would train on alone after the others have finished
+        if self._is_member:
+            received = self.replicas.come_back()
+        else:
+            self._own_step, holds, worker = self._step, self._initial, attached.current()
+            if worker is not None and worker.managed is not None and self._functions:
+                self._kept = KeptState(worker, self._state, self.replicas.ranks.max_of)
+                if self._kept.load(self._step, self._load):
+                    holds = Holds.ALIKE  # with STORED it would train on alone after the others have finished
+            self._is_member = True
+            self.replicas.at_boundary(self._step)
+            epoch = self._membership.join(may_begin_anew=self._connection.lighthouse is not None)
+            received = self.replicas.enter(epoch.number, holds, least=self._least)
         self._has_joined = True
-        self.replicas.at_boundary(self._step)
-        received = self.replicas.enter(self._membership.join().number, holds, least=self._least)
         if received is not None:
             self._load(received)
         elif len(self.replicas.slots) == 1:  # the others may have finished the training while this one was away
             log.warning("no other replica trains, so this one begins with its own state, at step %d", self._step)
         if self._kept is not None:
-            self._kept.begin(self._step, is_own=self._step == own and not self.replicas.is_late)
+            self._kept.begin(self._step, is_own=self._step == self._own_step and not self.replicas.is_late)
 
     def wait_quorum(self) -> None:
-        """Check that a step has begun: ``start_quorum`` has waited for the replicas."""
+        """Check that a step has begun: ``start_quorum`` has waited for the replicas. Raises its TimeoutError again."""
+        if self._timed_out is not None:
+            raise self._timed_out
         if not self._has_joined:
             raise ProgramError(
                 "no step has begun: call zero_grad() of lmres.quorum.Optimizer, or Manager.start_quorum()"
@@ -264,28 +327,31 @@ class Manager:
 
         Args:
             tensor: Of the same shape on all replicas.
-            should_quantize: Has no effect: the tensor is sent as it is.
+            should_quantize: Send one byte for each number. Each is rounded by up to 1/254 of the largest near it, once
+                for each replica and once for their sum.
             reduce_op: The mean over the living replicas by default.
 
         Returns:
             The work. The result is there after its ``wait``, and after the backward in which this is called.
 
         Raises:
-            ValueError: The mean of integers is asked for.
-            RuntimeError: No step has begun, or an error was reported.
+            ValueError: The mean of integers is asked for, or a quantized result other than a mean or sum of floats.
+            RuntimeError: No step has begun.
         """
-        self._raise_reported()
         self.wait_quorum()
         is_mean = reduce_op == dist.ReduceOp.AVG
         if is_mean and not tensor.is_floating_point():
             raise ValueError(f"a mean needs a floating point tensor, found {tensor.dtype}")
+        if should_quantize and not (tensor.is_floating_point() and (is_mean or reduce_op == dist.ReduceOp.SUM)):
+            raise ValueError(f"should_quantize needs a mean or sum of floats, found {reduce_op} of {tensor.dtype}")
         if in_backward():  # torch waits for the results of hooks where only C++ code runs
             torch.autograd.Variable._execution_engine.queue_callback(self.reductions.finish)
         return self.reductions.start(
             Reduction(
                 tensor=tensor,
                 options=reducing(dist.ReduceOp.SUM if is_mean else reduce_op),
-                restore=restorer(tensor),
+                restore=(lambda: None) if should_quantize else restorer(tensor),
+                is_quantized=should_quantize and tensor.numel() > 0,
                 scale=lambda living: 1.0 / living if is_mean else 1.0,
                 answer=LaterWork([tensor], self.reductions.finish),
                 value=tensor,
@@ -299,11 +365,26 @@ class Manager:
             Whether the optimizer may step (see ``is_complete``).
 
         Raises:
-            RuntimeError: No step has begun, or an error was reported.
+            TimeoutError: The other replicas have not ended the step within ``timeout``. This manager is shut down then.
+            RuntimeError: No step has begun, or more than ``max_retries`` steps in a row were skipped.
         """
         if self.assigner is not None:
-            self.assigner.check_counted()
-        if not self.is_complete():
+            self.assigner.check_counted() if self._error is None else self.assigner.reset()
+        self.wait_quorum()
+        try:
+            with self.replicas.connector.within(
+                None if timeout is None else timeout.total_seconds(), "the end of the step"
+            ):
+                is_complete = self.is_complete()
+        except TimeoutError as error:
+            self._error = error
+            self.shutdown()
+            raise
+        self._skipped = 0 if is_complete else self._skipped + 1
+        if self._max_retries is not None and self._skipped > self._max_retries:
+            why = f"should_commit failed {self._skipped} times in a row, more than max_retries={self._max_retries}"
+            raise ProgramError(why) from self._error
+        if not is_complete:
             return False
         self.replicas.can_give = False
         self._step += 1
@@ -315,32 +396,72 @@ class Manager:
     def is_complete(self) -> bool:
         """Return whether the optimizers may use the gradients. All ranks of this replica must call this.
 
-        It is False only if another replica dies when some of its ranks have given their gradients and others have not.
-        Then the ranks here have means over different replicas, and would not stay equal. All replicas find the same.
+        It is False if one of them has reported an error. And it is if another replica leaves when some of its ranks
+        have given their gradients and others have not. Then the ranks here have means over different replicas, and
+        would not stay equal. All replicas find the same.
         """
-        self._raise_reported()
         self.wait_quorum()
+        if self._error is None and self._pg is not None:
+            self._error = self._pg.errored()
+        if self._error is not None:
+            self._skip_step()
         self.reductions.finish()
-        if self.replicas.local is None:
-            return True
         changes = self.replicas.contributors.changes
         digest = zlib.crc32(repr(changes).encode())
-        bounds = self.replicas.ranks.max_of(*((digest, -digest) if changes else (_NO_DIGEST, _NO_DIGEST)))
-        return bounds[0] <= -bounds[1]
+        most, least = self._share_error(*((digest, -digest) if changes else (_NO_DIGEST, _NO_DIGEST)))
+        return self._error is None and most <= -least
+
+    def _share_error(self, *values: int) -> list[int]:
+        """Skip the step if a rank of this replica has an error. Return the maximum of each value over the ranks."""
+        if has_error := self._error is not None or self.replicas.holds is not Holds.TRAINED:
+            self._skip_step()
+        has_any, *found = self.replicas.ranks.max_of(has_error, *values, meets=not has_error)
+        if has_any:
+            self._error = self._error or ProgramError("another rank of this replica has reported an error")
+            self._skip_step()
+        return found
 
     def report_error(self, e: Exception) -> None:
-        """Say that this replica has computed something wrong. It leaves at once, and the others finish the step without
-        it. Its next collective, or the end of the step, raises RuntimeError. A new process gets the others' state."""
+        """Say that this replica has computed something wrong. It skips this step, and the others finish it without this
+        replica. Its next ``start_quorum`` gets their state. Any thread may call it."""
         self._error = e
-        self.shutdown()
+        with self.replicas.presence.replaced() as is_outside:  # else it leaves at the end of the step
+            if is_outside and self._has_joined and self._timed_out is None:
+                self.replicas.skip_step()
+
+    def _skip_step(self) -> None:
+        with self.replicas.presence:
+            self.replicas.skip_step()
 
     def errored(self) -> Exception | None:
-        """Return what was reported. A failed collective is not: it is repeated."""
+        """Return what was reported in this step. A failed collective is not: it is repeated."""
         return self._error
 
-    def _raise_reported(self) -> None:
-        if self._error is not None:
-            raise ProgramError("this replica has reported an error, so it ends; the others continue") from self._error
+    def wrap_future(
+        self, fut: torch.futures.Future[Any], default: Any, timeout: timedelta | None = None
+    ) -> torch.futures.Future[Any]:
+        """Return a future with the same value. If that fails, or takes longer than ``timeout``, the error is reported
+        and the value is ``default``."""
+        wrapped: torch.futures.Future[Any] = torch.futures.Future()
+        limit_s, is_first = self._timeout_s if timeout is None else timeout.total_seconds(), threading.Lock()
+
+        def end(_: object = None) -> None:
+            timer.cancel()
+            if is_first.acquire(blocking=False):
+                try:
+                    if not fut.done():
+                        raise TimeoutError(f"a future has timed out after {limit_s:g} s")
+                    value = fut.value()
+                except Exception as error:
+                    self.report_error(error)
+                    value = default
+                wrapped.set_result(value)
+
+        timer = threading.Timer(limit_s, end)
+        timer.daemon = True
+        timer.start()
+        fut.add_done_callback(end)
+        return wrapped
 
     # -- numbers -------------------------------------------------------------------------------------------------------
 
@@ -357,14 +478,14 @@ class Manager:
         return len(self.replicas.contributors.slots) if self._has_joined else 0
 
     def participating_rank(self) -> int | None:
-        """Return the place of this replica among ``num_participants``, None before the first step."""
-        if not self._has_joined:
+        """Return the place of this replica among ``num_participants``, None before the first step or after an error."""
+        if not self._has_joined or self._error is not None:
             return None
         return self.replicas.contributors.slots.index(self.replicas.slot)
 
     def is_participating(self) -> bool:
         """Return whether the gradients of this replica count in this step."""
-        return self._has_joined and not (self.assigner is not None and self.assigner.is_idle)
+        return self._has_joined and self._error is None and not (self.assigner is not None and self.assigner.is_idle)
 
     def shutdown(self, wait: bool = True) -> None:
         """Leave. The other replicas continue. This also happens when the program ends."""
@@ -373,21 +494,18 @@ class Manager:
         self._is_shut_down = True
         if self._kept is not None:
             self._kept.counter.count()
-        if self._has_joined:
+        if self._is_member:
             self._has_joined = False
-            leave(self.replicas, self._membership, has_failed=self._error is not None)
+            leave(self.replicas, self._membership, has_failed=(self._error or self._timed_out) is not None)
         else:
             self._membership.close()
             self.replicas.stop()
-        self.replicas.close()
-        if self._store.supervisor is not None:
-            self._store.supervisor.stop()
-        self._store.store.bye(timeout_ms=1000)
+        self._connection.close()
 
 
 def _check_supported(pg: object, world_size_mode: WorldSizeMode, transport: object) -> None:
     """Raise ConfigError if the program wants what would change its results."""
-    if pg is not None and not isinstance(pg, ProcessGroupGloo):
+    if pg is not None and not isinstance(pg, ProcessGroup):
         raise ConfigError(f"pg must be a lmres.quorum.ProcessGroupGloo or ProcessGroupNCCL, found {type(pg).__name__}")
     if WorldSizeMode(world_size_mode) is not WorldSizeMode.DYNAMIC:
         raise ConfigError("world_size_mode must be DYNAMIC: all living replicas count")
@@ -395,6 +513,24 @@ def _check_supported(pg: object, world_size_mode: WorldSizeMode, transport: obje
         raise ConfigError(
             f"checkpoint_transport {type(transport).__name__} can not be used: the replicas send the state themselves"
         )
+
+
+def _name_needless(**given: object) -> None:
+    if names := [name for name, value in given.items() if value is not None]:
+        log.warning(
+            "Manager does not use %s: the replicas watch each other, and send the state over their own connections",
+            ", ".join(names),
+        )
+
+
+def _seconds(variable: str, given: timedelta | None) -> float | None:
+    """Return a timeout. As in torchft, the variable comes first. Raises ConfigError."""
+    if text := os.environ.get(variable, "").strip():
+        found = number(text, "s")
+        if found is None or found <= 0:
+            raise ConfigError(f"{variable}: found {shown(text)}; allowed: seconds, more than 0")
+        return found
+    return None if given is None else given.total_seconds()
 
 
 def _leave_state_to_replicas() -> None:

@@ -1,7 +1,13 @@
-"""The process groups of torchft's API. They only say how the replicas communicate: the manager owns the connections."""
+"""Process groups that report their errors and can be configured again, under torchft's names.
+
+Given to a ``Manager``, a group only says which backend joins the replicas. By itself it has torch's collectives.
+"""
 
 from __future__ import annotations
 
+import atexit
+import threading
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Protocol
 
@@ -10,30 +16,320 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import Work
 
 from lmres.errors import ProgramError
+from lmres.quorum.collectives.background import Background, DoneWork, FutureWork
+from lmres.quorum.collectives.device_group import DeviceGroup
+from lmres.quorum.collectives.gloo import GlooGroup, reducing
+from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
 from lmres.quorum.collectives.program_group import refuse_other_collectives
+from lmres.quorum.lighthouse.address import host_and_port
+
+_TIMEOUT = timedelta(seconds=60)
+_Calls = list[tuple[Any, ...]]
 
 
-class ProcessGroupGloo:
-    """Says that the replicas communicate with gloo. ``timeout`` is accepted for torchft's programs; nothing waits for
-    it, because the death of a replica is noticed at once."""
+class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
+    """The base of all groups here. A subclass defines ``configure``, and its collectives or ``run``."""
 
-    def __init__(self, timeout: timedelta = timedelta(seconds=60)) -> None:
-        self.timeout = timeout
+    def __init__(self, rank: int = 0, size: int = 1) -> None:
+        super().__init__(rank, size)
+        self._name = ""
 
-    def errored(self) -> None:
-        """Return None: a failed collective is repeated, not reported."""
+    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
+        """Leave the present members, and connect to new ones. All must call this.
+
+        Args:
+            store_addr: ``host:port/prefix`` of a ``torch.distributed.TCPStore``. The prefix must be new.
+            replica_id: Names this member in errors.
+            rank: The place of this member.
+            world_size: The number of members.
+            *place: torchft's labels for NCCL's flight recorder, which these groups do not feed.
+            **more: The same by name.
+
+        Raises:
+            RuntimeError: A member has not come within the timeout.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no configure")
+
+    def run(self, collective: str, calls: _Calls, result: Any) -> Work:
+        """Start a method of torch's ``Backend`` once for each of ``calls``, which are its arguments."""
+        raise NotImplementedError(f"{type(self).__name__} does not support {collective}")
+
+    def errored(self) -> Exception | None:
+        """Return the error that has ended the group since it was configured."""
+        return None
+
+    def abort(self) -> None:
+        """End all collectives with an error. Any thread may call it."""
 
     def shutdown(self) -> None:
-        """Do nothing: ``Manager.shutdown`` closes the connections."""
+        """Leave the members."""
+
+    def allreduce(self, tensors: Any, opts: Any = None) -> Work:
+        tensors = [tensors] if isinstance(tensors, torch.Tensor) else tensors  # torch's own method accepts both
+        return self.run("allreduce", [(tensors, _reducing(opts))], tensors)
+
+    def allreduce_coalesced(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
+        return self.run("allreduce", [([each], _reducing(opts)) for each in tensors], tensors)
+
+    def allgather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any = None) -> Work:
+        return self.run("allgather", [(outputs, inputs)], outputs[0])
+
+    def allgather_into_tensor_coalesced(self, outputs: list[Any], inputs: list[Any], opts: Any = None) -> Work:
+        pairs = zip(outputs, inputs, strict=True)
+        return self.run("allgather", [([list(all_.view(-1, *own.shape))], [own]) for all_, own in pairs], outputs)
+
+    def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Work:
+        return self.allgather_into_tensor_coalesced([output], [own])
+
+    def reduce_scatter(self, outputs: list[torch.Tensor], inputs: list[list[torch.Tensor]], opts: Any = None) -> Work:
+        return self.reduce_scatter_tensor_coalesced(outputs, [torch.stack(each) for each in inputs], opts)
+
+    def reduce_scatter_tensor_coalesced(self, outputs: list[Any], inputs: list[Any], opts: Any = None) -> Work:
+        options = dist.ReduceScatterOptions()
+        options.reduceOp = _reducing(opts).reduceOp
+        pairs = zip(outputs, inputs, strict=True)
+        return self.run(
+            "_reduce_scatter_base", [(own.view(-1), all_.reshape(-1), options) for own, all_ in pairs], outputs
+        )
+
+    def _reduce_scatter_base(self, output: torch.Tensor, whole: torch.Tensor, opts: Any = None) -> Work:
+        return self.reduce_scatter_tensor_coalesced([output], [whole], opts)
+
+    def alltoall_base(
+        self, output: Any, own: Any, output_sizes: list[int], own_sizes: list[int], opts: Any = None
+    ) -> Work:
+        return self.run("alltoall_base", [(output, own, output_sizes, own_sizes, dist.AllToAllOptions())], [output])
+
+    # The names differ between the versions of torch.
+    all_gather_single, all_gather_single_coalesced = _allgather_base, allgather_into_tensor_coalesced
+    reduce_scatter_single, reduce_scatter_single_coalesced = _reduce_scatter_base, reduce_scatter_tensor_coalesced
+    all_to_all_single = alltoall_base
+
+    def barrier(self, opts: Any = None) -> Work:
+        return self.run("barrier", [()], [])
+
+    def broadcast(self, tensors: list[torch.Tensor], opts: Any) -> Work:
+        return self.run("broadcast", [(tensors, opts)], tensors)
+
+    def broadcast_one(self, tensor: torch.Tensor, root: int) -> Work:
+        options = dist.BroadcastOptions()
+        options.rootRank = root
+        return self.broadcast([tensor], options)
+
+    def send(self, tensors: list[torch.Tensor], dst_rank: int, tag: int) -> Work:
+        return self.run("send", [(tensors, dst_rank, tag)], tensors)
+
+    def recv(self, tensors: list[torch.Tensor], src_rank: int, tag: int) -> Work:
+        return self.run("recv", [(tensors, src_rank, tag)], tensors)
+
+    def register(self, name: str) -> dist.ProcessGroup:
+        """Let torch find this group by its name. Functional collectives need that, and so does torchtitan."""
+        devices = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
+        dist.Backend.register_backend(f"lmres-{name}", lambda *place: self, devices=devices)
+        return dist.new_group([dist.get_rank()], backend=f"lmres-{name}", group_desc=name)
+
+    def unregister(self) -> None:
+        """Undo ``register``."""
+        dist.destroy_process_group(self)
+
+    @property
+    def group_name(self) -> str:
+        """Return the name that torch has given."""
+        return self._name
+
+    def _set_group_name(self, name: str) -> None:
+        self._name = name
+
+    def getBackendName(self) -> str:
+        return "lmres"  # under the name gloo, DDP would look for a backend of torch's own
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}()"
+
+
+refuse_other_collectives(ProcessGroup, "the process groups of lmres.quorum do not support {!r}")
+
+
+def _reducing(opts: Any) -> Any:
+    return reducing(dist.ReduceOp.SUM if opts is None else getattr(opts, "reduceOp", opts))
+
+
+class _Patient(DeviceGroup):
+    ends_with_member = False
+
+
+class ProcessGroupGloo(ProcessGroup):
+    """Collectives over gloo. If one fails or takes longer than ``timeout``, its ``wait`` raises RuntimeError, and so do
+    all later ones until ``configure``."""
+
+    def __init__(self, timeout: timedelta | float = _TIMEOUT) -> None:
+        super().__init__()
+        self.timeout = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
+        self._background: Background | None = None
+        self._place = (0, 1)
+
+    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
+        self.shutdown()
+        address, _, prefix = store_addr.partition("/")
+        host, port = host_and_port(address, "store_addr")
+        try:
+            store = dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=self.timeout)
+            group = self._connect(dist.PrefixStore(prefix, store), rank, world_size, 5 * self.timeout.total_seconds())
+        except RuntimeError as error:
+            raise ProgramError(f"replica {replica_id} cannot connect to the others at {store_addr}: {error}") from error
+        self._background, self._place = Background(group), (rank, world_size)
+        atexit.register(self.shutdown)  # Python's exit aborts a process in which a thread returns from gloo
+
+    def _connect(self, store: dist.Store, rank: int, size: int, connect_s: float) -> GlooGroup:
+        return _Patient(store, rank, size, connect_s)
+
+    def run(self, collective: str, calls: _Calls, result: Any) -> Work:
+        if self._background is None:
+            raise ProgramError("process group not initialized: call configure(), or use the collectives of the Manager")
+        return self._background.start(collective, calls, result, self.timeout.total_seconds())
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self.timeout = timeout
+
+    def errored(self) -> Exception | None:
+        return None if self._background is None else self._background.error
+
+    def abort(self) -> None:
+        if self._background is not None:
+            self._background.abort("the program has asked for that")
+
+    def shutdown(self) -> None:
+        background, self._background = self._background, None
+        if background is not None:
+            atexit.unregister(self.shutdown)
+            background.close()
+
+    def getRank(self) -> int:
+        return self._place[0]
+
+    def getSize(self) -> int:
+        return self._place[1]
+
+    rank, size = getRank, getSize
 
 
 class ProcessGroupNCCL(ProcessGroupGloo):
-    """Says that the replicas reduce the tensors of their GPUs with NCCL (``collectives/nccl.py``), and all others with
-    gloo."""
+    """Reduces the tensors of GPUs with NCCL (``collectives/nccl.py``). All else goes over gloo."""
+
+    def _connect(self, store: dist.Store, rank: int, size: int, connect_s: float) -> GlooGroup:
+        def in_thread(work: Callable[[], None], name: str) -> None:
+            threading.Thread(target=work, name=name, daemon=True).start()
+
+        return NcclGroup(store, rank, size, connect_s, use=NcclUse(), in_thread=in_thread)
 
 
 ProcessGroupBabyGloo = ProcessGroupGloo
 ProcessGroupBabyNCCL = ProcessGroupNCCL
+
+
+class ProcessGroupDummy(ProcessGroup):
+    """A group of this process alone, for a model whose gradients a hook reduces."""
+
+    def __init__(self, rank: int = 0, world: int = 1) -> None:
+        if (rank, world) != (0, 1):
+            raise ValueError(f"ProcessGroupDummy has only rank 0 of 1, found {rank} of {world}")
+        super().__init__()
+        self.configure_count = 0
+
+    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
+        self.configure_count += 1
+
+    def run(self, collective: str, calls: _Calls, result: Any) -> Work:
+        for arguments in calls:
+            if collective == "allgather":
+                arguments[0][0][0].copy_(arguments[1][0])
+            elif collective in ("_reduce_scatter_base", "alltoall_base"):
+                arguments[0].copy_(arguments[1])
+        return DoneWork(result)
+
+
+class ProcessGroupWrapper(ProcessGroup):
+    """Passes all calls on to ``pg``, which has its own timeout unless one is given."""
+
+    def __init__(self, timeout: timedelta | None = None, pg: ProcessGroup | None = None) -> None:
+        if pg is None:
+            raise ValueError("ProcessGroupWrapper needs pg, the group that it wraps")
+        super().__init__()
+        self.parent = pg
+        if timeout is not None:
+            self.set_timeout(timeout)
+
+    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
+        self.parent.configure(store_addr, replica_id, rank, world_size, *place, **more)
+
+    def run(self, collective: str, calls: _Calls, result: Any) -> Work:
+        return self.parent.run(collective, calls, result)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self.parent.set_timeout(timeout)
+
+    def errored(self) -> Exception | None:
+        return self.parent.errored()
+
+    def abort(self) -> None:
+        self.parent.abort()
+
+    def shutdown(self) -> None:
+        self.parent.shutdown()
+
+    def getRank(self) -> int:
+        return int(self.parent.rank())
+
+    def getSize(self) -> int:
+        return int(self.parent.size())
+
+    rank, size = getRank, getSize
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(pg={self.parent!r})"
+
+
+class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
+    """An all-reduce that fails raises nothing, and later ones do nothing until ``configure``. So a backward gets to its
+    end. Ask ``error`` before the step."""
+
+    def __init__(self, pg: ProcessGroup) -> None:
+        super().__init__(pg=pg)
+        self._error: Exception | None = None
+
+    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
+        self._error = None
+        super().configure(store_addr, replica_id, rank, world_size, *place, **more)
+
+    def report_error(self, e: Exception) -> None:
+        self._error = e
+
+    def error(self) -> Exception | None:
+        return self._error
+
+    def run(self, collective: str, calls: _Calls, result: Any) -> Work:
+        def ended(future: torch.futures.Future[Any]) -> Any:
+            try:
+                future.value()
+            except Exception as error:
+                self.report_error(error)
+            return result
+
+        if collective != "allreduce":
+            return super().run(collective, calls, result)
+        if self._error is None:
+            try:
+                return FutureWork(super().run(collective, calls, result).get_future().then(ended))
+            except RuntimeError as error:
+                self.report_error(error)
+        return DoneWork(result)
+
+
+def uses_nccl(pg: ProcessGroup | None) -> bool:
+    """Return whether a ``Manager`` with this group reduces the tensors of GPUs with NCCL."""
+    while isinstance(pg, ProcessGroupWrapper):
+        pg = pg.parent
+    return torch.cuda.is_available() if pg is None else isinstance(pg, ProcessGroupNCCL)
 
 
 class _Unavailable:
@@ -61,43 +357,21 @@ class _Manager(Protocol):
     def num_participants(self) -> int: ...
 
 
-class ManagedProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
+class ManagedProcessGroup(ProcessGroup):
     """A group of the living replicas for ``torch.distributed.all_reduce(..., group=...)``. FSDP2 uses it through
     ``set_all_reduce_hook``. Other collectives raise RuntimeError."""
 
     def __init__(self, manager: _Manager) -> None:
-        super().__init__(0, 1)
+        super().__init__()
         self._manager = manager
-        self._name = ""
 
     def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
         (tensor,) = tensors
         return self._manager.allreduce(tensor, reduce_op=getattr(opts, "reduceOp", opts or dist.ReduceOp.SUM))
 
-    def register(self, name: str) -> dist.ProcessGroup:
-        """Let torch find this group by its name. Functional collectives need that, and so does torchtitan."""
-        devices = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
-        dist.Backend.register_backend(f"lmres-{name}", lambda *place: self, devices=devices)
-        return dist.new_group([dist.get_rank()], backend=f"lmres-{name}", group_desc=name)
-
-    @property
-    def group_name(self) -> str:
-        """Return the name that torch has given."""
-        return self._name
-
-    def _set_group_name(self, name: str) -> None:
-        self._name = name
-
-    def unregister(self) -> None:
-        """Undo ``register``."""
-        dist.destroy_process_group(self)
-
     def size(self) -> int:
         """Return the number of living replicas."""
         return self._manager.num_participants()
-
-    def getBackendName(self) -> str:
-        return "gloo"
 
 
 refuse_other_collectives(ManagedProcessGroup, "ManagedProcessGroup supports all_reduce only, the program calls {!r}")

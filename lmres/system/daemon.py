@@ -103,15 +103,20 @@ def begin(listener_fd: int, *, files: int) -> socket.socket:
     for signum in JOB_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)  # inherited: a handler set later would never be called
+    allow_files(files)
+    listener = socket.socket(fileno=listener_fd)
+    listener.set_inheritable(False)
+    listener.setblocking(False)
+    return listener
+
+
+def allow_files(files: int) -> None:
+    """Let this process open so many files, as far as its hard limit allows."""
     with contextlib.suppress(OSError, ValueError):
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if soft != resource.RLIM_INFINITY and soft < files:
             most = files if hard == resource.RLIM_INFINITY else min(files, hard)
             resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
-    listener = socket.socket(fileno=listener_fd)
-    listener.set_inheritable(False)
-    listener.setblocking(False)
-    return listener
 
 
 def trim_log() -> None:

@@ -1,17 +1,7 @@
-"""torchft's ways to send the state to a new replica. Here the replicas send it through their own connections, so these
-classes only take the place of torchft's, and their parameters have no effect."""
+"""Send a state to another replica, for a strategy of one's own. The names and module paths are torchft's."""
 
+from lmres.quorum.checkpointing.http_transport import HTTPTransport
+from lmres.quorum.checkpointing.pg_transport import PGTransport
+from lmres.quorum.checkpointing.transport import CheckpointTransport
 
-class CheckpointTransport:
-    """Accepts the parameters of all transports of torchft."""
-
-    def __init__(self, *args: object, **settings: object) -> None:
-        pass
-
-
-class HTTPTransport(CheckpointTransport):
-    """See ``CheckpointTransport``."""
-
-
-class PGTransport(CheckpointTransport):
-    """See ``CheckpointTransport``."""
+__all__ = ["CheckpointTransport", "HTTPTransport", "PGTransport"]

@@ -1,5 +1,149 @@
-"""Holds the HTTP transport, under the module path of torchft."""
+"""Offer a state over HTTP, for any number of receivers."""
 
-from lmres.quorum.checkpointing import HTTPTransport
+from __future__ import annotations
 
-__all__ = ["HTTPTransport"]
+import hmac
+import logging
+import os
+import secrets
+import socket
+import threading
+import urllib.request
+from datetime import timedelta
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+from lmres.adapters.capture.tensors import memory_of
+from lmres.quorum.checkpointing.transport import CheckpointTransport, T
+from lmres.quorum.collectives import transport
+from lmres.quorum.lighthouse.address import joined
+from lmres.system.addresses import advertised_address
+from lmres.system.time_limit import TimeLimit
+
+log = logging.getLogger("lmres")
+
+ADDRESS = "LMRES_QUORUM_LOCAL_ADDR"
+_POLL_S = 0.05
+
+
+class HTTPTransport(CheckpointTransport[T]):
+    """Listens from its first ``metadata`` on. Only those who know that can fetch the state. Tensors arrive on the CPU.
+
+    Args:
+        timeout: How long a receiver may wait for the state to be offered, or be silent.
+        num_chunks: Not needed, and a warning says so: the tensors are sent from their own memory, without a copy.
+    """
+
+    def __init__(self, timeout: timedelta = timedelta(seconds=60), num_chunks: int = 0) -> None:
+        if num_chunks > 1:
+            log.warning("HTTPTransport does not use num_chunks: it sends a state over one connection")
+        self._timeout_s, self._token = timeout.total_seconds(), secrets.token_urlsafe(16)
+        self._changed = threading.Condition()
+        self._offer: tuple[int, transport.Packed] | None = None
+        self._sending: set[socket.socket] = set()
+        self._server: ThreadingHTTPServer | None = None
+
+    def metadata(self) -> str:
+        with self._changed:
+            self._server = self._server or self._listen()
+            host, port = self._server.server_address[:2]
+        return f"http://{joined(str(host), port)}/{self._token}/"
+
+    def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
+        offer = step, transport.pack(state_dict)
+        with self._changed:
+            self._offer = offer
+            self._changed.notify_all()
+
+    def disallow_checkpoint(self) -> None:
+        self._end_offer(self._timeout_s)
+
+    def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
+        if not metadata.startswith("http://"):
+            raise ValueError(f"metadata: found {metadata!r:.80}; expected what metadata() of an HTTPTransport returns")
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(f"{metadata}{int(step)}", timeout=timeout.total_seconds()) as body:
+            return transport.receive(_Stream(body, "recv"), src_rank)  # type: ignore[no-any-return]
+
+    def shutdown(self, wait: bool = True) -> None:
+        self._end_offer(self._timeout_s if wait else 0.0)
+        with self._changed:
+            server, self._server = self._server, None
+            self._changed.notify_all()
+        if server is not None:
+            server.shutdown()
+            server.server_close()
+
+    def _end_offer(self, within_s: float) -> None:
+        """Cut the transfers that do not end in time: their receivers would get tensors that have changed."""
+        with self._changed:
+            self._offer = None
+            if not self._changed.wait_for(lambda: not self._sending, within_s):
+                for connection in self._sending:
+                    connection.shutdown(socket.SHUT_RDWR)
+
+    def _listen(self) -> ThreadingHTTPServer:
+        host = advertised_address(local_addr=os.environ.get(ADDRESS), endpoint_host="", connected_address="127.0.0.1")
+        answer = self._answer
+
+        class Handler(BaseHTTPRequestHandler):
+            timeout = self._timeout_s
+
+            def do_GET(self) -> None:
+                answer(self)
+
+            def log_message(self, format: str, *args: Any) -> None:
+                log.debug("HTTPTransport: %s has asked", self.client_address[0])  # the path has the token
+
+        class Server(ThreadingHTTPServer):
+            address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+
+        server = Server((host, 0), Handler)
+        threading.Thread(target=server.serve_forever, args=(_POLL_S,), name="lmres-http", daemon=True).start()
+        return server
+
+    def _answer(self, request: BaseHTTPRequestHandler) -> None:
+        token, _, step = request.path.removeprefix("/").partition("/")
+        if not hmac.compare_digest(token.encode(), self._token.encode()) or not step.removeprefix("-").isdecimal():
+            request.send_error(HTTPStatus.NOT_FOUND)
+            return
+        with self._changed:
+            self._changed.wait_for(lambda: self._offer or self._server is None, self._timeout_s)
+            offer = self._offer
+            if offer is not None and str(offer[0]) == step:
+                self._sending.add(request.connection)
+        try:
+            if offer is None:
+                request.send_error(HTTPStatus.GATEWAY_TIMEOUT, "timed out: no state is offered")
+            elif str(offer[0]) != step:
+                request.send_error(HTTPStatus.BAD_REQUEST, f"serving {offer[0]} but got step={step}")
+            else:
+                request.send_response(HTTPStatus.OK)
+                request.end_headers()
+                transport.send(_Stream(request.wfile, "send"), 0, offer[1])
+        except OSError as error:
+            log.info("the receiver at %s has not taken the state: %s", request.client_address[0], error)
+        finally:
+            with self._changed:
+                self._sending.discard(request.connection)
+                self._changed.notify_all()
+
+
+class _Stream:
+    """A link in one direction. Nothing confirms what is sent."""
+
+    def __init__(self, file: Any, direction: str) -> None:
+        self._file, self._direction = file, direction
+
+    def start(self, collective: str, *args: Any) -> None:
+        left = memory_of(args[0][0])
+        if collective == self._direction == "send":
+            self._file.write(left)
+        while collective == self._direction == "recv" and left:
+            if not (count := self._file.readinto(left)):
+                raise ConnectionError("the sender has closed the connection before the state was complete")
+            left = left[count:]
+
+    def wait(self, works: list[Any], limit: TimeLimit) -> None:
+        """Do nothing: ``start`` has waited."""

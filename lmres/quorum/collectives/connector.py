@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import math
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import timedelta
 from typing import NoReturn, Protocol
 
@@ -91,13 +93,12 @@ class Connector:
         self._member, self._me, self._rank = member, me, rank
         self._epochs, self._open_store, self._threads = epochs, open_store, threads
         self._stores: list[RunStore] = []
-        alone, place = Epoch(number=0, members=(me,)), dist.HashStore()
-        self.now = self.met = self.newest = Reconfiguration(
-            alone, place, GlooGroup(place, 0, 1), (0,), takes_part=False
-        )
-        self.seen = 0
+        self.now = self.met = self.newest = _alone(me)
+        self._awaited = self.seen = 0
         """The number of the newest committed epoch."""
         self.is_last = False
+        self.gives_up = ""
+        """Why the program waits no longer (see ``within``)."""
         self.has_left = False
         """Whether another rank of this replica has ended the program, and the replica is no member any more."""
 
@@ -106,6 +107,49 @@ class Connector:
         index = self.now.epoch.index(self._me.life)
         assert index is not None
         return self.now.epoch.slots[index]
+
+    def go_aside(self) -> None:
+        """Let the program's groups be those of an epoch of this process alone."""
+        self.now = _alone(replace(self._me, slot=self.slot))
+
+    def await_entry(self, limit_s: float) -> None:
+        """Wait, at most so long, until the ranks have agreed on the step at which they enter the newest epoch."""
+
+        def is_settled() -> bool:
+            newest = self.newest
+            if self.seen <= max(self._awaited, self.met.epoch.number) or self.is_last:
+                return True
+            return newest.epoch.number >= self.seen and newest.entry is not None and newest.entry.is_settled
+
+        with self._threads.changed:
+            if not is_settled():
+                gloo.as_wait(self._threads.changed.wait_for, is_settled, limit_s)
+                self._awaited = self.seen
+
+    @contextlib.contextmanager
+    def within(self, limit_s: float | None, what: str) -> Iterator[None]:
+        """Raise TimeoutError if the block still waits for other replicas after this time. ``what``: for whom."""
+        if limit_s is None:
+            yield
+            return
+
+        def give_up() -> None:
+            with self._threads.changed:
+                if timer.finished.is_set():
+                    return
+                self.gives_up = f"timed out after {limit_s:g} s of waiting for {what}"
+                self._threads.changed.notify_all()
+            self.met.cut()
+
+        timer = threading.Timer(limit_s, give_up)
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            with self._threads.changed:
+                timer.cancel()
+                self.gives_up = ""
 
     def start(self, after: int) -> None:
         """Follow the epochs that are newer than ``after``."""
@@ -251,3 +295,8 @@ class Connector:
         if epoch.number == self.seen:
             log.warning("the replicas can not connect (epoch %d): %s; they try again", epoch.number, error)
             self._epochs.renew(epoch.number)
+
+
+def _alone(me: EpochMember) -> Reconfiguration:
+    place = dist.HashStore()
+    return Reconfiguration(Epoch(number=0, members=(me,)), place, GlooGroup(place, 0, 1), (0,), takes_part=False)

@@ -74,6 +74,11 @@ class Entry:
             pause_s = min(1.5 * pause_s, _LONGEST_PAUSE_S)
         return int(self._store.compare_set(key, "", str(-(-(step + ahead) // self._every) * self._every)))
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether the ranks have agreed, or never will."""
+        return self._is_agreed or self._store.is_closed
+
     def is_after(self, step: int) -> bool:
         """Return whether all ranks enter after this step, which this process has just completed."""
         with self._changed:

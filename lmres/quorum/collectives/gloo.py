@@ -109,6 +109,9 @@ class GlooGroup:
     Connecting waits for all members, at most ``connect_s`` seconds, and raises RuntimeError if one does not come.
     """
 
+    ends_with_member = True
+    """Whether the group is cut as soon as a member has left. If not, only when that makes a collective fail."""
+
     def __init__(self, store: dist.Store, rank: int, size: int, connect_s: float = 30.0) -> None:
         self.rank, self.size = rank, size
         # gloo waits for a connection five times as long as its timeout.
@@ -132,7 +135,7 @@ class GlooGroup:
         for each in self._connections:
             each.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(_LINK_S * 1000))
             self._closings.register(each, select.POLLRDHUP)
-        if len(self._connections) < size - 1:  # a member has left already
+        if self.ends_with_member and len(self._connections) < size - 1:  # a member has left already
             self.cut()
 
     @property
@@ -179,6 +182,14 @@ class GlooGroup:
         with contextlib.suppress(GroupBroken):
             self.wait(self._running)
 
+    def let_go(self) -> None:
+        """End the group in which no collective runs. The members may finish theirs, unless that ends it anyway."""
+        if self.ends_with_member or self._running:
+            self.leave()
+        for each in self._connections:
+            each.close()
+        self.free()
+
     def free(self) -> None:
         """Free what the group needed. Takes 10 ms or more. Call ``leave`` before."""
         if not self._is_left_behind:
@@ -193,7 +204,7 @@ class GlooGroup:
         problem: Exception | None = None
         refusal: Exception | None = None
         self._told_s = time.monotonic()
-        for work in works:
+        for work in list(works):
             try:
                 self._wait(work, limit, meanwhile)
             except RuntimeError as error:
@@ -202,7 +213,9 @@ class GlooGroup:
                     self.cut()
                 else:
                     refusal = refusal or error
-        self._running = [work for work in self._running if work not in works]
+        for work in list(works):
+            with contextlib.suppress(ValueError):  # another thread has waited for it too
+                self._running.remove(work)
         try:
             if refusal is not None:
                 raise refusal
@@ -231,7 +244,7 @@ class GlooGroup:
         work.wait()
 
     def _while_waiting(self, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
-        if self.is_broken or limit.is_over() or self._has_lost_link():
+        if (self.ends_with_member and self.is_broken) or limit.is_over() or self._has_lost_link():
             self.cut()
         if on_wait is not None and time.monotonic() > self._told_s + _WAIT_S:
             self._told_s = time.monotonic()

@@ -16,6 +16,7 @@ import torch
 from torch._C._distributed_c10d import Work
 
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.quantized import QuantizedSum
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.units import Units
 
@@ -54,7 +55,8 @@ class LaterWork(Work):
 @dataclass(slots=True, kw_only=True)
 class Reduction:
     """``tensor``: reduced in place, and the result of ``answer`` is ``value``. ``restore`` puts the local value into it
-    again. ``scale``: by what the result is multiplied, given the number of living replicas."""
+    again. ``scale``: by what the result is multiplied, given the number of living replicas. ``is_quantized``: only
+    for a sum; see ``quantized.py``."""
 
     tensor: torch.Tensor
     options: Any
@@ -62,6 +64,8 @@ class Reduction:
     scale: Callable[[int], float]
     answer: LaterWork
     value: Any
+    is_quantized: bool = False
+    quantized: QuantizedSum | None = None
     group: GlooGroup | None = None
     """In which group it was started, None if it must be started again."""
     started: Any = None
@@ -92,7 +96,14 @@ class Reductions:
         return reduction.answer
 
     def _start(self, reduction: Reduction, group: GlooGroup) -> None:
-        reduction.started = group.start("allreduce", [reduction.tensor], reduction.options)
+        if reduction.is_quantized and group.size > 1:
+            reduction.quantized = QuantizedSum(reduction.tensor, group)
+            reduction.started = reduction.quantized.started
+        else:
+            reduction.quantized, reduction.started = (
+                None,
+                group.start("allreduce", [reduction.tensor], reduction.options),
+            )
         reduction.group = group
 
     def finish(self) -> None:
@@ -106,7 +117,11 @@ class Reductions:
                     each.restore()
                     self._start(each, group)
             group.wait([each.started for each in reductions])
+            if sums := [each.quantized for each in reductions if each.quantized is not None]:
+                group.wait([each.share() for each in sums])
             for each in reductions:
+                if each.quantized is not None:
+                    each.quantized.write()
                 factor = each.scale(group.size)
                 if factor != 1.0:
                     each.tensor.mul_(factor)

@@ -128,7 +128,7 @@ class Replicas:
         self._watched: list[Reconfiguration] = []
         """Epochs in which this process was not present."""
         self._place: MemberProgress | None = None
-        self._is_reconfiguring = False
+        self._is_reconfiguring = self._skips = False
 
     @property
     def slot(self) -> int:
@@ -182,11 +182,34 @@ class Replicas:
     def enter(self, joined_in: int, holds: Holds, *, least: int) -> Any:
         """Take part in the training as soon as there are ``least`` members. ``joined_in``: the first epoch with this
         replica. Return what another member hands on, None if this process has the state already."""
-        self.holds, self.least, self.can_give = holds, least, True
+        self.holds, self.least = holds, least
         self._epochs.is_new = True
         with self.presence:
             self.connector.start(joined_in - 1)
+            return self.come_back()
+
+    def skip_step(self) -> None:
+        """Let the others finish this step without this process, whose collectives join no replicas until ``come_back``.
+        The program must not be in one now."""
+        if self._skips or self.holds is not Holds.TRAINED:
+            return
+        met = self.connector.met
+        self._skips, self.holds = True, Holds.INITIAL
+        self.connector.leave(met)
+        met.takes_part = False
+        self.connector.go_aside()
+        self.threads.start(lambda: self._epochs.renew(self.connector.seen), "lmres-renew")
+
+    def come_back(self) -> Any:
+        """Do as ``enter`` does, after ``skip_step`` or a TimeoutError. ``step`` must be that of the state here."""
+        with self.presence:
+            self.can_give, aside = True, self.connector.now
+            if self._skips and self.connector.seen <= self.connector.met.epoch.number:
+                self._epochs.renew(self.connector.seen)
             received = self.meet()
+            if self._skips:
+                self._skips = False
+                self._leave_watched(aside)
         self.contributors.slots = self.slots
         return received
 
@@ -217,11 +240,14 @@ class Replicas:
         """Use the groups of the others from now on. This process has their state."""
         assert self._place is not None
         self.connector.now, self.is_in_loop, self.compares_every = self.connector.met, False, self._place.compares_every
-        for reconfiguration in self._watched:
-            self.connector.leave(reconfiguration)
-        self._watched.clear()
+        self._leave_watched()
         for units in self.units:
             units.begun = units.finished = self._place.finished[units.group]
+
+    def _leave_watched(self, *more: Reconfiguration) -> None:
+        for reconfiguration in (*self._watched, *more):
+            self.connector.leave(reconfiguration)
+        self._watched.clear()
 
     def finish(self) -> None:
         """Wait until the other members have ended too, at most ``LAST_S``: they may need a result from here."""
@@ -317,6 +343,8 @@ class Replicas:
         if entry is not None and entry.forget_if_missed(step):  # else a newcomer would wait there for ever
             self.threads.start(lambda: self._epochs.renew(newest.epoch.number), "lmres-renew")
         with self.presence:
+            if self._is_reconfiguring:  # the last call has ended with a TimeoutError
+                self.meet()
             self.can_give = is_due and self.connector.met is met
             if self.can_give:
                 if len(newest.epoch.members) > len(self.slots):
@@ -390,7 +418,7 @@ class Replicas:
                 if self.holds < Holds.TRAINED:
                     self._stay_away()
                 elif self.local is not None and takes_part and self.connector.is_over(met):
-                    with contextlib.suppress(TimeoutError):  # the program has ended meanwhile
+                    with contextlib.suppress(TimeoutError):  # the program has ended meanwhile, or waits no longer
                         self.meet_within_step()
 
     def _stay_away(self) -> None:
@@ -402,7 +430,7 @@ class Replicas:
             self.connector.met = self.connector.newest
         self.connector.met.takes_part = False
         with contextlib.suppress(GroupBroken):
-            self._exchange_progress(self.connector.met.control, Holds.AWAY)
+            self._exchange_progress(self.connector.met.control, Holds.SKIPPING if self._skips else Holds.AWAY)
 
     def meet(self, after: int = 0) -> Any:
         """Enter the newest epoch: hand on finished units and receive those that this process lacks. A newcomer gets
@@ -491,7 +519,12 @@ class Replicas:
         said_s = time.monotonic() + SAY_AFTER_S
         while True:
             with self.threads.changed:
-                if self.threads.changed.wait_for(lambda: self.connector.newest.epoch.number > after, timeout=RENEW_S):
+                self.threads.changed.wait_for(
+                    lambda: self.connector.gives_up or self.connector.newest.epoch.number > after, timeout=RENEW_S
+                )
+                if self.connector.gives_up:
+                    raise TimeoutError(self.connector.gives_up)
+                if self.connector.newest.epoch.number > after:
                     self.connector.met = self.connector.newest
                     return
             if gloo.on_wait is not None:
@@ -500,7 +533,7 @@ class Replicas:
                 raise TimeoutError("the other replicas have ended")
             if self.connector.has_left:
                 self.connector.end_unfit()
-            if self.connector.is_last and self.holds < Holds.TRAINED:
+            if self.connector.is_last and self.holds < Holds.TRAINED and not self._skips:
                 self._end_with_others()
             if self.connector.seen <= after:
                 self._epochs.renew(after)
@@ -515,7 +548,7 @@ class Replicas:
         if self.holds is not Holds.TRAINED and (link := self.hand_over.link) is not None:
             self.hand_over.end_link(link)  # of a reconfiguration that another rank has missed
         progress = self._exchange_progress(control, self.holds)
-        if now.epoch.is_last and all(each.holds < Holds.TRAINED for each in progress):
+        if now.epoch.is_last and not self._skips and all(each.holds < Holds.TRAINED for each in progress):
             self._end_with_others()
             raise GroupBroken("the other replicas have not finished")
         if is_divided(progress):

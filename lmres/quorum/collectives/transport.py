@@ -19,14 +19,14 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import torch
 
 from lmres.adapters.capture.tensors import as_bytes, bytes_of, quiet
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import unpickling
-from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.gloo import GroupBroken
 from lmres.system.auth import Secret
 from lmres.system.time_limit import TimeLimit
 
@@ -43,6 +43,14 @@ PARTS_AHEAD = 4
 
 _Place: TypeAlias = tuple[int, Sequence[int], torch.dtype]
 """Where a tensor begins, its shape and its type."""
+
+
+class Link(Protocol):
+    """What carries the bytes: a ``GlooGroup``, or anything else with its ``send`` and ``recv``."""
+
+    def start(self, collective: str, *args: Any) -> Any: ...
+
+    def wait(self, works: list[Any], limit: TimeLimit) -> None: ...
 
 
 class TooSlow(GroupBroken):
@@ -149,7 +157,7 @@ def _fitting(memory: torch.Tensor | None, size: int) -> torch.Tensor:
     return torch.empty(size, dtype=torch.uint8, device="cpu")
 
 
-def _wait(group: GlooGroup, work: Any, limit_s: float) -> None:
+def _wait(group: Link, work: Any, limit_s: float) -> None:
     limit = TimeLimit(limit_s)
     try:
         group.wait([work], limit)
@@ -168,7 +176,7 @@ def pack(payload: object) -> Packed:
     return Packed(file.getvalue(), packer.places, packer.pieces)
 
 
-def send(group: GlooGroup, receiver: int, payload: object, secret: Secret | None = None) -> None:
+def send(group: Link, receiver: int, payload: object, secret: Secret | None = None) -> None:
     """Send ``payload`` to the member with index ``receiver``, and wait until it is there. ``secret``: that of the run.
     Raises GroupBroken, and TooSlow if a part takes longer than ``PART_S``. The group is cut then."""
 
@@ -197,7 +205,7 @@ class IncomingObject:
 
     def __init__(
         self,
-        group: GlooGroup,
+        group: Link,
         sender: int,
         secret: Secret | None = None,
         memory: torch.Tensor | None = None,
@@ -248,7 +256,7 @@ class IncomingObject:
 
 
 def receive(
-    group: GlooGroup,
+    group: Link,
     sender: int,
     secret: Secret | None = None,
     memory: torch.Tensor | None = None,

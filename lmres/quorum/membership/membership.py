@@ -77,9 +77,10 @@ class Membership:
         self._followed = store.clone()
         threading.Thread(target=self._follow, args=(self._followed,), name="lmres-epochs", daemon=True).start()
 
-    def join(self) -> Epoch:
+    def join(self, *, may_begin_anew: bool = False) -> Epoch:
         """Take part from the next epoch on. Return that epoch. Raises StoreLost, and ConfigError if another living
-        replica has the slot, or has another number of processes."""
+        replica has the slot, or has another number of processes. ``may_begin_anew``: if no member lives, the end of an
+        earlier training does not count. The store of a lighthouse outlives it."""
 
         def change(newest: Epoch | None) -> Epoch | None:
             members = newest.members if newest is not None else ()
@@ -98,6 +99,9 @@ class Membership:
                         f"number of processes: {sizes[0]} in this replica, but {sizes[1]} in replica {other.slot}."
                         " Start all replicas with the same --nproc-per-node"
                     )
+            is_over = may_begin_anew and newest is not None and newest.is_last
+            if is_over and newest is not None and not any(is_alive(each.heartbeat(self._rank)) for each in members):
+                newest = Epoch(number=newest.number, members=())
             return joined(newest, self._me)
 
         epoch = self._commit_patiently(change)

@@ -86,7 +86,7 @@ class SampleAssigner:
 
     def _begin_step(self) -> None:
         """Let new replicas join before the samples of a step are assigned."""
-        if self._manager.current_step() != self._step:
+        if self._manager.current_step() != self._step or self._manager.errored() is not None:
             self._manager.start_quorum()
             self._step = self._manager.current_step()
             if self._manager.replicas.slot >= MAX_SLOTS:

@@ -25,6 +25,7 @@ import json
 import os
 import socket
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from lmres.errors import NotTrusted, RecordError
@@ -62,8 +63,8 @@ class ServerOptions:
 class StoreServer:
     """The engine and its connections. All run in one event loop, so each request is atomic."""
 
-    def __init__(self, options: ServerOptions) -> None:
-        self.options = options
+    def __init__(self, options: ServerOptions, log: Callable[[str], None] = log) -> None:
+        self.options, self.log = options, log
         self.secret = read_secret(options.secret_file)
         self.engine = StoreEngine()
         self.lifetime = Lifetime(linger_ms=options.linger_ms, first_agent_ms=options.first_agent_ms)
@@ -73,10 +74,11 @@ class StoreServer:
         """The waiting connections by the areas of their prefixes. Under "" are those whose prefix is in no area."""
         self._agent_left = asyncio.Event()
         self._counted_s = 0.0
+        self._is_ended = False
 
     async def serve(self, listener: socket.socket) -> None:
-        """Serve until no agent needs the store any more."""
-        loop = asyncio.get_running_loop()
+        """Serve until no agent needs the store any more, or ``end`` is called."""
+        loop, log = asyncio.get_running_loop(), self.log
         loop.set_exception_handler(lambda _, context: log(f"event loop: {context.get('message')}"))
         server = await loop.create_server(lambda: ClientConnection(self), sock=listener, backlog=LISTEN_BACKLOG)
         log(f"store {self.store_id} listens on {listener.getsockname()[:2]}, process {os.getpid()}")
@@ -86,9 +88,13 @@ class StoreServer:
             connection.abort()
         log(f"store {self.store_id} ends at revision {self.engine.revision}, because no agent is left")
 
+    def end(self) -> None:
+        self._is_ended = True
+        self._agent_left.set()
+
     async def _until_over(self, loop: asyncio.AbstractEventLoop) -> None:
         self._counted_s = loop.time()
-        while not self.lifetime.over:
+        while not (self.lifetime.over or self._is_ended):
             with contextlib.suppress(asyncio.TimeoutError):
                 tick_s = _CALM_TICK_S if self.lifetime.is_calm else _TICK_S
                 await asyncio.wait_for(self._agent_left.wait(), tick_s)
@@ -298,7 +304,7 @@ class ClientConnection(asyncio.Protocol):
             self._transport.write(data)
 
     def _drop(self, reason: str, *, flush: bool = False) -> None:
-        log(f"dropped the connection from {self._peer}: {reason}")
+        self._server.log(f"dropped the connection from {self._peer}: {reason}")
         if flush and self._transport is not None:
             self._transport.close()
         else:

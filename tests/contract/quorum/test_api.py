@@ -101,8 +101,7 @@ def test_a_replica_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     assert manager.state_dict() == {"step": 1, "batches_committed": 1}
 
     manager.report_error(ValueError("wrong"))
-    with pytest.raises(RuntimeError, match="reported an error"):
-        manager.should_commit()
+    assert not manager.should_commit()
     manager.shutdown(wait=False)
 
 
@@ -143,7 +142,6 @@ def test_a_hook_of_torchs_ddp_may_return_a_mean_that_is_not_there_yet(monkeypatc
 
 
 def test_a_replica_that_reports_an_error_does_not_hold_up_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its program may catch the error that its next collective raises, and go on."""
     monkeypatch.setenv("LMRES_QUORUM_ENDPOINT", f"127.0.0.1:{free_port()}")
     first, second = (quorum.Manager(None, print, dict, rank=0, world_size=1, replica_id=str(i)) for i in range(2))
 
@@ -163,8 +161,7 @@ def test_a_replica_that_reports_an_error_does_not_hold_up_the_others(monkeypatch
         wait_until("the second replica has joined", has_joined)
         first.report_error(ValueError("wrong"))
         assert result.result(timeout=60) == 1.0
-    with pytest.raises(RuntimeError, match="reported an error"):
-        first.start_quorum()
+    first.shutdown()
     second.shutdown()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import os
 import sys
@@ -115,14 +116,19 @@ def test_a_count_within_a_backward_includes_the_missing_slot() -> None:
 def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     """The third replica dies when it has given the gradients of rank 0, but not those of rank 1."""
     ranks: dict[int, Any] = {}
-    members: Any = SimpleNamespace(join=lambda: Epoch(number=1, members=()))
-    monkeypatch.setattr(manager, "connect_replica", lambda place, timeout_s: (members, ranks[place.rank], None))
+    members: Any = SimpleNamespace(join=lambda **_: Epoch(number=1, members=()))
+
+    def connect(place: Any, **settings: Any) -> Any:
+        return SimpleNamespace(membership=members, replicas=ranks[place.rank], lighthouse=None)
+
+    monkeypatch.setattr(manager, "connect_replica", connect)
     monkeypatch.setattr(atexit, "register", lambda call: None)
 
     def work(local: GlooGroup) -> list[bool]:
         before, after = (replicas_in(Lane(living, living), local) for living in (3 - local.rank, 2))
         ranks[local.rank] = replicas = before
-        replicas.at_boundary = lambda step: None
+        replicas.connector = SimpleNamespace(within=lambda *_: contextlib.nullcontext(), await_entry=lambda _: None)
+        replicas.holds, replicas.at_boundary = Holds.TRAINED, lambda step: None
         replicas.enter = lambda *arguments, **settings: None
         here, committed = Manager(rank=local.rank, world_size=1), []
         for _ in range(2):

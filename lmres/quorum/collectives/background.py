@@ -1,0 +1,122 @@
+"""Collectives of one group that run beside the program, each with a time limit and a future."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import queue
+import threading
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+from torch._C._distributed_c10d import Work
+from torch.utils._pytree import tree_leaves
+
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.system.time_limit import TimeLimit
+
+_END_S = 10.0
+
+
+class FutureWork(Work):
+    """A work that ends with a future. ``on_timeout`` is called if a ``wait`` with a limit is in vain."""
+
+    def __init__(self, future: torch.futures.Future[Any], on_timeout: Callable[[float], None] | None = None) -> None:
+        super().__init__()
+        self._future, self._on_timeout = future, on_timeout
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        if timeout and self._on_timeout is not None and not self._future.done():  # for torch, 0 is no limit
+            has_ended = threading.Event()
+            self._future.add_done_callback(lambda _: has_ended.set())
+            if not has_ended.wait(timeout.total_seconds()):
+                self._on_timeout(timeout.total_seconds())
+        self._future.wait()
+        return True
+
+    def is_completed(self) -> bool:
+        return bool(self._future.done())
+
+    def result(self) -> Any:
+        return self._future.value()
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        return self._future
+
+
+class DoneWork(FutureWork):
+    """A work that has its result at once."""
+
+    def __init__(self, result: object) -> None:
+        super().__init__(torch.futures.Future())
+        self.get_future().set_result(result)
+
+
+class Background:
+    """Owns ``group``. Collectives run one after the other, as all members must launch them in the same order. Each
+    ``send`` and ``recv`` runs at once. ``error``: the first one; the group is cut then, and all later calls fail."""
+
+    def __init__(self, group: GlooGroup) -> None:
+        self.group = group
+        self.error: Exception | None = None
+        self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._open: set[torch.futures.Future[Any]] = set()
+        self._thread = threading.Thread(target=self._work, name="lmres-collectives", daemon=True)
+        self._thread.start()
+
+    def start(self, collective: str, calls: Sequence[tuple[Any, ...]], result: Any, limit_s: float) -> FutureWork:
+        """Run a collective once for each of ``calls``, which are its arguments."""
+        gpus = list({each.device for each in tree_leaves(calls) if isinstance(each, torch.Tensor) and each.is_cuda})
+        future: torch.futures.Future[Any] = torch.futures.Future(devices=gpus)
+        stream = torch.cuda.current_stream(gpus[0]) if gpus else None
+
+        def launch() -> list[Any]:
+            return [self.group.start(collective, *arguments) for arguments in calls]
+
+        def run(works: list[Any] | None = None) -> None:
+            limit, failure = TimeLimit(limit_s), None
+            with torch.cuda.stream(stream) if gpus else contextlib.nullcontext():
+                try:
+                    self.group.wait(launch() if works is None else works, limit)
+                except GroupBroken:
+                    self.abort(_timed_out(limit_s) if limit.is_over() else "Connection closed by peer")
+                    failure = RuntimeError(f"{collective}: {self.error}")
+                except Exception as error:  # gloo refuses the arguments
+                    failure = RuntimeError(f"{collective}: {error}")
+                self._open.discard(future)
+                future.set_result(result) if failure is None else future.set_exception(failure)
+
+        self._open.add(future)
+        if collective in ("send", "recv"):
+            works = None
+            with contextlib.suppress(GroupBroken, RuntimeError):  # ``run`` tries it again, and reports that
+                works = launch()
+            threading.Thread(target=functools.partial(run, works), name="lmres-transfer", daemon=True).start()
+        else:
+            self._calls.put(run)
+        return FutureWork(future, lambda waited_s: self.abort(_timed_out(waited_s)))
+
+    def abort(self, why: str) -> None:
+        """End all collectives of all members with an error."""
+        self.error = self.error or RuntimeError(f"the process group was aborted: {why}")
+        self.group.cut()
+
+    def close(self) -> None:
+        """Leave the group. The other members may still finish what this one has finished."""
+        if self._open:
+            self.abort("it was closed during a collective")
+        self._calls.put(None)
+        if threading.current_thread() is not self._thread:  # a callback of a future may close it
+            self._thread.join(_END_S)
+        self.group.let_go()
+
+    def _work(self) -> None:
+        while (run := self._calls.get()) is not None:
+            run()
+            del run  # it holds tensors
+
+
+def _timed_out(limit_s: float) -> str:
+    return f"it has timed out after {limit_s:g} s"

@@ -1,0 +1,25 @@
+"""Read the address of a lighthouse."""
+
+from __future__ import annotations
+
+from urllib.parse import urlsplit
+
+from lmres.errors import ConfigError
+from lmres.policy.messages import shown
+from lmres.quorum.lighthouse.quorums import DEFAULT_PORT
+
+
+def host_and_port(address: str, what: str) -> tuple[str, int]:
+    """Return the parts of ``host:port`` or ``http://host:port``. ``what`` names it in a ConfigError."""
+    text = address.strip()
+    try:
+        parts = urlsplit(text if "://" in text else f"http://{text}")
+        if parts.hostname and parts.scheme == "http" and parts.path in ("", "/") and parts.username is None:
+            return parts.hostname, DEFAULT_PORT if parts.port is None else parts.port
+    except ValueError:
+        pass  # the same message serves
+    raise ConfigError(f"{what}: found {shown(address)}; expected HOST:PORT, http://HOST:PORT or [IPv6]:PORT")
+
+
+def joined(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,0 +1,142 @@
+"""Ask a lighthouse for its settings, and for quorums."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+import uuid
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+
+from lmres.errors import ConfigError, StoreDenied, StoreError, StoreUnavailable
+from lmres.quorum.lighthouse import quorums
+from lmres.quorum.lighthouse.address import host_and_port
+from lmres.quorum.lighthouse.quorums import Answer, Quorum, QuorumMember, Settings
+from lmres.rendezvous.options import split_conf
+from lmres.store.api import Get, Put, Range, Store, Txn
+from lmres.store.tcp.client import TcpStore
+from lmres.system.auth import read_secret
+
+CONF = "LMRES_QUORUM_CONF"
+"""As ``--rdzv-conf``: the keys about the store, such as ``store_type=etcd,secret_file=/etc/lmres``, and ``ports``."""
+_REQUEST_MS = 5_000
+_RETRY_S = 0.1
+_BEATS = 4
+"""A client that waits for a quorum sends so many heartbeats within their timeout."""
+
+
+def settings_of(store: Store, address: str) -> Settings:
+    """Return the settings of the lighthouse. Raises StoreError, and ConfigError if the store is none."""
+    (found,) = store.transact(Txn(success=(Get(key=quorums.SETTINGS),)), timeout_ms=_REQUEST_MS).reads
+    if not found:
+        raise ConfigError(f"{address} is the store of a run, and no lighthouse: start one with lmres lighthouse")
+    return msgspec.json.decode(found[0].value, type=Settings)
+
+
+def await_change(store: Store, prefix: str, revision: int, timeout_ms: int) -> None:
+    """Wait for a change after this revision, at most so long."""
+    with contextlib.suppress(StoreUnavailable):  # a short wait may end late; the next request shows a real loss
+        store.wait((prefix,), after_revision=revision, timeout_ms=max(50, timeout_ms))
+
+
+class LighthouseClient:
+    """Forms quorums with other replicas, for a strategy of one's own. Several threads may use it.
+
+    Args:
+        addr: That of the lighthouse. If it has a secret, ``LMRES_QUORUM_CONF`` must have ``secret_file=FILE``.
+        connect_timeout: How long it may take to answer at first.
+
+    Raises:
+        TimeoutError: It does not answer.
+        ConfigError: The address is that of something else.
+    """
+
+    def __init__(self, addr: str, connect_timeout: timedelta) -> None:
+        self.addr, self.connect_timeout = addr, connect_timeout
+        secret = read_secret(split_conf(os.environ.get(CONF, "")).get("secret_file"))
+        self._store = TcpStore(host_and_port(addr, "addr"), client_id=uuid.uuid4().hex, role="observer", secret=secret)
+        end_s = time.monotonic() + connect_timeout.total_seconds()
+        with contextlib.closing(self._store):  # its clones know which process has answered
+            while True:
+                try:
+                    self._store.connect_probe(timeout_ms=_left_ms(end_s))
+                    self._settings = settings_of(self._store, addr)
+                    return
+                except StoreError as error:
+                    if isinstance(error, StoreDenied) or not isinstance(error, StoreUnavailable):
+                        raise ConfigError(f"lighthouse at {addr}: {error}") from error
+                    if time.monotonic() >= end_s:
+                        raise TimeoutError(f"no lighthouse has answered at {addr} in time: {error}") from error
+                    time.sleep(_RETRY_S)
+
+    def heartbeat(self, replica_id: str, timeout: timedelta = timedelta(seconds=5)) -> None:
+        """Say that this replica lives, so that a quorum waits for it, at most ``join_timeout_ms``.
+
+        Raises:
+            TimeoutError: The lighthouse does not answer.
+        """
+        with self._connection() as store:
+            store.transact(Txn(success=(_beat(replica_id),)), timeout_ms=max(1, round(timeout.total_seconds() * 1000)))
+
+    def quorum(
+        self,
+        replica_id: str,
+        timeout: timedelta,
+        address: str | None = None,
+        store_address: str | None = None,
+        step: int | None = None,
+        world_size: int | None = None,
+        shrink_only: bool | None = None,
+        data: dict[Any, Any] | None = None,
+    ) -> Quorum:
+        """Wait for the next quorum that has this replica. The arguments are those of ``QuorumMember``.
+
+        Raises:
+            TimeoutError: None has formed, or the lighthouse does not answer.
+            ValueError: The members say more than 1 MiB together.
+        """
+        end_s = time.monotonic() + timeout.total_seconds()
+        member = QuorumMember(
+            replica_id, address or "", store_address or "", step or 0, world_size or 0, bool(shrink_only), data
+        )
+        key, beat = quorums.REQUESTS + replica_id, _beat(replica_id)
+        turn_ms = self._settings.heartbeat_timeout_ms // _BEATS
+        with self._connection() as store:
+            ask = Txn(success=(beat, Put(key=key, value=msgspec.json.encode(member).decode())))
+            request = seen = store.transact(ask, timeout_ms=_REQUEST_MS).revision
+            while True:
+                await_change(store, quorums.ANSWERS, seen, min(turn_ms, _left_ms(end_s)))
+                is_last = time.monotonic() >= end_s
+                read = Range(prefix=quorums.ANSWERS, min_mod_revision=seen + 1)
+                result = store.transact(
+                    Txn(success=(read, Put(key=key, value="") if is_last else beat)), timeout_ms=_REQUEST_MS
+                )
+                seen = result.revision
+                for answer in (msgspec.json.decode(entry.value, type=Answer) for entry in result.reads[0]):
+                    if request in answer.requests and answer.quorum is None:
+                        raise ValueError("the members of the quorum say more than 1 MiB together: give less data")
+                    if request in answer.requests and answer.quorum is not None:
+                        return answer.quorum
+                if is_last:
+                    least = self._settings.min_replicas
+                    raise TimeoutError(f"no quorum within {timeout.total_seconds():g} s; one needs {least} replicas")
+
+    @contextlib.contextmanager
+    def _connection(self) -> Iterator[Store]:
+        try:
+            with contextlib.closing(self._store.clone()) as store:
+                yield store
+        except StoreUnavailable as error:
+            raise TimeoutError(f"the lighthouse at {self.addr} does not answer: {error}") from error
+
+
+def _beat(replica_id: str) -> Put:
+    return Put(key=quorums.BEATS + replica_id, value="")
+
+
+def _left_ms(end_s: float) -> int:
+    return max(50, round((end_s - time.monotonic()) * 1000))

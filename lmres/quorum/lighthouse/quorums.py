@@ -1,0 +1,96 @@
+"""What a lighthouse and its clients tell each other, and the rule by which it forms a quorum.
+
+A ``Manager`` reads only the settings: its replicas commit their epochs themselves. The quorums are for programs with a
+strategy of their own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import msgspec
+
+from lmres.store.api import ROOT
+
+FOLDER = f"{ROOT}/lighthouse/"
+SETTINGS, BEATS, REQUESTS, ANSWERS = (FOLDER + name for name in ("settings", "in/beat/", "in/request/", "answers/"))
+INBOX = f"{FOLDER}in/"
+DEFAULT_PORT = 29510
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """See ``LighthouseServer``."""
+
+    min_replicas: int
+    join_timeout_ms: int
+    quorum_tick_ms: int
+    heartbeat_timeout_ms: int
+
+
+class QuorumMember(msgspec.Struct, frozen=True):
+    """What a replica has said of itself when it asked for a quorum.
+
+    Args:
+        replica_id: Unique among the replicas.
+        address: Where the others reach it.
+        store_address: That of its store.
+        step: Its step.
+        world_size: The number of its processes.
+        shrink_only: It wants no new members.
+        data: Anything else that JSON can hold.
+    """
+
+    replica_id: str
+    address: str = ""
+    store_address: str = ""
+    step: int = 0
+    world_size: int = 0
+    shrink_only: bool = False
+    data: dict[str, Any] | None = None
+
+
+class Timestamp(msgspec.Struct, frozen=True):
+    """A Unix time."""
+
+    seconds: int
+    nanos: int
+
+
+class Quorum(msgspec.Struct, frozen=True):
+    """The replicas that go on together.
+
+    Args:
+        quorum_id: Rises whenever the members change.
+        participants: In the order of their ids.
+        created: By the clock of the lighthouse.
+    """
+
+    quorum_id: int
+    participants: list[QuorumMember]
+    created: Timestamp
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """``requests``: the revisions of those that it answers. ``quorum``: None if it is too large for the store."""
+
+    requests: list[int]
+    quorum: Quorum | None
+
+
+def next_members(
+    settings: Settings,
+    asking: Mapping[str, QuorumMember],
+    alive: Collection[str],
+    last: Collection[str],
+    waited_ms: float,
+) -> list[str]:
+    """Return the members of the next quorum, or none if it is too early. ``asking``: the living replicas that wait for
+    one. ``last``: the members of the last one. ``waited_ms``: how long the first request has waited."""
+    is_closed = bool(last) and any(member.shrink_only for member in asking.values())
+    members = sorted(name for name in asking if name in last or not is_closed)
+    if last and all(name in asking for name in last):
+        return members
+    is_majority = len(asking) > len(alive) // 2  # else two quorums could go on side by side
+    has_waited = len(asking) == len(alive) or waited_ms >= settings.join_timeout_ms
+    return members if len(members) >= settings.min_replicas and is_majority and has_waited else []

@@ -1,0 +1,191 @@
+"""Managers that meet at a lighthouse mean what torchft's do. Each replica is a thread here."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from lmres import quorum
+from lmres.errors import ConfigError
+from lmres.quorum.coordination import LighthouseClient, LighthouseServer
+from tests.e2e.cluster import free_port
+
+SHORT, LONG = timedelta(seconds=0.2), timedelta(seconds=60)
+
+
+@pytest.fixture
+def lighthouse(request, monkeypatch):
+    server = LighthouseServer("127.0.0.1:0", getattr(request, "param", 2), heartbeat_timeout_ms=60_000)
+    monkeypatch.setenv("TORCHFT_LIGHTHOUSE", server.address())
+    yield server
+    server.shutdown()
+
+
+def on_replicas(count, work, ranks=1, **settings):
+    """Return what ``work(manager, state, replica, rank)`` returns in each thread."""
+    stores = [dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False) for _ in range(count)]
+
+    def run(number):
+        replica, rank = divmod(number, ranks)
+        state = torch.zeros(1)
+        place = {"rank": rank, "world_size": ranks, "store_addr": "127.0.0.1", "store_port": stores[replica].port}
+        manager = quorum.Manager(
+            None,
+            state.copy_,
+            state.clone,
+            replica_id=str(replica),
+            timeout=LONG,
+            quorum_timeout=LONG,
+            **place,
+            **settings,
+        )
+        try:
+            return work(manager, state, replica, rank)
+        finally:
+            manager.shutdown()
+
+    with ThreadPoolExecutor(count * ranks) as pool:
+        return list(pool.map(run, range(count * ranks), timeout=120))
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("when", ["instead", "before", "after"])
+@pytest.mark.parametrize("failing", [(1,), (0, 1)])
+def test_an_error_skips_the_step_and_the_replica_stays(lighthouse, ranks, when, failing):
+    def work(manager, state, replica, rank):
+        skipped, has_failed = 0, replica not in failing or rank != ranks - 1
+        while manager.current_step() < 6:
+            manager.start_quorum()
+            fails = not has_failed and manager.current_step() == 2
+            has_failed |= fails
+            gradient = torch.full((1,), 1000.0 if fails and when != "after" else 1.0)
+            if fails and when != "after":
+                manager.report_error(ValueError("wrong"))
+            if not (fails and when == "instead"):
+                manager.allreduce(gradient).wait()
+            if fails and when == "after":
+                manager.report_error(ValueError("wrong"))
+            if manager.should_commit():
+                assert not fails and manager.errored() is None
+                state += gradient
+            else:
+                skipped += 1
+        return float(state), manager.num_participants(), skipped > 0 or replica not in failing
+
+    assert on_replicas(2, work, ranks) == [(6.0, 2, True)] * 2 * ranks
+
+
+@pytest.mark.parametrize("lighthouse", [1], indirect=True)
+def test_a_replica_alone_keeps_its_state_over_errors_until_max_retries(lighthouse):
+    def work(manager, state, *_):
+        manager.start_quorum()
+        assert manager.should_commit()
+        state += 1
+        manager.start_quorum()
+        failed = torch.futures.Future()
+        wrapped = manager.wrap_future(failed, "default")
+        failed.set_exception(ValueError("wrong"))
+        assert (wrapped.wait(), manager.should_commit(), manager.is_participating()) == ("default", False, False)
+        manager.start_quorum()
+        assert manager.wrap_future(torch.futures.Future(), 7, SHORT).wait() == 7
+        with pytest.raises(RuntimeError, match="max_retries=1"):
+            manager.should_commit()
+        return float(state), manager.current_step()
+
+    assert on_replicas(1, work, max_retries=1) == [(1.0, 1)]
+
+
+def test_a_quorum_that_has_timed_out_can_be_waited_for_again(lighthouse):
+    has_timed_out = threading.Event()
+
+    def work(manager, state, replica, _):
+        if replica == 0:
+            with pytest.raises(TimeoutError, match="needs 2 replicas"):
+                manager.start_quorum(timeout=SHORT)
+            with pytest.raises(TimeoutError):
+                manager.should_commit()
+            has_timed_out.set()
+        assert has_timed_out.wait(60)
+        manager.start_quorum()
+        return manager.num_participants(), manager.should_commit()
+
+    assert on_replicas(2, work) == [(2, True)] * 2
+
+
+def test_the_end_of_a_step_times_out_if_another_replica_does_not_come(lighthouse):
+    has_timed_out = threading.Event()
+
+    def work(manager, state, replica, _):
+        manager.start_quorum()
+        manager.allreduce(torch.ones(1)).wait()
+        if replica == 0:
+            manager.allreduce(torch.ones(1))
+            with pytest.raises(TimeoutError, match="the end of the step"):
+                manager.should_commit(timeout=SHORT)
+            has_timed_out.set()
+        assert has_timed_out.wait(60)
+        manager.report_error(ValueError("the test is over"))
+
+    on_replicas(2, work)
+
+
+@pytest.mark.parametrize("lighthouse", [1], indirect=True)
+def test_a_lighthouse_serves_one_training_after_another(lighthouse):
+    def work(manager, *_):
+        manager.start_quorum()
+        return manager.should_commit(), manager.current_step()
+
+    assert on_replicas(1, work) == on_replicas(1, work) == [(True, 1)]
+
+
+@pytest.mark.parametrize("lighthouse", [3], indirect=True)
+def test_quantized_means_are_equal_on_all_replicas_and_near_the_exact_one(lighthouse):
+    given = [torch.randn(3, 1001, generator=torch.Generator().manual_seed(seed)) for seed in range(3)]
+
+    def work(manager, state, replica, _):
+        tensors = given[replica].clone().t(), given[replica].bfloat16(), torch.tensor(torch.inf if replica else 0.0)
+        manager.start_quorum()
+        for each in [manager.allreduce(tensor, should_quantize=True) for tensor in tensors]:
+            each.wait()
+        return tensors
+
+    (mean, short, infinite), *others = on_replicas(3, work)
+    assert all(torch.equal(mean, theirs[0]) and torch.equal(short, theirs[1]) for theirs in others)
+    error = (mean.t() - sum(given) / 3).abs().max()
+    assert 1e-4 < error <= 2 * torch.stack(given).abs().max() / 254
+    assert torch.allclose(short.float(), mean.t(), atol=0.1) and not infinite.isfinite()
+
+
+def test_arguments_without_a_use_are_named(lighthouse, caplog):
+    quorum.Manager(rank=0, world_size=1, port=1234, quorum_retries=2).shutdown()
+    assert "does not use port, quorum_retries" in caplog.text
+
+
+def test_a_wrong_address_says_what_to_do(lighthouse):
+    with pytest.raises(ConfigError, match="expected HOST:PORT"):
+        quorum.Manager(rank=0, world_size=1, lighthouse_addr="http://127.0.0.1:port")
+    with pytest.raises(TimeoutError, match="start lmres lighthouse"):
+        quorum.Manager(rank=0, world_size=1, lighthouse_addr=f"127.0.0.1:{free_port()}", connect_timeout=SHORT)
+    with pytest.raises(ConfigError, match="choose another address"):
+        LighthouseServer(lighthouse.address(), 1)
+
+
+def test_clients_form_quorums_of_their_own(lighthouse):
+    client = LighthouseClient(lighthouse.address(), LONG)
+
+    def ask(*names, **settings):
+        with ThreadPoolExecutor(len(names)) as pool:
+            found = list(pool.map(lambda name: client.quorum(name, LONG, data={"of": name}, **settings), names))
+        assert found == [found[0]] * len(names)
+        return found[0].quorum_id, [member.data["of"] for member in found[0].participants]
+
+    with pytest.raises(TimeoutError, match="needs 2 replicas"):
+        client.quorum("a", SHORT)
+    assert ask("b", "a") == ask("a", "b") == (1, ["a", "b"])
+    client.heartbeat("c")
+    with pytest.raises(TimeoutError):
+        client.quorum("c", SHORT)
+    assert ask("a", "c") == (2, ["a", "c"])  # b lives, but has not come within the join timeout
