@@ -220,11 +220,11 @@ class Manager:
         """Set the counters from a checkpoint."""
         self._step, self._batches = state_dict["step"], state_dict["batches_committed"]
 
-    def _state(self) -> object:
+    def _state(self) -> tuple[object, object]:
         return self.state_dict(), {key: save() for key, (_, save) in self._functions.items()}
 
     def _load(self, state: Any) -> None:
-        counters, parts = state
+        counters, parts, *rates = state
         if missing := self._functions.keys() - parts.keys():
             raise ConfigError(f"the state that this replica takes over has only {sorted(parts)}, not {sorted(missing)}")
         if not self._functions:
@@ -232,6 +232,16 @@ class Manager:
         self.load_state_dict(counters)
         for key, (load, _) in self._functions.items():
             load(parts[key])
+        for group, rate in zip(self._param_groups(), rates, strict=False):
+            if isinstance(rate, float):
+                group["lr"] = rate
+
+    def _param_groups(self) -> list[dict[str, Any]]:
+        """Return those of the optimizers that make the same steps on all replicas. Their learning rates go with the
+        state: TorchTitan gives the rate of its first step, with which a new replica would not stay equal."""
+        wrapped = getattr(self.first, "optim", None)
+        optimizers = [] if wrapped is None else getattr(wrapped, "optimizers", [wrapped])
+        return [group for optimizer in optimizers for group in optimizer.param_groups]
 
     def _give(self, newcomer: MemberProgress, far: bool) -> object:
         """Return the state for a new replica. If that has a newer one, this replica has begun before it came, and ends.
@@ -239,7 +249,7 @@ class Manager:
         if self._kept is not None and newcomer.step > self._step + 1:
             log.error("a new replica has step %d, so this one ends at step %d, to get that", newcomer.step, self._step)
             os._exit(NOT_FIT)
-        return self._state()
+        return *self._state(), *(group.get("lr") for group in self._param_groups())
 
     # -- a step --------------------------------------------------------------------------------------------------------
 

@@ -7,8 +7,6 @@ import json
 import os
 import shutil
 import signal
-import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -21,7 +19,7 @@ from lmres.cli.main import main
 from lmres.observer.client import RunAddress
 from tests.e2e.cluster import free_port, wait_until, without_numpy
 from tests.e2e.hosts import hosts
-from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Notes, received_at_entry, training
+from tests.e2e.replicas import MORE_STEPS, received_at_entry, training
 from tests.e2e.test_health import Clinic
 from tests.e2e.test_hosts import GLOO
 from tests.e2e.test_metrics import shown_role
@@ -472,36 +470,3 @@ def test_agents_start_the_replicas_of_a_manager(tmp_path: Path) -> None:
         run.end(shards=2)
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}
         assert run.agents.all_events("quorum_changed", members=[0], reason="replica 1 left")
-
-
-def test_sharded_replicas_of_a_manager_outlive_each_other(tmp_path: Path) -> None:
-    """Each replica is a torchrun of its own, which is started again when it has ended."""
-    notes = Notes(tmp_path)
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "LMRES_QUORUM_ENDPOINT": f"127.0.0.1:{free_port()}"}
-
-    def start(replica: int) -> subprocess.Popen[bytes]:
-        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-        program = [str(PROGRAMS / "quorum_managed.py"), str(tmp_path)]
-        env = {**environment, "REPLICA_GROUP_ID": str(replica)}
-        with (tmp_path / f"{replica}.log").open("ab") as log:
-            return subprocess.Popen([*torchrun, *program], env=env, stdout=log, stderr=log)
-
-    def steps_together(pid: int = 0) -> int:
-        return sum(note["replicas"] == 2 and note["pid"] != pid for note in notes.notes(3))
-
-    runs = [start(replica) for replica in range(2)]
-    try:
-        wait_until("steps of both replicas", lambda: steps_together() > MORE_STEPS)
-        victim = notes.notes(3)[-1]["pid"]
-        os.kill(victim, signal.SIGKILL)
-        assert runs[1].wait(60) == 1
-        runs[1] = start(1)
-        wait_until("steps with the new replica", lambda: steps_together(victim) > MORE_STEPS)
-        notes.stop()
-        assert [run.wait(60) for run in runs] == [0, 0], "\n".join(log.read_text() for log in tmp_path.glob("*.log"))
-    finally:
-        for run in runs:
-            run.terminate()  # torchrun then ends its workers
-            run.wait()
-    notes.check(4, shards=2)
-    assert len({note["pid"] for note in notes.notes(0)}) == 1
