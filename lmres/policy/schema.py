@@ -243,7 +243,7 @@ class Quorum(Section):
     )
     sync_every: Count = setting(64, "Optimizer steps between two averages of local_sgd or diloco.")
     backend: Literal["gloo", "nccl"] = setting(
-        "gloo", "What reduces the tensors of GPUs between replicas. nccl has not run on a GPU yet."
+        "nccl", "What reduces the tensors of GPUs between replicas. With gloo they go through the hosts' memory."
     )
 
 

@@ -6,8 +6,6 @@ Given to a ``Manager``, a group only says which backend joins the replicas. By i
 from __future__ import annotations
 
 import atexit
-import threading
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Protocol
 
@@ -217,10 +215,7 @@ class ProcessGroupNCCL(ProcessGroupGloo):
     """Reduces the tensors of GPUs with NCCL (``collectives/nccl.py``). All else goes over gloo."""
 
     def _connect(self, store: dist.Store, rank: int, size: int, connect_s: float) -> GlooGroup:
-        def in_thread(work: Callable[[], None], name: str) -> None:
-            threading.Thread(target=work, name=name, daemon=True).start()
-
-        return NcclGroup(store, rank, size, connect_s, use=NcclUse(), in_thread=in_thread)
+        return NcclGroup(store, rank, size, connect_s, use=NcclUse())
 
 
 ProcessGroupBabyGloo = ProcessGroupGloo

@@ -27,7 +27,7 @@ def on_gpus(folder: Path, kind: str, quorum: str, *, names: str = "ab", policy: 
     with training(
         folder,
         *names,
-        nproc=2 if kind == "hsdp" else 1,
+        nproc=2 if kind in ("hsdp", "pairs") else 1,
         program=PROGRAM,
         policy=f"quorum: {{{quorum}}}\ncheckpoint: {{interval_steps: 10}}\n{policy}",  # simulated digests are slow
         env={**kit.ON_DEVICE, "KIND": kind, "FAKECUDA_LAG_S": "0.002", **env},
@@ -79,6 +79,15 @@ def test_exact_after_a_worker_and_a_node_are_killed(tmp_path: Path, kind: str, b
         run.end(lost, shards=other)
         assert run.pid(other) == second
     assert_as_without_lmres(run, tmp_path, kind)
+
+
+@FOUR
+def test_gradients_are_reduced_with_nccl_within_and_between_replicas(tmp_path: Path) -> None:
+    with on_gpus(tmp_path, "pairs", "") as run:
+        kill_worker(run, 3)
+        run.end()
+        assert {note["with_gloo"] for rank in (2, 3) for note in run.notes(rank)} == {0}
+    assert_as_without_lmres(run, tmp_path, "pairs")
 
 
 @TWO

@@ -62,10 +62,12 @@ def test_shards_across_replicas_are_refused_before_the_first_step(tmp_path: Path
         assert run.notes(0) == run.notes(1) == []
 
 
-def test_a_pipeline_gets_a_warning_and_runs(tmp_path: Path) -> None:
-    with training(tmp_path, "a", nnodes="1:1", nproc=2, program="quorum_pipeline.py") as run:
-        assert run.agents.nodes["a"].wait_exit() == 0
-        assert mentions(run.agents.nodes["a"].log, "a pipeline (2 ranks)", "can not come back")
+@pytest.mark.parametrize("average", ["ddp", "by hand"])
+def test_a_replica_with_a_pipeline_comes_back(tmp_path: Path, average: str) -> None:
+    with training(tmp_path, "a", "b", nproc=2, program="quorum_pipeline.py", env={"AVERAGE": average}) as run:
+        pids = [run.pid(rank) for rank in range(4)]
+        os.kill(pids[3], signal.SIGKILL)
+        assert_comes_back(run, pids)
 
 
 @pytest.mark.frameworks

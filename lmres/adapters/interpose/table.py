@@ -263,9 +263,3 @@ ELASTIC_FILES = Patch(
     purpose="save only with all replicas, and load without them",
     reason="a planner cannot decide that",
 )
-PIPELINES = Patch(
-    "torch.distributed.pipelining.stage._PipelineStageBase.__init__",
-    when=f"{QUORUM}, {IMPORTED}",
-    purpose="warn that a replica with a pipeline cannot come back",
-    reason="stages have no hooks",
-)

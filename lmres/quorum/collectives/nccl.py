@@ -112,10 +112,16 @@ class NcclUse:
     def __init__(self) -> None:
         self.is_possible = True
         """False after a start of NCCL has failed. Each further one could delay the training for ``START_S``."""
+        if not dist.is_nccl_available():
+            return
         # Else NCCL connects within later collectives, and waits there for a dead member.
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
         # Else the program's own first group ends the process, minutes after an error of any other group.
         os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
+
+
+def _in_daemon(work: Callable[[], None], name: str) -> None:
+    threading.Thread(target=work, name=name, daemon=True).start()
 
 
 class NcclGroup(DeviceGroup):
@@ -129,7 +135,7 @@ class NcclGroup(DeviceGroup):
         connect_s: float,
         *,
         use: NcclUse,
-        in_thread: Callable[[Callable[[], None], str], None],
+        in_thread: Callable[[Callable[[], None], str], None] = _in_daemon,
     ) -> None:
         super().__init__(store, rank, size, connect_s)
         self._store, self._use, self._in_thread = dist.PrefixStore("nccl", store), use, in_thread

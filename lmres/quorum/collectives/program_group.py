@@ -16,9 +16,9 @@ gradients of DDP    the mean over the living members (``gradients.py``)
 Each collective is one unit (``replicas.Units``). It is complete when the call returns, also with ``async_op=True``.
 
 A group has the same places of each replica: one, some or all. With more than one, it combines these ranks of this
-replica in a second collective, which needs no repetition: if one of them dies, so does the replica. It must come last.
-If another replica dies, its part may be in the result of one place and not in that of another, and all ranks here must
-get the same.
+replica in a second collective, with the program's backend. That needs no repetition: if one of them dies, so does the
+replica. It must come last. If another replica dies, its part may be in the result of one place and not in that of
+another, and all ranks here must get the same.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any, ClassVar
 
 import torch
@@ -39,6 +40,7 @@ from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import HostCopy, overwrite, writable
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
+from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
 from lmres.quorum.collectives.reductions import LaterWork
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.units import Units
@@ -65,6 +67,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     """Whether any replica can take the place of a missing source."""
     keeps_own = False
     """Whether each replica keeps its own values in a broadcast."""
+    is_of_nccl: ClassVar[bool] = False
+    """Whether the program has asked for NCCL in the group that torch makes now."""
     before_unit: ClassVar[Callable[[GlooGroup, list[torch.Tensor]], None] | None] = None
     """See ``desync.py``."""
     _connected_parts: ClassVar[list[GlooGroup]] = []
@@ -98,9 +102,14 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def _join_places(self, store: dist.Store | None) -> GlooGroup | None:
         """Return a group of the ranks that this one has in this replica, None if it has only one."""
         local, places = self.replicas.local, self._size // self._slots
-        if local is None or places in (1, local.size):
-            return local if places > 1 else None
-        part = DeviceGroup(dist.PrefixStore(self.replicas.me.life, store), self._rank % places, places, _CONNECT_S)
+        if local is None or places == 1:
+            return None
+        if places == local.size and not self.is_of_nccl:
+            return local
+        create = partial(NcclGroup, use=NcclUse()) if self.is_of_nccl else DeviceGroup
+        part: GlooGroup = create(
+            dist.PrefixStore(self.replicas.me.life, store), self._rank % places, places, _CONNECT_S
+        )
         self._connected_parts.append(part)
         return part
 

@@ -6,7 +6,6 @@ import contextlib
 import functools
 import importlib
 import inspect
-import logging
 from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import parse_qs, urlparse
@@ -17,7 +16,6 @@ from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.errors import ProgramError
@@ -61,23 +59,6 @@ def _hide_from_compiler() -> None:
     for kind in (ProgramGroup, GradientGroup, Reductions, LaterWork):
         for method in filter(inspect.isfunction, vars(kind).values()):
             untraced(inspect.unwrap(method).__code__, all_below=True)
-
-
-def _warn_of_pipelines(module: Any) -> None:
-    """The ranks of a new replica meet before their forward, where a later stage still waits for an earlier one."""
-    create = module._PipelineStageBase.__init__
-
-    @functools.wraps(create)
-    def create_and_warn(self: Any, *args: Any, **settings: Any) -> None:
-        create(self, *args, **settings)
-        if self.group_size > 1:
-            logging.getLogger("lmres").warning(
-                "in mode: quorum a replica with a pipeline (%d ranks) can not come back once it is lost. Divide the"
-                " model of a replica with shards or tensor parallelism, or use mode: restart",
-                self.group_size,
-            )
-
-    patches.put(table.PIPELINES, module._PipelineStageBase, "__init__", create_and_warn)
 
 
 def _use_store(store: dist.Store, rank: int, size: int) -> None:
@@ -128,6 +109,7 @@ def install(engine: ResumeEngine, store: dist.Store, rank: int, size: int) -> No
     ) -> Any:
         if backend == "fake" or is_within_replica(ranks, replicas):  # a fake group sends nothing
             return create_group(size, rank, ranks, backend, dist.PrefixStore(replicas.me.life, store), *args, **more)
+        ProgramGroup.is_of_nccl = "nccl" in str(backend) or (backend == "undefined" and torch.cuda.is_available())
         with _as_backends(elastic):
             return create_group(size, rank, ranks, backend, store, *args, **more)
 
@@ -164,7 +146,6 @@ def install(engine: ResumeEngine, store: dist.Store, rank: int, size: int) -> No
     _allow_copies()
     _replace_builtin_hooks()
     _hide_from_compiler()
-    when_imported("torch.distributed.pipelining.stage", _warn_of_pipelines, "a pipeline is not noticed")
     dcp.install()
     ddp_join.install(engine, replicas)
 

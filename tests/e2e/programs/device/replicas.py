@@ -1,6 +1,7 @@
 """Programs for GPUs that train as replicas: ``replicas.py NOTES PAUSE``. KIND says which.
 
-``ddp``, ``view`` (bucket views; the GPU is the default device), ``hook`` and ``hsdp`` are unchanged programs.
+``ddp``, ``view`` (bucket views; the GPU is the default device), ``hook``, ``hsdp`` and ``pairs`` (DDP with two ranks in
+a replica) are unchanged programs.
 All their replicas get the same batches, so the mean over any of them is the same, and each step can be compared with a
 run without faults.
 The replicas of ``apart`` (unchanged too) and of ``api_local_sgd`` and ``api_diloco`` differ between two averages.
@@ -34,9 +35,21 @@ RANK = int(os.environ["REPLICA_GROUP_ID" if KIND.startswith("api") else "RANK"])
 SHARDS = 2 if KIND == "hsdp" else 1
 
 
+with_gloo = []
+if KIND == "pairs":  # note the gradients that gloo gets
+    from lmres.quorum.collectives.device_group import DeviceGroup
+
+    def noting(self, collective, *args, start=DeviceGroup.start):
+        if collective == "allreduce" and args[0][0].is_cuda and args[0][0].is_floating_point() and self.size > 1:
+            with_gloo.append(args[0][0].shape)
+        return start(self, collective, *args)
+
+    DeviceGroup.start = noting
+
+
 def batch(step):
     """Return a batch that was sent on a side stream."""
-    place = RANK % SHARDS if KIND in ("ddp", "view", "hook", "hsdp", "api_ddp") else RANK
+    place = RANK % SHARDS if KIND in ("ddp", "view", "hook", "hsdp", "pairs", "api_ddp") else RANK
     made = torch.randn(8, WIDTH, generator=torch.Generator().manual_seed(100 * step + place), device="cpu").pin_memory()
     with torch.cuda.stream(side):
         sent = made.cuda(non_blocking=True)
@@ -59,6 +72,7 @@ def note(model, step):
         digest.update(values.numpy().tobytes())
     found = {"step": step, "pid": os.getpid(), "digest": digest.hexdigest()[:12], "first": values.view(-1)[0].item()}
     found.update(peak=torch.cuda.max_memory_allocated(), syncs=fakecuda.host_syncs("/quorum/") if SIMULATED else 0)
+    found.update(with_gloo=len(with_gloo))
     notes.write(json.dumps(found) + "\n")
     time.sleep(PAUSE_S)
 

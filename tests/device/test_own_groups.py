@@ -1,0 +1,36 @@
+"""The parts of ``lmres.quorum`` that need no agents, with tensors of the device."""
+
+from tests.device import kit
+from tests.e2e.cluster import free_port
+
+PROGRAM = """
+import os, sys
+from lmres import quorum
+
+rank = int(os.environ["RANK"])
+torch.cuda.set_device(rank)
+pg = quorum.ProcessGroupNCCL()
+for prefix in ("first", "second"):
+    pg.configure(f"127.0.0.1:{os.environ['MASTER_PORT']}/{prefix}", str(rank), rank, 2)
+    total, both = torch.full((3,), rank + 1.0, device="cuda"), torch.zeros(2, 3, device="cuda")
+    gathering = pg.allgather([list(both)], [total * 2])
+    pg.allreduce([total]).wait()
+    gathering.wait()
+    assert (total.tolist(), both[:, 0].tolist()) == ([3.0] * 3, [2.0, 4.0])
+pg.shutdown()
+
+os.environ["LMRES_QUORUM_ENDPOINT"] = sys.argv[1]
+manager = quorum.Manager(None, print, dict, 2, rank=0, world_size=1, replica_id=str(rank))
+manager.start_quorum()
+mean = torch.linspace(-1, 1, 1000, device="cuda") * (1 + 2 * rank)
+manager.allreduce(mean, should_quantize=True).wait()
+assert 0 < (mean.cpu() - torch.linspace(-2, 2, 1000)).abs().max() < 0.02
+assert manager.should_commit()
+manager.shutdown()
+print("done")
+"""
+
+
+def test_a_group_of_nccl_and_a_quantized_mean() -> None:
+    ranks = kit.run_ranks(PROGRAM, 2, f"127.0.0.1:{free_port()}")
+    assert [(rank.stdout.split()[-1], "NCCL does not start" in rank.stderr) for rank in ranks] == [("done", False)] * 2
