@@ -117,7 +117,7 @@ class Connector:
 
         def is_settled() -> bool:
             newest = self.newest
-            if self.seen <= max(self._awaited, self.met.epoch.number) or self.is_last:
+            if self.seen <= max(self._awaited, self.met.epoch.number) or self.is_last or self.gives_up:
                 return True
             return newest.epoch.number >= self.seen and newest.entry is not None and newest.entry.is_settled
 

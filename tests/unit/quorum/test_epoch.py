@@ -160,6 +160,12 @@ def test_a_newcomer_that_is_away_gets_nothing_now() -> None:
     assert (agreed.present, agreed.sender, agreed.receivers, agreed.far) == ((0, 2), 0, (2,), ())
 
 
+def test_a_newcomer_does_not_begin_anew_while_a_member_that_skips_a_step_has_the_state() -> None:
+    skipping = MemberProgress(holds=Holds.SKIPPING, can_give=True, step=8, finished=(9,))
+    assert agree([skipping, progress_of(0, holds=Holds.INITIAL)]).present == ()
+    assert agree([skipping, progress_of(9)]).present == (1,)
+
+
 TRAINS = MemberProgress(holds=Holds.TRAINED, can_give=True, step=500, finished=(7,), precopy=PreCopy.READY)
 ASKS = MemberProgress(
     holds=Holds.NOTHING, can_give=True, step=500, finished=(0,), is_in_loop=True, precopy=PreCopy.READY
