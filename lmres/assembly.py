@@ -19,7 +19,7 @@ from lmres.policy.schema import Policy, diff_policies, policy_to_dict
 from lmres.rendezvous.agent.context import Extensions, MetricsSink, Notifier
 from lmres.rendezvous.agent.reporting.log_output import setup_logging
 from lmres.rendezvous.handler import LmresHandler
-from lmres.rendezvous.options import AgentOptions, parse_options
+from lmres.rendezvous.options import POLL_KEY, AgentOptions, parse_options
 from lmres.rendezvous.protocol.records import Keys
 from lmres.store.open import open_store
 from lmres.system.addresses import default_node_id
@@ -39,12 +39,17 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
         config=parameters.config,
     )
     policy = None
+    notes: list[str] = []
     if options.policy_path is not None:
-        policy = load_policy(options.policy_path)
+        policy = options.applied_to(load_policy(options.policy_path, notes.append))
         problem = unavailable(policy)
         if problem is not None:
             raise ConfigError(f"{options.policy_path}: {problem}")
     setup_logging(policy.observe.log_level if policy is not None else "info")
+    for note in notes:
+        log.warning("policy %s: %s", options.policy_path, note)
+    if POLL_KEY in parameters.config:
+        log.warning("%s has no counterpart: the store wakes the agents when something changes", POLL_KEY)
     if (
         options.max_nodes > 1
         and str(parameters.config.get("store_type")).lower() == "file"

@@ -31,14 +31,16 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
 
 def _show(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    policy = load_policy(arguments.file)
-    output.emit(policy_to_dict(policy), policy_to_yaml(policy))
+    notes: list[str] = []
+    policy = load_policy(arguments.file, notes.append)
+    output.emit(policy_to_dict(policy), "".join(f"# {note}\n" for note in notes) + policy_to_yaml(policy))
     return 0
 
 
 def _check(arguments: argparse.Namespace, output: CommandOutput) -> int:
+    notes: list[str] = []
     try:
-        policy = load_policy(arguments.file)
+        policy = load_policy(arguments.file, notes.append)
         if problem := unavailable(policy):
             raise ConfigError(f"policy {arguments.file}: agents refuse it: {problem}")
     except ConfigError as error:
@@ -48,8 +50,8 @@ def _check(arguments: argparse.Namespace, output: CommandOutput) -> int:
         return int(error.exit_code)
     digest = policy_digest(policy)
     output.emit(
-        {"file": arguments.file, "valid": True, "digest": digest},
-        f"policy {arguments.file}: valid (digest {digest[:12]})",
+        {"file": arguments.file, "valid": True, "digest": digest} | ({"notes": notes} if notes else {}),
+        "\n  ".join([f"policy {arguments.file}: valid (digest {digest[:12]})", *notes]),
     )
     return 0
 

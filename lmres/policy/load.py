@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import codecs
 import os
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.policy import webhook_url
+from lmres.policy import webhook_url, worker_config
 from lmres.policy.paths import escaped, local_path, path_or_url
 from lmres.policy.schema import Policy, Quorum, parse_policy
 from lmres.policy.strict_yaml import MAX_CHARS
@@ -18,16 +19,28 @@ MAX_BYTES = 4 * MAX_CHARS
 DIRECTORY = "checkpoint.durable.directory"
 
 
-def load_policy(path: str | Path | None) -> Policy:
+def load_policy(path: str | Path | None, note: Callable[[str], None] | None = None) -> Policy:
     """Return the policy in this file for a run on this host, or the default one without a path. Raises ConfigError."""
-    policy = read_policy(path)
+    policy = read_policy(path, note)
     webhook_of(policy)  # only checked: its value is a secret, and stays out of the policy
     return on_this_host(policy, source=f"policy {path}")
 
 
-def read_policy(path: str | Path | None) -> Policy:
-    """Return the policy as it is written, with its variables. Raises ConfigError."""
-    return Policy() if path is None else parse_policy(read_text(path, what="policy"), source=str(path))
+def read_policy(path: str | Path | None, note: Callable[[str], None] | None = None) -> Policy:
+    """Return the policy as it is written, with its variables. Raises ConfigError.
+
+    ``note`` gets what must be said about the translation of a TOML file.
+    """
+    if path is None:
+        return Policy()
+    text = read_text(path, what="policy")
+    if not worker_config.is_worker_config(text, str(path)):
+        return parse_policy(text, source=str(path))
+    policy, notes = worker_config.translate(text, source=str(path))
+    if note is not None:
+        for each in notes:
+            note(each)
+    return policy
 
 
 def on_this_host(policy: Policy, *, source: str) -> Policy:

@@ -18,7 +18,7 @@ import hashlib
 import ipaddress
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeVar
 from urllib.parse import quote
@@ -26,6 +26,7 @@ from urllib.parse import quote
 from lmres.errors import ConfigError
 from lmres.policy.messages import nearest_name, shown
 from lmres.policy.paths import local_path
+from lmres.policy.schema import MIN_HEARTBEATS_PER_TIMEOUT, HeartbeatPolicy, Policy
 from lmres.policy.values import number, switch
 from lmres.store.address import DEFAULT_PREFIX, EtcdAccess, StoreAddress
 
@@ -54,6 +55,7 @@ ETCD_KEYS: Final = frozenset({*_ETCD_FILES, "etcd_prefix", "etcd_user", "etcd_bi
 PATH_KEYS: Final = frozenset({*_ETCD_FILES, "secret_file"})
 """The keys about the store that are paths."""
 STORE_KEYS: Final = ETCD_KEYS | {"store_type", "secret_file"}
+POLL_KEY: Final = "lm_resiliency_poll_interval_ms"
 KEYS: Final = STORE_KEYS | {
     "lm_resiliency_worker_config",
     "policy",
@@ -66,6 +68,9 @@ KEYS: Final = STORE_KEYS | {
     "timeout",
     "read_timeout",
     "join_timeout",
+    "lm_resiliency_join_timeout_ms",
+    "lm_resiliency_heartbeat_timeout_ms",
+    POLL_KEY,
 }
 
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
@@ -104,6 +109,15 @@ class AgentOptions:
     timeout_s: float
     read_timeout_s: float
     join_timeout_s: float
+    heartbeat_timeout_s: float | None = None
+
+    def applied_to(self, policy: Policy | None) -> Policy:
+        """Return the policy, or the default one, with the settings that these options override."""
+        policy = policy or Policy()
+        if self.heartbeat_timeout_s is None:
+            return policy
+        interval_s = min(policy.heartbeat.interval_s, self.heartbeat_timeout_s / MIN_HEARTBEATS_PER_TIMEOUT)
+        return replace(policy, heartbeat=HeartbeatPolicy(interval_s=interval_s, timeout_s=self.heartbeat_timeout_s))
 
     @property
     def host(self) -> str:
@@ -149,8 +163,10 @@ def parse_options(
         ports=reader.ports(),
         timeout_s=reader.seconds("timeout", 600.0),
         read_timeout_s=read_timeout_s,
-        join_timeout_s=reader.seconds("join_timeout", 600.0),
+        join_timeout_s=reader.join_timeout_s(),
+        heartbeat_timeout_s=reader.milliseconds_as_s("lm_resiliency_heartbeat_timeout_ms", least_ms=30),
     )
+    reader.milliseconds_as_s(POLL_KEY)
     reader.raise_problems()
     return options
 
@@ -419,6 +435,26 @@ class _OptionReader:
             self.add(key, value, f"seconds or a time such as 5m, more than 0, at most {MAX_TIMEOUT_S:.10g} s")
             return default
         return found
+
+    def milliseconds_as_s(self, key: str, least_ms: int = 1) -> float | None:
+        value = self.config.get(key)
+        if value is None:
+            return None
+        found = number(str(value), "ms")
+        if found is None or not least_ms <= found <= 1000 * MAX_TIMEOUT_S:
+            self.add(key, value, f"milliseconds or a time such as 10s, from {least_ms} ms to {MAX_TIMEOUT_S:.10g} s")
+            return None
+        return found / 1000
+
+    def join_timeout_s(self) -> float:
+        key = "lm_resiliency_join_timeout_ms"
+        theirs = self.milliseconds_as_s(key)
+        ours = self.seconds("join_timeout", theirs or 600.0)
+        if theirs not in (None, ours):
+            self.problems.append(
+                f"{key}: found {shown(self.config[key])}, while join_timeout has {ours:g} s; give one of the two"
+            )
+        return ours
 
     def local_addr(self, value: str | None) -> str | None:
         # An empty PET_LOCAL_ADDR means the same as none.

@@ -18,6 +18,7 @@ import functools
 import hashlib
 import ipaddress
 import logging
+import os
 import re
 import socket
 from collections.abc import Callable, Iterable
@@ -41,6 +42,8 @@ SAY_AFTER_TRIES: Final = 4
 """Number of tries without a log line, because the host of the store may start a moment later."""
 MAX_NODE_ID_CHARS: Final = 128
 
+MACHINE_ID_VARIABLE: Final = "LM_RESILIENCY_MACHINE_ID_PATH"
+
 _REVERSE_SUFFIXES: Final = (".ip6.arpa", ".in-addr.arpa")
 _MACHINE_IDS: Final = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 
@@ -52,10 +55,24 @@ def default_node_id(hostname: str | None = None, machine_id: str | None = None) 
     Both are needed: containers of one image may share the machine id, and carelessly installed hosts the name.
     """
     host = socket.gethostname() if hostname is None else hostname
-    machine = next(filter(None, map(_first_line, _MACHINE_IDS)), "") if machine_id is None else machine_id
+    machine = _machine_id() if machine_id is None else machine_id
     digest = hashlib.sha256(f"{host}\0{machine}".encode(errors="replace")).hexdigest()[:8]
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", host.split(".", 1)[0]).strip("-") or "node"
     return f"{name[: MAX_NODE_ID_CHARS - 9]}-{digest}"
+
+
+def _machine_id() -> str:
+    """Raises ConfigError if the user has named a file that holds no id."""
+    given = os.environ.get(MACHINE_ID_VARIABLE)
+    if not given:
+        return next(filter(None, map(_first_line, _MACHINE_IDS)), "")
+    path = Path(os.path.expanduser(given))  # noqa: PTH111 - pathlib raises for an unknown user
+    if not (os.path.isfile(path) and (found := _first_line(path))):  # noqa: PTH113
+        raise ConfigError(
+            f"{MACHINE_ID_VARIABLE}: found {given!r}; allowed: a readable file whose first line identifies this "
+            "machine. Correct the path, or unset the variable"
+        )
+    return found
 
 
 @functools.cache

@@ -47,7 +47,7 @@ class AgentNode:
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         self.options = options
-        self.policy = policy if policy is not None else Policy()
+        self.policy = options.applied_to(policy)
         self.node_id = options.node_id or default_node_id()
         folder = options.state_dir or default_state_dir(run_id=options.run_id, node_id=self.node_id)
         self._folder = StateDir(Path(folder))
@@ -208,8 +208,9 @@ class AgentNode:
         self._loop.begin(outcome.plan, group.slot, env)
 
     def _worker_env(self, plan: Plan, group: FormedGroup) -> dict[str, str]:
-        step = str(plan.recovery_step)
-        return {
+        step, recoveries = str(plan.recovery_step), str(group.generation - 1)
+        attached = {"LM_RESILIENCY_TORCHRUN_ADAPTER_ATTACHED": "1"} if self._loop.context.attach else {}
+        return attached | {
             "LMRES_RUN_ID": self.options.run_id,
             "LMRES_NODE_ID": self.node_id,
             "LMRES_GENERATION": str(group.generation),
@@ -218,6 +219,11 @@ class AgentNode:
             "LMRES_STATE_DIR": str(self.state_dir),
             "LMRES_RESTART_CONTEXT": str(self.context_path),
             "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP": step,
+            "LM_RESILIENCY_TORCHRUN_RUN_ID": self.options.run_id,
+            "LM_RESILIENCY_TORCHRUN_NODE_ID": self.node_id,
+            "LM_RESILIENCY_TORCHRUN_RESTART_CONTEXT": str(self.context_path),
+            "LM_RESILIENCY_TORCHRUN_EXPECTED_GENERATION": recoveries,  # LM Resiliency counts from 0
+            "LM_RESILIENCY_GENERATION": recoveries,
         }
 
     def _write_context(self, plan: Plan, group: FormedGroup) -> None:
@@ -226,6 +232,7 @@ class AgentNode:
             holder["slot"] += plan.first_slot
         body["recovery_source"] = {str(plan.first_slot + int(n)): name for n, name in plan.recovery_source.items()}
         try:
+            self.context_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_private_json(self.context_path, body)
         except (OSError, ConfigError) as error:
             log.warning("the restart context can not be written, the workers start without it: %s", error)

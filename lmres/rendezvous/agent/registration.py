@@ -28,7 +28,7 @@ def make_config(
     options: AgentOptions, policy: Policy | None, *, node_id: str, local_world_size: int, role: str
 ) -> RunConfig:
     """Return the settings that all agents must share."""
-    used = policy or Policy()
+    used = options.applied_to(policy)
     return RunConfig(
         min_nodes=options.min_nodes,
         max_nodes=options.max_nodes,
@@ -53,7 +53,7 @@ def make_settings(
     ends_store: bool = False,
 ) -> AgentSettings:
     """Return the agent's settings. If the user gave a policy, all agents must have the same."""
-    used = policy or Policy()
+    used = options.applied_to(policy)
     stop_grace_s = max(used.workers.stop_grace_s, given_shutdown_timeout_s() or 0.0)
     return AgentSettings(
         keys=Keys(run=options.run_key),

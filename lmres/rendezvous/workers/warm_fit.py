@@ -50,7 +50,13 @@ LAUNCH_VARIABLES = frozenset(
         "LMRES_SLOT",
         "LMRES_STATE_DIR",
         "LMRES_WATCH",
+        "LM_RESILIENCY_TORCHRUN_ADAPTER_ATTACHED",
         "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP",
+        "LM_RESILIENCY_TORCHRUN_EXPECTED_GENERATION",
+        "LM_RESILIENCY_TORCHRUN_NODE_ID",
+        "LM_RESILIENCY_TORCHRUN_RESTART_CONTEXT",
+        "LM_RESILIENCY_TORCHRUN_RUN_ID",
+        "LM_RESILIENCY_GENERATION",
     }
 )
 """Variables that differ between the workers of one program, or between its generations. torch and numpy read none of

@@ -83,7 +83,7 @@ def _paths_in_environment() -> dict[str, str]:
     none of its outputs, and other values may be secrets."""
     files = {each.f_code.co_filename for each in stack(sys._getframe())}
     source = "".join(line for file in filter(is_program, files) for line in linecache.getlines(file))
-    named = set(re.findall(r"""["'](?!LMRES_|TORCHELASTIC_)(\w+)["']""", source))
+    named = set(re.findall(r"""["'](?!LMRES_|LM_RESILIENCY_|TORCHELASTIC_)(\w+)["']""", source))
     return {
         name: value
         for name, value in os.environ.items()

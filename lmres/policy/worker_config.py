@@ -1,0 +1,152 @@
+"""Translate the worker configuration of LM Resiliency, a TOML file, into a policy.
+
+A field that the file leaves out has the default of the policy. A field without a counterpart is accepted and named in
+a note. A field that LM Resiliency does not have is an error, as it is there.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, get_type_hints
+
+import msgspec
+
+from lmres.errors import ConfigError
+from lmres.policy.messages import allowed, nearest_name, shown
+from lmres.policy.schema import Policy
+from lmres.policy.strict_yaml import MAX_REPORTED
+
+_FOLDER, _FLUSH = "checkpoint.disk_folder", "checkpoint.disk_flush_interval"
+COUNTERPARTS: Final = {
+    "schema_version": ("schema_version",),
+    "interval": ("checkpoint.interval_steps", "detection.corruption.interval_steps"),
+    "enable_checkpoint": ("checkpoint.enabled",),
+    "enable_detection": ("detection.enabled",),
+    _FOLDER: ("checkpoint.durable.directory",),
+    _FLUSH: ("checkpoint.durable.interval_steps",),
+    "replay.straggler_min_slowdown_ratio": ("detection.straggler.slowdown",),
+    "replay.straggler_confirmation_rounds": ("detection.straggler.windows",),
+    "replay.hang_stall_threshold_s": ("detection.hang_timeout_s",),
+}
+_WITHOUT: Final = (
+    (
+        "checkpoint",
+        "replication_jump replication_chunk_size skip_replication_if_hsdp",
+        "the copies of a state go to other failure domains, and replicas count as copies",
+    ),
+    ("checkpoint", "run_id", "files belong to the run that --rdzv-id names"),
+    ("checkpoint", "verify_integrity", "every state is checked when it is read"),
+    ("checkpoint", "pin_memory", "the memory for copies from a GPU is pinned where that is possible"),
+    (
+        "replay",
+        "layer_index rotate_layers broadcast_src deterministic synchronize_rng capture_inputs_by_value scale_factors "
+        "compare_parameter_state embedding_check_interval hidden_check_interval output_check_interval "
+        "optimizer_check_interval",
+        "the modules are replayed in turn, and every captured state is compared",
+    ),
+    (
+        "replay",
+        "straggler_min_slowdown_ms enable_temporal temporal_window_size temporal_min_samples temporal_slowdown_ratio "
+        "temporal_threshold_sigma dataloader_latency_threshold_s dataloader_min_slowdown_ratio "
+        "dataloader_confirmation_rounds",
+        "ranks are compared with their equals, by detection.straggler",
+    ),
+    (
+        "replay",
+        "hang_confirmation_interval_s hang_state_dir hang_master_addr hang_master_port "
+        "checkpoint_io_latency_threshold_s checkpoint_io_min_slowdown_ratio checkpoint_io_confirmation_rounds",
+        "the agents find hangs, by detection.hang_timeout_s",
+    ),
+)
+INSTEAD: Final = {f"{table}.{name}": how for table, names, how in _WITHOUT for name in names.split()}
+"""The fields without a counterpart, and what happens in their place."""
+_TABLES: Final = ("checkpoint", "replay")
+
+
+def is_worker_config(text: str, name: str) -> bool:
+    """Return whether the file of this name is TOML. The way in which it gives its version decides, else its name."""
+    if re.search(r"""^[ \t]*["']?schema_version["']?[ \t]*=""", text, re.MULTILINE):
+        return True
+    return name.lower().endswith(".toml") and not re.search(r"""schema_version["']?\s*:""", text)
+
+
+def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
+    """Return the policy, and notes on what has another effect here or none. Raises ConfigError with the problems."""
+    try:
+        given = dict(_fields(msgspec.toml.decode(re.sub(r"\r\n?", "\n", text))))
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
+        raise ConfigError(f"policy {source}: not TOML: {error}; correct that place") from error
+    problems = [problem for name, value in given.items() if (problem := _problem(name, value))]
+    if "schema_version" not in given:
+        problems.insert(0, "schema_version: missing; add 'schema_version = 1' above the first table")
+    if problems:
+        head = f"policy {source}: {len(problems)} problem{'s' if len(problems) > 1 else ''}"
+        raise ConfigError("\n  ".join([head, *problems[:MAX_REPORTED]]))
+    notes = [
+        f"no counterpart for {', '.join(name for name in given if INSTEAD.get(name) == how)}: {how}"
+        for how in dict.fromkeys(INSTEAD[name] for name in given if name in INSTEAD)
+    ]
+    tree: dict[str, Any] = {}
+    notes += _settle_files(given)
+    for name, value in given.items():
+        for path in COUNTERPARTS.get(name, ()):
+            *sections, last = path.split(".")
+            section = tree
+            for each in sections:
+                section = section.setdefault(each, {})
+            section[last] = value
+    if _FLUSH in given:
+        tree["checkpoint"]["durable"]["interval_s"] = None
+    return msgspec.convert(tree, Policy), notes
+
+
+def _fields(document: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    for name, value in document.items():
+        if name in _TABLES and isinstance(value, dict):
+            yield from ((f"{name}.{inner}", each) for inner, each in value.items())
+        else:
+            yield name, value
+
+
+def _problem(name: str, value: Any) -> str | None:
+    if name in INSTEAD or (name == _FLUSH and type(value) is int and value == 0):
+        return None
+    if name in _TABLES:
+        return f"{name}: found {shown(value)}; allowed: a table, [{name}]"
+    if name == "adapter":  # without it, a part of the program's state might be lost in silence
+        return (
+            f"adapter: found {shown(value)}, but adapters of LM Resiliency have another interface. Remove the line, "
+            "since most programs need none; or name an adapter for lmres in a YAML policy"
+        )
+    if name not in COUNTERPARTS:
+        hint = nearest_name(name, [*COUNTERPARTS, *INSTEAD])
+        return f"{shown(name)}: unknown field with value {shown(value)}; {hint}"
+    kind: Any = Policy
+    for each in COUNTERPARTS[name][-1].split("."):
+        kind = get_type_hints(kind, include_extras=True)[each]
+    try:
+        msgspec.convert(value, kind)
+    except msgspec.ValidationError:
+        schema = msgspec.json.schema(kind)
+        wanted = allowed(next(each for each in schema.get("anyOf", [schema]) if each.get("type") != "null"))
+        return f"{name}: found {shown(value)}; allowed: {'0, or ' if name == _FLUSH else ''}{wanted}"
+    return None
+
+
+def _settle_files(given: dict[str, Any]) -> list[str]:
+    """Leave in ``given`` what holds for checkpoints in files, and return a note on it.
+
+    LM Resiliency writes to a disk of each host, by default to ``./checkpoints``. Here all hosts must share the folder,
+    so none is guessed.
+    """
+    if given.get(_FLUSH) == 0 or given.get("enable_checkpoint") is False:
+        given.pop(_FLUSH, None)
+        given.pop(_FOLDER, None)
+        return []
+    if _FOLDER not in given:
+        given.pop(_FLUSH, None)
+        return [f"the state is kept in memory only; for files, set {_FOLDER} to a folder that all hosts share"]
+    if _FLUSH in given:  # a file is written from a captured state
+        given[_FLUSH] = max(given[_FLUSH], given.get("interval", 1))
+    return [f"all hosts must share {_FOLDER}"]
