@@ -64,6 +64,7 @@ NEEDS = {
     "e2e/test_saving.py::test_save_pretrained_may_work_between_its_files": "frameworks",
     "e2e/test_signals.py::test_any_signal_to_any_process": "signals",
     "e2e/test_size.py": "size",
+    "e2e/test_stragglers.py::test_the_host_with_a_delayed_link_is_named_and_stays": "namespaces",
     "e2e/test_watching.py": "browser",
     "sim/test_size.py": "size",
     "sim/quorum/test_size.py": "seeds",

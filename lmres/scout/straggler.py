@@ -2,7 +2,8 @@
 
 All ranks wait for the slowest one in each step, so their steps take equally long. Only their work differs: the time
 without waiting for other ranks and without file access. It consists of computing (``busy``) and waiting for data
-(``input``). Ranks are compared with their peers over several windows, as in arXiv 2410.12588 and 2411.01791:
+(``input``). Ranks are compared with their equals, the other ranks of their stage of a pipeline (``stages``), over
+several windows, as in arXiv 2410.12588 and 2411.01791:
 
 1. A *window* closes when every rank has completed ``WINDOW_STEPS`` more steps and at least one second has passed.
 2. A rank is slow in a window if its work per step takes ``slowdown`` times the median of the others, and exceeds it by
@@ -13,8 +14,7 @@ without waiting for other ranks and without file access. It consists of computin
 5. If a node has several ranks and all are slow for the same reason, the node is named instead of its ranks. So no rank
    is named while another rank of its node is slow but not yet for enough windows. With one rank per node the two cases
    look the same, and the rank is named.
-6. Two cases are reported without replacing a node (``lmres.rendezvous.agent.detectors.hang_monitor``): with two ranks
-   it is only known that they differ, and a slot that is slow with a second node too is not slow because of its node.
+6. A rank without equals is not judged. With only one, it is known that the two differ, so the finding is not certain.
 
 On GPUs the times come from events on the device, so the late rank is the one whose GPU waits least for the others. But
 a healthy rank can be late too: if it alone reads its loss, only its host cannot run ahead of the GPU. So rules 2 and 4
@@ -27,9 +27,10 @@ compare like with like:
 9. Hosts that never wait for their GPU can stay apart at equal speed. So no host is slow while steps take about as long
    as when no rank was late.
 
-Slow connections are not judged. In a ring or a tree all ranks wait equally long for the slowest link, and a longer wait
-of all ranks may be another phase of the training. ``RankPace`` counts from the start of the workers; if a counter goes
-back, a new window begins.
+A node is slow too if its link is (``slow_links``), while the ranks wait for each other for 5 ms and a fifth of their
+work. Rule 3 holds for it. That finding is never certain, because the collectives may take another network.
+
+``RankPace`` counts from the start of the workers; if a counter goes back, a new window begins.
 """
 
 from __future__ import annotations
@@ -40,6 +41,8 @@ from statistics import median
 from typing import Literal, NamedTuple
 
 from lmres.scout.hangs.report import WORK_PHASES, RankPace
+from lmres.scout.slow_links import Measured, SlowLink, slow_links
+from lmres.scout.stages import equals
 
 WINDOW_STEPS = 10
 WINDOW_MS = 1_000
@@ -49,7 +52,7 @@ AGAIN_MS = 60_000
 PEERS = 32
 """A late rank with a GPU is compared with each of at most this many others."""
 
-SlowCause = Literal["compute", "input", "device", "host"]
+SlowCause = Literal["compute", "input", "device", "host", "link"]
 _ACTIVITY: dict[SlowCause, str] = {
     "compute": "computing",
     "input": "waiting for its data",
@@ -61,7 +64,8 @@ _LOADER = WORK_PHASES.index("loader")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FoundStraggler:
-    """A slow rank, or a slow node if ``rank`` is None. Times are per step in the last window; ``usual_us``: others."""
+    """A slow rank, or a slow node if ``rank`` is None. Times are per step in the last window; ``usual_us``: others.
+    For a link they are round trips. ``is_certain``: the evidence is enough to replace the node."""
 
     node_id: str
     rank: int | None
@@ -69,6 +73,7 @@ class FoundStraggler:
     work_us: int
     usual_us: int
     detail: str
+    is_certain: bool
 
     def numbered(self, rank: int) -> FoundStraggler:
         """Return this finding for a rank that its program knows by another number."""
@@ -96,12 +101,17 @@ class _Track:
     excess_us: dict[SlowCause, float] = field(default_factory=dict)
     work_us: float = 0.0
     usual_us: float = 0.0
+    equals: int = 0
+    """The other ranks of its stage."""
     reported_ms: int | None = None
     recovered: bool = True
 
     @property
     def cause(self) -> SlowCause:
         return max(self.excess_us, key=self.excess_us.__getitem__, default="compute")
+
+    def end_series(self) -> None:
+        self.streak, self.excess_us, self.recovered = 0, {}, True
 
 
 @dataclass(slots=True)
@@ -117,6 +127,7 @@ class StragglerJudge:
     _level_step_us: float = 0.0
     """How long a step took in the last window in which no rank was late."""
     _tracks: dict[int, _Track] = field(default_factory=dict)
+    _links: dict[str, _Track] = field(default_factory=dict)
     _skips_window: bool = False
 
     def regroup(self, ranks: int, *, kept: Collection[int]) -> None:
@@ -124,7 +135,9 @@ class StragglerJudge:
         self.ranks, self._begin, self._skips_window = ranks, {}, True
         self._tracks = {rank: track for rank, track in self._tracks.items() if rank in kept}
 
-    def see(self, paces: Mapping[str, Iterable[RankPace]], now_ms: int) -> tuple[FoundStraggler, ...]:
+    def see(
+        self, paces: Mapping[str, Iterable[RankPace]], now_ms: int, round_trips_us: Measured | None = None
+    ) -> tuple[FoundStraggler, ...]:
         """Add the newest pace of each rank, by node. Return new verdicts, ordered by rank."""
         nodes = {p.rank: node_id for node_id, of_node in paces.items() for p in of_node}
         newest = {p.rank: p for of_node in paces.values() for p in of_node}
@@ -139,8 +152,11 @@ class StragglerJudge:
             return ()
         verdicts: tuple[FoundStraggler, ...] = ()
         if not self._skips_window:
-            self._judge(newest)
-            verdicts = self._verdicts(nodes, now_ms)
+            times = {r: _per_step(self._begin[r], p) for r, p in newest.items()}
+            self._judge(times, equals({r: p.partners for r, p in newest.items()}))
+            waits = median(t.waiting for t in times.values()) >= _least(median(t.work for t in times.values()))
+            links = slow_links(round_trips_us, self.slowdown) if round_trips_us and waits else {}
+            verdicts = (*self._judge_links(links, paces, now_ms), *self._verdicts(nodes, now_ms))
         self._skips_window = False
         self._open(newest, now_ms)
         return verdicts
@@ -148,32 +164,54 @@ class StragglerJudge:
     def _open(self, paces: dict[int, RankPace], now_ms: int) -> None:
         self._begin, self._last, self._begin_ms = dict(paces), dict(paces), now_ms
 
-    def _judge(self, paces: Mapping[int, RankPace]) -> None:
+    def _judge(self, times: Mapping[int, _Times], stages: Iterable[Sequence[int]]) -> None:
         """Close a window: update each rank's series of slow windows."""
-        times = {r: _per_step(self._begin[r], p) for r, p in paces.items()}
-        columns = [_Others({r: getattr(t, name) for r, t in times.items()}) for name in ("work", "busy", "data")]
         step_us = median(t.work + t.waiting for t in times.values())
+        are_level = [self._judge_stage({rank: times[rank] for rank in stage}, step_us) for stage in stages]
+        if all(are_level):
+            self._level_step_us = step_us
+
+    def _judge_stage(self, times: Mapping[int, _Times], step_us: float) -> bool:
+        """Compare equals. Return whether none of them was late."""
+        if len(times) == 1:
+            for rank in times:
+                self._tracks.setdefault(rank, _Track()).end_series()
+            return True
+        columns = [_Others({r: getattr(t, name) for r, t in times.items()}) for name in ("work", "busy", "data")]
         some = sorted(times)[:: 1 + len(times) // PEERS]
         is_level = True
         for rank, mine in sorted(times.items()):
             track = self._tracks.setdefault(rank, _Track())
             usual, usual_busy, usual_data = (column.median_without(rank) for column in columns)
-            track.work_us, track.usual_us = mine.work, usual
+            track.work_us, track.usual_us, track.equals = mine.work, usual, len(times) - 1
             is_late = mine.work - usual >= _least(usual)
             is_level = is_level and not is_late
             excess: dict[SlowCause, float] = {}
-            if is_late and paces[rank].device is not None:
+            if is_late and mine.stream:
                 excess = self._excess_on_device(mine, [times[r] for r in some if r != rank], usual, step_us)
             elif is_late and mine.work >= self.slowdown * usual:
                 excess = {"compute": mine.busy - usual_busy, "input": mine.data - usual_data}
             if not excess:
-                track.streak, track.excess_us, track.recovered = 0, {}, True
+                track.end_series()
                 continue
             track.streak += 1
             for cause, spent_us in excess.items():
                 track.excess_us[cause] = track.excess_us.get(cause, 0.0) + spent_us
-        if is_level:
-            self._level_step_us = step_us
+        return is_level
+
+    def _judge_links(self, links: Mapping[str, SlowLink], nodes: Iterable[str], now_ms: int) -> list[FoundStraggler]:
+        """Update each node's series of windows with a slow link. Return new verdicts."""
+        self._links = {node_id: self._links.get(node_id) or _Track() for node_id in sorted(nodes)}
+        verdicts = []
+        for node_id, track in self._links.items():
+            if node_id not in links:
+                track.end_series()
+                continue
+            track.streak += 1
+            if track.streak >= self.windows and self._may_report(track, now_ms):
+                track.reported_ms, track.recovered = now_ms, False
+                verdicts.append(_slow_link(node_id, links[node_id], track.streak))
+        return verdicts
 
     def _excess_on_device(
         self, mine: _Times, peers: Sequence[_Times], usual_us: float, step_us: float
@@ -222,13 +260,38 @@ class StragglerJudge:
         cause = tracks[0].cause
         name = f"rank {rank} on {node_id}" if rank is not None else f"each of the {len(ranks)} ranks of node {node_id}"
         times = f", {work / usual:.1f} times as long" if usual > 0 else ""
+        others = "the others" if tracks[0].equals == len(self._last) - 1 else "the others of the same stage"
         detail = (
-            f"{name} works {work / 1000:.1f} ms per step, the others {usual / 1000:.1f} ms{times}, "
+            f"{name} works {work / 1000:.1f} ms per step, {others} {usual / 1000:.1f} ms{times}, "
             f"in {min(t.streak for t in tracks)} windows in a row; the extra time is spent on {_ACTIVITY[cause]}"
         )
         return FoundStraggler(
-            node_id=node_id, rank=rank, cause=cause, work_us=round(work), usual_us=round(usual), detail=detail
+            node_id=node_id,
+            rank=rank,
+            cause=cause,
+            work_us=round(work),
+            usual_us=round(usual),
+            detail=detail,
+            is_certain=all(t.equals > 1 for t in tracks),
         )
+
+
+def _slow_link(node_id: str, link: SlowLink, windows: int) -> FoundStraggler:
+    trips = ", ".join(f"{us / 1000:.1f} ms with {other}" for other, us in sorted(link.round_trips_us.items()))
+    detail = (
+        f"the link of node {node_id} is slow, in {windows} windows in a row: a round trip takes {trips}, and "
+        f"{link.usual_us / 1000:.1f} ms between other nodes"
+    )
+    fastest_us = min(link.round_trips_us.values())
+    return FoundStraggler(
+        node_id=node_id,
+        rank=None,
+        cause="link",
+        work_us=fastest_us,
+        usual_us=link.usual_us,
+        detail=detail,
+        is_certain=False,
+    )
 
 
 def _extra_on_host(mine: _Times, peer: _Times, phase: int) -> float:

@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import cluster, wait_until
+from tests.e2e.endless import tell_to_stop, until_told
+from tests.e2e.hosts import hosts
 from tests.e2e.running import Run, running
 from tests.messages import mentions
 
@@ -80,3 +82,30 @@ def test_a_slow_host_is_named_instead_of_its_ranks(tmp_path: Path) -> None:
         found = verdicts(run)
         assert {suspect["node_id"] for fault in found for suspect in fault["suspects"]} == {"b"}, found
         assert mentions(found[-1]["detail"], "2 ranks", "node b"), found
+
+
+@pytest.mark.parametrize("rank", [None, 1], ids=["heavy stage", "slow rank in the light stage"])
+def test_ranks_of_a_pipeline_are_compared_within_their_stage(tmp_path: Path, rank: int | None) -> None:
+    arguments = () if rank is None else ("--slow", str(rank))
+    with running(tmp_path, "scout/pipeline.py", *arguments, nnodes="2:2", nproc=2, env=ENV) as run:
+        assert [node.wait_exit() for node in run.cluster.form("a", "b")] == [0, 0], run.logs()
+        expected = [] if rank is None else [[{"node_id": node_of(run, rank), "rank": rank}]]
+        assert [found["suspects"] for found in verdicts(run)] == expected
+
+
+def test_the_host_with_a_delayed_link_is_named_and_stays(tmp_path: Path) -> None:
+    names, policy = ("h1", "h2", "h3"), "detection: {straggler: {action: replace}}\n"
+    env = {**until_told(tmp_path), "GLOO_SOCKET_IFNAME": "eth0"}
+    with (
+        hosts(*names) as net,
+        cluster(tmp_path, endpoint=f"{net.address('h1')}:29411", nnodes="3:3", policy=policy, env=env) as c,
+    ):
+        net.delay("h2", 5, tmp_path)
+        nodes = [c.start(name, prefix=net.prefix(name)) for name in names]
+        wait_until("a report", lambda: c.all_events("fault_detected"))
+        tell_to_stop(c, once_resumed=1)
+        assert [node.wait_exit() for node in nodes] == [0, 0, 0]
+        for found in c.all_events("fault_detected"):
+            assert (found["failure_class"], found["suspects"]) == ("straggler", [{"node_id": "h2", "rank": None}])
+            assert mentions(found["detail"], "link", *names)
+        assert c.all_events("plan_committed", to_generation=2) == []

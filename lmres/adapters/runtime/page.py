@@ -21,6 +21,8 @@ at        content
 168       spans that the host has queued on its device (``lmres.adapters.watch.timeline``), 0 without a device
 176       their events that the device has passed, when it last passed one, when that was checked, its recent stall
 208       written by the agent: a number that rises when held signals are due; then 1 once the worker is stopped
+224       a step, then the lowest and the highest partner of the step before, as distances from this rank
+          (``lmres.adapters.watch.partners``); 0 without a pipeline
 256       the pace on a device (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device), time
           of waiting, of kernels, then for 5 phases each: of the stream, of the host, for which the host was held
 512       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32; then the
@@ -61,6 +63,10 @@ QUEUED_AT = 168
 DEVICE = struct.Struct("@QQQQ")  # events passed, moved ns, polled ns, stall ns
 DEVICE_AT = 176
 DELIVERY_AT, STOPPED_AT = 208, 216
+PARTNERS = struct.Struct("@Qqq")
+PARTNERS_AT = 224
+PARTNERS_WITHIN_STEPS = 2
+"""Ranks that exchange tensors less often are no stages of a pipeline."""
 PACE = struct.Struct("@18Q")
 PACE_AT = 256
 

@@ -30,6 +30,8 @@ from lmres.adapters.watch.timeline import WAIT, DeviceTimeline
 
 NOT_COUNTED = ("send", "recv", "recv_any_source")
 """These are not counted, because their number legitimately differs between the ranks of a group."""
+_WITH_PARTNER = (b"send", b"recv")
+"""Their argument after the group is the other rank, counted within the group."""
 BLOCKING = ("monitored_barrier",)
 _KEY = "BackendSelect"
 _MAX_SHAPES = 4096
@@ -48,6 +50,7 @@ class Collectives:
     def __init__(self, watch: WorkerWatch) -> None:
         self._watch = watch
         self._groups: dict[tuple[str, int], WatchedGroup | None] = {}
+        self._members: dict[WatchedGroup, list[int]] = {}
         self._shapes: dict[Any, bytes] = {}
         self._unbox = torch.distributed.ProcessGroup.unbox
         self._key = getattr(torch._C.DispatchKey, _KEY)
@@ -168,16 +171,26 @@ class Collectives:
             group = self._groups[key] if key in self._groups else self._new_group(key, process_group)
             if group is None:
                 return None, 0, _ELSEWHERE
+            if op in _WITH_PARTNER:
+                self._note_partner(group, process_group, args[group_at + 1], sends=op == b"send")
             shape, place = self._describe(args[tensor_at], typed)
             return group, self._watch.entered(group, op, shape, counts=counts), place
         except Exception as error:
             self._watch.failed(error)
             return None, 0, _ELSEWHERE
 
+    def _note_partner(self, group: WatchedGroup, process_group: Any, other: int, *, sends: bool) -> None:
+        if group not in self._members:
+            self._members[group] = ranks_of(process_group)
+        ranks, own = self._members[group], process_group.rank()
+        if 0 <= other < len(ranks) and 0 <= own < len(ranks):
+            self._watch.partners.note(ranks[other] - ranks[own], sends=sends)
+
     def _new_group(self, key: tuple[str, int], process_group: Any) -> WatchedGroup | None:
         """Return a new record for this group; None for a group of one."""
         if len(self._groups) >= _MAX_GROUPS:
             self._groups.clear()
+            self._members.clear()
         group = None
         if key[1] > 1:
             group = WatchedGroup(key[0], ranks_text(ranks_of(process_group)))

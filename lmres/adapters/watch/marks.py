@@ -59,6 +59,7 @@ from lmres.adapters.runtime.page import (
     TIMES_AT,
 )
 from lmres.adapters.watch.device_pace import DevicePacer
+from lmres.adapters.watch.partners import Partners
 from lmres.adapters.watch.timeline import DeviceTimeline
 from lmres.scout.hangs.report import PHASES
 
@@ -101,6 +102,7 @@ class WorkerWatch:
         self.parts: list[Any] = []
         """Objects that must live as long as the watch."""
         self.device = DeviceTimeline(session.page, self.started)
+        self.partners = Partners(session.page)
         self._pacer = DevicePacer(session.page, self.device)
         self._page = session.page
         self._events = session.events

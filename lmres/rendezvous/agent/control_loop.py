@@ -451,6 +451,7 @@ class ControlLoop:
                 warm=self._local_world_size * forks.ready if forks is not None else None,
                 keeping=vault.keeping if vault is not None else None,
                 paces=detectors.paces,
+                round_trips_us=detectors.round_trips.measured_us or None,
                 clock_s=round(time.time(), 3),
                 participation=self._reporter.participation,
             ),

@@ -424,10 +424,10 @@ class Lease:
 
     ``step``: the newest step that a worker has completed. ``warm``: the number of warm workers that are ready, None if
     the node keeps none. ``paces``: the speed of the local ranks. ``clock_s``: what the host's clock showed (Unix
-    seconds), to find clocks that differ.
+    seconds), to find clocks that differ. ``round_trips_us``: to some other nodes, by their ids.
     """
 
-    OPTIONAL = ("participation",)
+    OPTIONAL = ("participation", "round_trips_us")
 
     incarnation: str
     counter: int
@@ -437,6 +437,7 @@ class Lease:
     paces: tuple[RankPace, ...] = ()
     clock_s: float | None = None
     participation: Participation | None = None
+    round_trips_us: dict[str, int] | None = None
 
 
 @stored("reg/gone/{node_id}")

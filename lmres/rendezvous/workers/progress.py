@@ -74,6 +74,8 @@ class PageView:
     device: DeviceObservation | None = None
     device_pace: tuple[int, ...] = ()
     """The words of ``page.PACE``; empty unless events on a device measure the pace."""
+    partners: tuple[int, ...] = ()
+    """The distances to its neighbours in a pipeline."""
 
 
 class ProgressPage:
@@ -190,6 +192,7 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         for at in (page.IN_LOOP_AT, page.FIRST_BATCH_AT, page.SAVES_AT, page.SAVED_AT, page.RETURNED_AT)
     )
     pace = page.PACE.unpack_from(data, page.PACE_AT)
+    exchanged_at, *partners = page.PARTNERS.unpack_from(data, page.PARTNERS_AT)
     return PageView(
         pid=writer,
         step=step,
@@ -211,6 +214,7 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         in_exit_handlers=returned == step + 1 and PHASES[phase] != "end",
         device=_device(data),
         device_pace=pace if pace[0] else (),
+        partners=tuple(sorted(set(partners) - {0})) if step - exchanged_at <= page.PARTNERS_WITHIN_STEPS else (),
     )
 
 

@@ -141,7 +141,7 @@ class DevicePace:
 class RankPace:
     """Time that a rank has spent since its workers started, in microseconds, and its number of steps. ``busy_us``
     excludes waiting for other ranks (``waiting_us``), waiting for data, and file access. With ``device``, steps and
-    times are those of the GPU."""
+    times are those of the GPU. ``partners``: the distances from this rank to its neighbours in a pipeline."""
 
     rank: int
     steps: int
@@ -149,3 +149,4 @@ class RankPace:
     input_us: int
     waiting_us: int
     device: DevicePace | None = None
+    partners: tuple[int, ...] = ()

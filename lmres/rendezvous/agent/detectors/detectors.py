@@ -2,6 +2,7 @@
 
 - ``HangMonitor``: hangs and stragglers, from the workers' progress pages.
 - ``SlowReplicas``: stragglers in ``mode: quorum``.
+- ``RoundTrips``: measures the links to other hosts, for both.
 - ``HealthMonitor``: the health of the host.
 - The vaults: states or results that differ between replicas (``lmres.rendezvous.protocol.planner.corruption``).
 
@@ -19,6 +20,7 @@ from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor, in_place_of_slow
 from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor
+from lmres.rendezvous.agent.detectors.round_trips import RoundTrips, round_trips_of
 from lmres.rendezvous.agent.detectors.slow_replicas import SlowReplicas
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.plan import Plan
@@ -46,6 +48,7 @@ class Detectors:
         self._hang_monitor: HangMonitor | None = None
         self._slow_replicas = SlowReplicas(context, worker_group) if self._on and context.is_replica else None
         self._history = History()
+        self.round_trips = RoundTrips()
 
     def start(self) -> None:
         """Start the health checks. Returns after the first check of the host, or after a limited time."""
@@ -54,6 +57,8 @@ class Detectors:
             self._context.events.emit("protection_off", 0, adapter="corruption", parts=["corruption"], reason=reason)
         if self._health_monitor is not None:
             self._health_monitor.start()
+        if self._on:
+            self.round_trips.start()
 
     def worker_env(self) -> dict[str, str]:
         return {WATCH_VARIABLE: "1"} if self._on else {}
@@ -80,6 +85,8 @@ class Detectors:
     def follow(self, outcome: Outcome) -> None:
         """Pass on the result of a round. Called by the control thread."""
         self._judge_corruption()
+        if self._on:
+            self.round_trips.follow(self._agent.me, self._agent.view.live_members())
         plan, leases = outcome.plan, self._agent.cache.leases
         if self._health_monitor is not None and plan is not None:
             self._health_monitor.follow(plan.generation)
@@ -98,6 +105,7 @@ class Detectors:
             if hang_monitor.in_place_of_slow is None:
                 hang_monitor.in_place_of_slow = in_place_of_slow(self._agent.own.plans_after(0))
             mine = {self._agent.me.node_id: hang_monitor.paces}
+            hang_monitor.round_trips_us = round_trips_of(self._agent)
             hang_monitor.all_paces = {n.node_id: leases.seen(n.node_id).lease.paces for n in plan.active} | mine
 
     def report_corruption(self, found: Mapping[str, Any]) -> None:
@@ -166,6 +174,7 @@ class Detectors:
         return self._hang_monitor.paces if self._hang_monitor is not None else ()
 
     def close(self) -> None:
+        self.round_trips.close()
         if self._hang_monitor is not None:
             self._hang_monitor.close(CLOSE_S)
         if self._health_monitor is not None:

@@ -14,9 +14,9 @@ handler in C runs in the worker. Rules:
 4. Watching never harms the run. If it fails for one rank (a broken page, a program without torch), this is reported
    once and the other ranks stay watched. If the thread itself fails, this is reported once and training continues. The
    next generation gets a new thread.
-5. Only the node of slot 0 looks for stragglers, with the paces of all ranks from the leases. In two cases a straggler
-   is reported but never replaced, whatever the policy says. With two ranks it is unknown which of them is the slow one.
-   And if a slot is slow again on another node, the node was not the cause. Replicas are compared in ``slow_replicas``.
+5. Only the node of slot 0 looks for stragglers, with the paces of all ranks from the leases. A straggler is reported
+   but not replaced, whatever the policy says, if it is not certain (``lmres.scout.straggler``), or if its slot is slow
+   again on another node: then the node was not the cause. Replicas are compared in ``slow_replicas``.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ from lmres.scout.hangs.report import (
     WorkerObservation,
 )
 from lmres.scout.hangs.timeout import History, timeout_ms
+from lmres.scout.slow_links import Measured
 from lmres.scout.straggler import FoundStraggler, StragglerJudge
 
 log = logging.getLogger("lmres")
@@ -94,12 +95,13 @@ class HangMonitor:
         """Paces of the ranks on this node, since their start."""
         self.all_paces: dict[str, tuple[RankPace, ...]] | None = None
         """The newest paces of all active nodes, by node id; None when they have been judged."""
+        self.round_trips_us: Measured = {}
+        """Those of all nodes. Set before ``all_paces``."""
         self.in_place_of_slow: frozenset[str] | None = None
         """Nodes that have taken the slot of a slow node. Set before ``all_paces``."""
         self._context = context
         self._detection = context.policy.detection
         self._worker_group = worker_group
-        self._ranks = ranks
         self._nodes = max(1, ranks // context.local_world_size)
         self._history = history
         self._restores = restores
@@ -286,8 +288,8 @@ class HangMonitor:
         paces, self.all_paces = self.all_paces, None
         if self._judge is None or paces is None:
             return
-        for slow in self._judge.see(paces, at_ms):
-            helps = self._ranks > 2 and slow.node_id not in (self.in_place_of_slow or ())
+        for slow in self._judge.see(paces, at_ms, self.round_trips_us):
+            helps = slow.is_certain and slow.node_id not in (self.in_place_of_slow or ())
             report_straggler(self._context, self._worker_group, slow, at_ms, self.generation, helps=helps)
 
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.hang_monitor import in_place_of_slow, report_straggler
+from lmres.rendezvous.agent.detectors.round_trips import round_trips_of
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.groups import group_of, group_view, training
 from lmres.rendezvous.protocol.plan import Plan
@@ -44,11 +45,11 @@ class SlowReplicas:
         parts = {n: part for n in training(view) if (part := group_view(view, n).head()) is not None}
         self._follow(view.get(Epoch), parts)
         paces = {n.node_id: self._paces(n.node_id, part) for part in parts.values() for n in part.active}
-        for slow in self._judge.see(paces, at_ms):
+        for slow in self._judge.see(paces, at_ms, round_trips_of(agent)):
             own = group_view(view, group_of(view, slow.node_id))
             part = own.head()
             assert part is not None
-            helps = self._judge.ranks > 2 and slow.node_id not in in_place_of_slow(own.plans_after(0))
+            helps = slow.is_certain and slow.node_id not in in_place_of_slow(own.plans_after(0))
             found = slow if slow.rank is None else slow.numbered(slow.rank - self._shift(part))
             report_straggler(self._context, self._worker_group, found, at_ms, part.generation, helps=helps)
 

@@ -157,7 +157,7 @@ class WatchedWorker:
         if first is None or now is None or not now.armed:
             return None
         if now.device_pace:
-            return _on_device(self.worker.place.rank, now.device_pace)
+            return _on_device(self.worker.place.rank, now.device_pace, now.partners)
         waiting = now.collective_ns - first.collective_ns
         data = now.loader_ns - first.loader_ns
         files = now.io_ns - first.io_ns
@@ -168,6 +168,7 @@ class WatchedWorker:
             busy_us=max(0, busy) // 1000,
             input_us=max(0, data) // 1000,
             waiting_us=max(0, waiting) // 1000,
+            partners=now.partners,
         )
 
     def observation(self, at_ms: int, stack: tuple[str, ...]) -> WorkerObservation:
@@ -201,7 +202,7 @@ class WatchedWorker:
         return self._stack[1]
 
 
-def _on_device(rank: int, words: tuple[int, ...]) -> RankPace:
+def _on_device(rank: int, words: tuple[int, ...], partners: tuple[int, ...] = ()) -> RankPace:
     """Return the pace that events on the rank's device have measured."""
     waiting, kernels, *phases = (ns // 1000 for ns in words[1:])
     count = len(WORK_PHASES)
@@ -214,6 +215,7 @@ def _on_device(rank: int, words: tuple[int, ...]) -> RankPace:
         input_us=data,
         waiting_us=waiting,
         device=DevicePace(kernels_us=kernels, stream_us=stream, host_us=host, held_us=held),
+        partners=partners,
     )
 
 
