@@ -280,7 +280,7 @@ def _slow_link(node_id: str, link: SlowLink, windows: int) -> FoundStraggler:
     trips = ", ".join(f"{us / 1000:.1f} ms with {other}" for other, us in sorted(link.round_trips_us.items()))
     detail = (
         f"the link of node {node_id} is slow, in {windows} windows in a row: a round trip takes {trips}, and "
-        f"{link.usual_us / 1000:.1f} ms between other nodes"
+        f"{link.usual_us / 1000:.2f} ms between other nodes"
     )
     fastest_us = min(link.round_trips_us.values())
     return FoundStraggler(
