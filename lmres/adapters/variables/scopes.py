@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import sys
 import sysconfig
 from collections.abc import Iterator
@@ -21,6 +22,9 @@ OF_ANYONE = ("builtins", "collections", "types", "argparse", "itertools", "")
 _INSTALLED = ["site-packages/", "dist-packages/"]
 _FOREIGN = (*(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib")), f"{Path(__file__).parents[2]}/")
 _MACHINERY = frozenset({"torch", "lmres", *sys.stdlib_module_names})
+_NOT_OF_PROGRAM = re.compile(r"__(.*__|.*_\d+|(import|compiled_fn)_.*)|.*_\d{8,}_c\d+")
+"""Python's own globals, and those that ``torch.compile`` adds. The next process compiles again, and fails if it finds
+one of these names taken."""
 
 
 @functools.cache
@@ -28,6 +32,11 @@ def is_program(filename: str) -> bool:
     """Return whether a source file is the user's own: not part of an installed package, of Python or of lmres."""
     is_foreign = filename.startswith("<frozen") or any(folder in filename for folder in _INSTALLED)
     return not is_foreign and not os.path.abspath(filename).startswith(_FOREIGN)  # noqa: PTH100
+
+
+@functools.lru_cache(maxsize=1 << 16)
+def _is_not_of_program(name: str) -> bool:
+    return _NOT_OF_PROGRAM.fullmatch(name) is not None
 
 
 def is_own_module(name: str) -> bool:
@@ -73,7 +82,7 @@ class Scope:
 
     def variables(self) -> dict[str, Any]:
         if self.names is not None:
-            return {name: value for name, value in list(self.names.items()) if not name[:2] == name[-2:] == "__"}
+            return {name: value for name, value in list(self.names.items()) if not _is_not_of_program(name)}
         assert self.frame is not None
         return frames.variables(self.frame)
 
