@@ -1,9 +1,11 @@
 """Measure the cost of replay as a fraction of a training step.
 
     python -m benchmarks.replay [--interval 10] [--model mlp|transformer|convolutions] [--batch 32] [--steps 200]
+        [--generated]
 
 One process trains a model. Every ``interval`` steps it computes one part of the model again, as a worker does. The
 median of the steps in between is the time without replay. No other part of ``lmres`` runs.
+With ``--generated`` the model is compiled for the eager backend, so its parameters are generated like sharded ones.
 """
 
 from __future__ import annotations
@@ -42,9 +44,10 @@ def convolutions() -> tuple[nn.Module, tuple[int, ...]]:
 MODELS = {"mlp": mlp, "transformer": transformer, "convolutions": convolutions}
 
 
-def measure(name: str, *, interval: int, batch: int, steps: int) -> dict[str, Any]:
+def measure(name: str, *, interval: int, batch: int, steps: int, generated: bool = False) -> dict[str, Any]:
     torch.manual_seed(0)
     model, shape = MODELS[name]()
+    model = torch.compile(model, backend="eager") if generated else model
     optimizer = torch.optim.AdamW(model.parameters())
     counts: list[tuple[int, int, str]] = []
     results: list[dict[str, Any]] = []
@@ -91,9 +94,11 @@ def main() -> None:
     options.add_argument("--model", choices=[*MODELS, "all"], default="all")
     options.add_argument("--batch", type=int, default=32)
     options.add_argument("--steps", type=int, default=300)
+    options.add_argument("--generated", action="store_true")
     args = options.parse_args()
     for name in MODELS if args.model == "all" else [args.model]:
-        print(json.dumps(measure(name, interval=args.interval, batch=args.batch, steps=args.steps)))
+        found = measure(name, interval=args.interval, batch=args.batch, steps=args.steps, generated=args.generated)
+        print(json.dumps(found))
 
 
 if __name__ == "__main__":

@@ -68,6 +68,8 @@ def _summary(value: RunStatus, width: int) -> list[str]:
     if value.lag is not None:
         text = f"{lag_text(value.lag)}; a step is safe {value.lag.safe_after_s:.2f} s after its capture"
         lines += wrap(text, width=width, indent="lag         ", hanging=" " * 12)
+    if value.replayed_share is not None:
+        lines += wrap(replay_text(value.replayed_share), width=width, indent="replay      ", hanging=" " * 12)
     lines += wrap(way_back_text(value.way_back), width=width, indent="way back    ", hanging=" " * 12)
     if value.way_back.unsought:
         lines += wrap(value.way_back.unsought, width=width, indent=" " * 12)
@@ -114,6 +116,13 @@ def way_back_text(tried: WayBack) -> str:
 def lag_text(lag: MeasuredLag) -> str:
     """Say what a fault would have cost lately, at worst."""
     return f"up to {lag.lag_s:.1f} s, {lag.lag_steps} step{'s' * (lag.lag_steps != 1)}"
+
+
+def replay_text(share: float) -> str:
+    """Say how much of the model is covered. It is rounded down, so 100% means all."""
+    if not share:
+        return "covers 0% of the model so far: at least one rank has had no layer compared"
+    return f"covers {round(share * 10_000) // 10 / 10:g}% of the model (by parameters, on the rank with the least)"
 
 
 def lost_text(steps: int) -> str:

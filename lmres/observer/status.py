@@ -127,6 +127,7 @@ class RunStatus:
     agents that could not join.
     ``not_covered`` lists the failures that the run is not protected from, with its settings, its standbys and
     its captures. ``lag``: the worst figures of the active nodes, None until a captured step is safe.
+    ``replayed_share``: how much of the model replay has compared, on the rank where it is least; None if not known.
 
     ``epoch`` counts the changes of the replicas that take part. ``untrained_batches``: those that were left out while
     their replica was missing, None if the number of replicas is not fixed. ``untrained_share``: of all batches.
@@ -157,6 +158,7 @@ class RunStatus:
     epoch: int | None = None
     untrained_batches: int | None = None
     untrained_share: float | None = None
+    replayed_share: float | None = None
 
 
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
@@ -218,7 +220,13 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         epoch=epoch.number if epoch is not None else None,
         untrained_batches=missed if batches else None,
         untrained_share=missed / batches if batches else None,
+        replayed_share=_replayed_share(nodes),
     )
+
+
+def _replayed_share(nodes: Sequence[NodeStatus]) -> float | None:
+    shares = (n.state.replayed_share for n in nodes if n.role == "active" and n.state is not None)
+    return min((share for share in shares if share is not None), default=None)
 
 
 def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:

@@ -14,6 +14,7 @@ from tests.device import kit
         "every_element_counts_in_a_digest",
         "the_host_never_waits",
         "the_peak_stays",
+        "stand_ins_agree_and_keep_the_rules",
         "kernels_that_need_not_repeat_are_not_compared",
         "a_part_that_does_not_repeat_is_not_compared",
         "a_single_wrong_result_is_reported_and_accuses_no_rank",

@@ -23,8 +23,9 @@ import pytest
 
 from tests.contract.resume_kit import Nursery
 from tests.e2e.running import Run, running
-from tests.e2e.test_corruption import POLICY, found
+from tests.e2e.test_corruption import found
 from tests.e2e.test_frameworks import IMPORTED, nursery_with, with_agents
+from tests.e2e.test_layouts import POLICY as REPLAY_POLICY
 
 HOLDS = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "11"}
 NATIVE = {
@@ -92,19 +93,28 @@ def test_deepspeed_loads_its_own_checkpoints(nurseries: Callable[[tuple[str, ...
         lose_both(run, words[0], early=0)
 
 
-@pytest.mark.parametrize("tensor", [1, 2])
+@pytest.mark.parametrize(
+    ("layout", "nodes"),
+    [
+        ("--tensor=1", "ab"),
+        ("--tensor=2", "abcd"),
+        ("--pipeline=2 --distributed-optimizer", "abcd"),
+        ("--half=bf16 --distributed-optimizer --experts=4", "abcd"),
+    ],
+)
 def test_replay_finds_a_wrong_node_of_megatron(
-    nurseries: Callable[[tuple[str, ...]], Nursery], tmp_path: Path, tensor: int
+    nurseries: Callable[[tuple[str, ...]], Nursery], tmp_path: Path, layout: str, nodes: str
 ) -> None:
-    words = ("with_megatron.py", f"--tensor={tensor}", "--steps=70", "--wrong=b")  # a layer must pass twice
-    with with_agents(
-        nurseries(IMPORTED[words[0]]), tmp_path, words, is_forked=True, nproc=tensor, policy=POLICY
-    ) as run:
-        run.cluster.form("a", "b", "s")
+    """Where only two ranks have the same layers, the standby decides."""
+    words = ("with_megatron.py", *layout.split(), "--steps=70", "--wrong=b")  # a layer must pass twice
+    nursery, nnodes = nurseries(IMPORTED[words[0]]), f"{len(nodes)}:{len(nodes) + 1}"
+    with with_agents(nursery, tmp_path, words, is_forked=True, nnodes=nnodes, policy=REPLAY_POLICY) as run:
+        run.cluster.form(*nodes, "s")
         run.assert_bitwise()
-        first, then = found(run)
-        assert "LinearProduct" in first["detail"], first
-        assert then["verdict"] == "attributed" and {each["node_id"] for each in then["suspects"]} == {"b"}, then
+        faults = sorted(found(run), key=lambda fault: fault["time"])
+        assert "LinearProduct" in faults[0]["detail"], faults
+        named = [fault["suspects"] for fault in faults if fault["verdict"] == "attributed"]
+        assert named == [[{"node_id": "b", "rank": 1}]], faults
 
 
 def lose_both(run: Run, program: str, early: int = 2) -> None:

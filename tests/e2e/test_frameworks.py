@@ -67,7 +67,8 @@ def with_agents(
     """Run a program whose workers import the framework themselves, as one test of each framework must. ``is_forked``:
     they get it from their fork servers instead, which takes less time. The clean run is always forked."""
     arguments = [each.replace("FOLDER", str(folder / "clean")) for each in program]
-    clean = Trial(nursery, folder, *arguments, ranks=2 * settings.get("nproc", 1), env=TORCHRUN).clean()
+    ranks = int(settings.get("nnodes", "2").partition(":")[0]) * settings.get("nproc", 1)
+    clean = Trial(nursery, folder, *arguments, ranks=ranks, env=TORCHRUN).clean()
     imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED[program[0]]) if is_forked else ()
     with running(folder, *program, python=nursery.python, preload=is_forked, imported=imported, **settings) as run:
         run.expected = dict(enumerate(clean.last_words))
@@ -176,7 +177,7 @@ def test_fabric_repeats_a_step_and_its_layers_are_replayed(nursery: Nursery, tmp
 
 def test_megatron_repeats_a_step_and_its_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
     recorded = repeat_a_step(Trial(nursery, tmp_path, "with_megatron.py", ranks=2, env=TORCHRUN), files=6)
-    assert recorded.noted("replays") == [["replays", 9, 10, "GPTModel: GPTModel is not a plain module"]] * 2
+    assert recorded.noted("replays") == [["replays", 16, 17, "GPTModel: GPTModel is not a plain module"]] * 2
 
 
 def test_replicas_of_sharded_ranks_repeat_a_step(nursery: Nursery, tmp_path: Path) -> None:

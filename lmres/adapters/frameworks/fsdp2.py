@@ -2,34 +2,20 @@
 
 The rows are the state. For computing, the framework gathers the whole parameters and registers them in the modules.
 
-*Replay* gathers nothing, so no collective is added that could hang. It computes layers with the rows that the rank
-holds; ranks along the replicated dimension hold the same rows. This works only for kinds of layers where some of the
-rows form a smaller layer of the same kind.
+*Replay* gathers nothing: it generates parameters of the forms that the gathered ones have.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Any
 
-from torch import Tensor, nn
-
+from lmres.adapters.spi.forms import Like
 from lmres.adapters.spi.framework import Framework
-from lmres.adapters.spi.sharding import SHARDED, is_flattened, is_sharded
+from lmres.adapters.spi.sharding import is_flattened
 
 _MARK = "FSDPModule"
 """The class that ``fully_shard`` puts in front of a module's own class."""
-_BY_ROWS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.Embedding)
-_HOOKS = (
-    "_forward_pre_hooks",
-    "_forward_pre_hooks_with_kwargs",
-    "_forward_hooks",
-    "_forward_hooks_with_kwargs",
-    "_forward_hooks_always_called",
-    "_backward_pre_hooks",
-    "_backward_hooks",
-)
 
 
 class Fsdp2(Framework):
@@ -71,45 +57,19 @@ class Fsdp2(Framework):
         names = [kind.__name__ for kind in classes]
         return classes[names.index(_MARK) + 1] if _MARK in names else classes[0]
 
-    def replay_problem(self, module: Any) -> str:
-        """Return why the rows cannot be computed. While the parameters are gathered, nothing is known about them."""
-        if self.class_of(module) not in _BY_ROWS or "forward" in vars(module):
-            return f"{SHARDED}, and only plain linear layers, convolutions and embeddings are computed by their rows"
-        if getattr(module, "groups", 1) != 1 or getattr(module, "max_norm", None) is not None:
-            return f"{SHARDED}, and its rows cannot be computed separately"
-        if not module._parameters.keys() <= {"weight", "bias"} or "weight" in vars(module):
-            return f"{SHARDED}, and its weight is computed from other parameters"
-        held = [parameter for parameter in module._parameters.values() if parameter is not None]
-        if self.is_gathered(module):
-            return ""
-        if not all(map(_is_by_rows, held)):
-            return f"{SHARDED} in another way than by its rows"
-        if not any(map(_has_replicas, held)):
-            return f"{SHARDED}, and no other rank holds the same rows"
-        return ""
+    def stand_in_for(self, module: Any) -> Any:
+        return module
 
-    def is_gathered(self, module: Any) -> bool:
-        return not any(map(is_sharded, module._parameters.values()))
-
-    def replay_copy(self, module: Any, *, dtype: Any, device: Any) -> Any:
-        """Return a layer made of the rows that this rank holds, without hooks. It shares their memory if they have this
-        type and device already. None if this rank holds no rows, or while the parameters are gathered."""
-        held: dict[str, Any] = {}
-        for name, parameter in module._parameters.items():
-            held[name] = None
-            if parameter is not None:
-                local = getattr(parameter, "_local_tensor", None)
-                if local is None or not local.numel():
-                    return None
-                local = local.detach().to(device=device or local.device, dtype=dtype or local.dtype)
-                held[name] = nn.Parameter(local, requires_grad=parameter.requires_grad)
-        kind: Any = self.class_of(module)
-        layer = kind.__new__(kind)
-        vars(layer).update(vars(module))
-        vars(layer).update({hooks: OrderedDict() for hooks in _HOOKS}, _parameters=held, _compiled_call_impl=None)
-        if kind is nn.Embedding:
-            vars(layer).update(num_embeddings=len(held["weight"]), padding_idx=None)
-        return layer
+    def gathered_forms(self, module: Any) -> Iterator[tuple[Any, str, Like]]:
+        """Under tensor parallelism this is the rank's piece. The framework sets its own note of the compute type only
+        in the first forward."""
+        for parameter in _parameters_of(module):
+            shard, info = parameter.sharded_param, parameter._module_info
+            dtype = (parameter.mp_policy.param_dtype if shard.is_floating_point() else None) or shard.dtype
+            like = Like(tuple(parameter._orig_size), dtype, parameter.device, dtype.is_floating_point)
+            yield info.module, info.param_name, like
+            for owner, name in zip(info.shared_modules, info.shared_param_names, strict=True):
+                yield owner, name, like
 
 
 def _parameters_of(module: Any) -> list[Any]:
@@ -124,15 +84,3 @@ def _groups_of(state: Any) -> list[Any]:
     if groups is None:
         groups = [state._fsdp_param_group] if getattr(state, "_fsdp_param_group", None) else []
     return groups
-
-
-def _is_by_rows(parameter: Any) -> bool:
-    return type(getattr(parameter, "_local_tensor", None)) is Tensor and all(
-        type(place).__name__ == "Replicate" or (type(place).__name__ == "Shard" and place.dim == 0)
-        for place in parameter.placements
-    )
-
-
-def _has_replicas(parameter: Any) -> bool:
-    sizes = zip(parameter.placements, parameter.device_mesh.shape, strict=True)
-    return any(type(place).__name__ == "Replicate" and size > 1 for place, size in sizes)

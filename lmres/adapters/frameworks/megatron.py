@@ -5,8 +5,9 @@
 * Dropout in parallel layers has its own random generators.
 * With float16, a step whose gradients overflow ends before torch's own step. It counts too.
 * Forwards sum up the losses that balance the experts, until the program logs them.
-* Replay computes the products of the linear layers with the weights that this rank holds. Megatron's own forwards are
-  not called: they communicate, draw from its generators, and write to its global buffers and its sums of gradients.
+* Replay computes the products, look-ups and normalizations of this rank's layers, with generated weights. Megatron's
+  own forwards are not called: they communicate, draw from its generators, and write to its global buffers and its sums
+  of gradients.
 """
 
 from __future__ import annotations
@@ -26,6 +27,9 @@ from lmres.adapters.variables import names
 from lmres.adapters.variables.scopes import leave_out
 
 _EXPERTS = "megatron.core.transformer.moe"
+_PRODUCTS = ("Linear", "Router")
+"""Parts of the names of layers that multiply by a matrix. Megatron and Transformer Engine have no common base class."""
+_OF_TORCH = (torch.nn.Embedding, torch.nn.LayerNorm, torch.nn.RMSNorm)
 _OF_ONE_PROCESS = ("distributed", "timers", "dist_checkpointing", "process_groups_config")
 
 
@@ -77,23 +81,16 @@ class Megatron(Framework):
         return root.module
 
     def replay_layers(self, root: Any) -> Iterator[Any]:
-        """Yield the linear layers, if there are replicas and all ranks have the same layers. With the distributed
-        optimizer no two ranks have the same state."""
-        config, modules = root.config, list(root.modules())
-        is_divided = root.ddp_config.use_distributed_optimizer or config.pipeline_model_parallel_size > 1
-        is_compiled = any(hasattr(each, "_orig_mod") or each._compiled_call_impl is not None for each in modules)
-        if is_divided or is_compiled or config.num_moe_experts or root.dp_group.size() == 1:
-            return
-        layers = sys.modules["megatron.core.tensor_parallel.layers"]
-        yield from (each for each in modules if type(each) in (layers.ColumnParallelLinear, layers.RowParallelLinear))
+        return (each for each in root.modules() if self.stand_in_for(each) is not None)
 
-    def replay_problem(self, module: Any) -> str:
-        return (
-            "" if type(getattr(module, "weight", None)) is torch.nn.Parameter else "it has no plain weight of its own"
-        )
-
-    def replay_copy(self, module: Any, *, dtype: Any, device: Any) -> Any:
-        return LinearProduct(module.weight)
+    def stand_in_for(self, module: Any) -> Any:
+        if type(module) in _OF_TORCH:
+            return module
+        plain = (each for each in module._parameters.values() if type(each) is torch.nn.Parameter)
+        matrix, name = next((each for each in plain if each.dim() == 2), None), type(module).__name__
+        if matrix is not None and name == "VocabParallelEmbedding":
+            return torch.nn.Embedding.from_pretrained(matrix.detach(), freeze=not matrix.requires_grad)
+        return LinearProduct(matrix) if matrix is not None and any(part in name for part in _PRODUCTS) else None
 
     def _keep_state(self, engine: Engine, module: Any) -> None:
         original = module.initialize_rng_tracker
@@ -107,14 +104,14 @@ class Megatron(Framework):
         patches.put(table.MEGATRON, module, "initialize_rng_tracker", initialize_rng_tracker)
 
 
-class LinearProduct(torch.nn.Module):  # type: ignore[misc]
+class LinearProduct(torch.nn.Linear):  # type: ignore[misc]
     """The product that a parallel linear layer computes on this rank."""
 
     def __init__(self, weight: Any) -> None:
-        super().__init__()
+        torch.nn.Module.__init__(self)  # Linear would draw a weight
         self.weight = torch.nn.Parameter(weight.detach(), requires_grad=weight.requires_grad)
 
-    def forward(self, input_: Any, *args: Any, **kwargs: Any) -> Any:
+    def forward(self, input_: Any) -> Any:
         return torch.matmul(input_, self.weight.t())
 
 

@@ -4,28 +4,39 @@ A part is a module that computes something: each module without children, and ea
 most a quarter of the model. (A larger one costs too much, and its children are parts themselves.) A part is covered if
 its inputs can be generated (floating-point tensors, and integers for embeddings) and if its framework can compute it a
 second time without changing the program (``Framework.replay_problem``).
+
+In a model that is divided among ranks, and in compiled code, stand-ins are computed (``stand_ins``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field, replace
+from inspect import getattr_static
 from typing import Any
 
 import torch
 from torch.utils import _pytree as pytree
 
+from lmres.adapters.replay import shapes
+from lmres.adapters.replay.stand_ins import StandIns, signature, unwrapped
+from lmres.adapters.spi import copies
+from lmres.adapters.spi.forms import Like
 from lmres.adapters.spi.framework import Framework
+from lmres.adapters.spi.outside import is_compiled
 from lmres.adapters.spi.registry import PLAIN, framework_of
 from lmres.adapters.spi.sharding import SHARDED, is_flattened, is_sharded
 
 LARGEST_SHARE = 0.25
+COMPILED = "it is compiled"
 _CONTAINERS = frozenset({"Sequential", "ModuleList", "ModuleDict", "Identity", "ParameterList", "ParameterDict"})
 _PLAIN = (bool, int, float, str, type(None))
 # The only modules of torch that are computed. All others are wrappers that do something with the modules below them.
 _TORCHS = ("torch.nn.modules.", "torch.nn.utils.", "torch.ao.nn.")
 _WRAPPERS = frozenset({"FullyShardedDataParallel", "DistributedDataParallel", "SyncBatchNorm"})
 _LIBRARIES = frozenset({"deepspeed", "fairscale", "megatron", "apex", "horovod", "colossalai"})
+_PIECES = frozenset({"DTensor", "AsyncCollectiveTensor"})
+"""What tensor parallelism passes between modules."""
 _SHARDED = ("_handle", "_flat_param", "_fsdp_wrapped_module")
 
 
@@ -37,7 +48,11 @@ class ReplayPart:
     ``cast``: whether autocast was on in that call, and its type. It may be on only inside of the model.
     ``gathered``: in how many consecutive turns its parameters were gathered.
     ``device``: the CUDA device that computed that call, or None. ``batch``: the batch size of that step.
-    ``lack``: why there was no room for it in its last turn. ``has_repeated``: its last results there were equal."""
+    ``lack``: why there was no room for it in its last turn. ``has_repeated``: its last results there were equal.
+    ``share``: the fraction of this rank's parameters for which this is the smallest part.
+
+    ``stand_ins``: makes its ``stand_in``; None if the module itself is computed. ``twins``: other modules that the
+    stand-in stands for. ``has_form``: its weight tells its input. ``is_compiled``: it must get no hook."""
 
     name: str
     module: Any
@@ -50,58 +65,107 @@ class ReplayPart:
     batch: int = 0
     lack: str = ""
     has_repeated: bool = False
+    share: float = 0.0
+    stand_ins: StandIns | None = None
+    stand_in: Any = None
+    twins: list[Any] = field(default_factory=list)
+    has_form: bool = False
+    is_compiled: bool = False
+
+    @property
+    def modules(self) -> list[Any]:
+        return [self.module, *self.twins]
 
     def problem_now(self) -> str:
         """Check the part again when its turn comes, because hooks and parameters may have changed. A part whose
         parameters are gathered in every turn is never computed. This is reported as a problem."""
+        if self.stand_ins is not None:
+            self.stand_in = self.stand_ins.of(_source(self.framework, self.module))
+            return _problem_of_stand_in(self.stand_in)
         self.gathered = self.gathered + 1 if self.framework.is_gathered(self.module) else 0
         always = f"{SHARDED}, and its parameters stay gathered between the steps" if self.gathered > 1 else ""
         return self.framework.replay_problem(self.module) or always
 
     def to_compute(self) -> Any:
         """Return the module to call, or None if this rank has nothing to compute."""
+        if self.stand_ins is not None:
+            return copies.copy_of(self.stand_in)
         likes = [leaf for leaf in (self.seen[0] if self.seen is not None else []) if isinstance(leaf, Like)]
         dtype = next((like.dtype for like in likes if like.grad), None)
         return self.framework.replay_copy(self.module, dtype=dtype, device=likes[0].device if likes else None)
 
 
-@dataclass(frozen=True, slots=True)
-class Like:
-    """The properties of a tensor to generate."""
-
-    shape: tuple[int, ...]
-    dtype: Any
-    device: Any
-    grad: bool
-
-
 @dataclass(slots=True)
 class Parts:
     """All parts of the program's models. ``batch``: the largest batch size of the steps whose inputs were recorded.
-    ``present_batch``: that of the last one."""
+    ``present_batch``: that of the last one. ``untraced``: why the inputs inside of compiled code are not all known."""
 
     all: list[ReplayPart] = field(default_factory=list)
     batch: int = 0
     present_batch: int = 0
+    untraced: str = ""
 
     @staticmethod
     def of(roots: list[Any]) -> Parts:
-        return Parts([part for i, root in enumerate(roots) for part in _parts(i, root)])
+        found: dict[Hashable, ReplayPart] = {}
+        for part in (part for i, root in enumerate(roots) for part in _parts(i, root)):
+            key = id(part) if part.stand_in is None else (signature(part.stand_in), part.is_compiled)
+            if (first := found.setdefault(key, part)) is not part:
+                first.twins.append(part.module)
+            elif part.stand_in is not None:
+                part.problem = _problem_of_stand_in(part.stand_in)
+        return Parts(list(found.values()))
 
     @property
     def covered(self) -> list[ReplayPart]:
         return [part for part in self.all if not part.problem and part.seen is not None]
 
-    def record(self, part: ReplayPart, args: Any, kwargs: Any) -> None:
-        """Record the arguments of a call, if they are larger than those recorded before."""
+    def problem_of(self, part: ReplayPart) -> str:
+        """Return why a part is not covered."""
+        unknown = f"{COMPILED}, and its inputs are not known: {self.untraced}"
+        return part.problem or (unknown if part.is_compiled and self.untraced else "it was not called")
+
+    def weigh(self, roots: list[Any]) -> None:
+        """Set the shares of the covered parts."""
+        sizes = {id(each): each.numel() for root in roots for each in root.parameters()}
+        total = sum(sizes.values()) or 1
+        for part in sorted(self.covered, key=lambda part: sum(1 for _ in part.module.modules())):
+            part.share = sum(sizes.pop(id(each), 0) for module in part.modules for each in module.parameters()) / total
+
+    def trace(self, roots: list[Any], arguments: tuple[Any, Any]) -> None:
+        """Record the inputs of the compiled parts. ``arguments``: those of the forward that begins now."""
+        hidden = [part for part in self.all if part.is_compiled and not part.problem and part.seen is None]
+        if not hidden:
+            return
+        model = _inner(roots[0])[1]
+        self.untraced = "the program calls several models" if len(roots) > 1 else _problem_inside(model)
+        if self.untraced:
+            return
+        parts, stand_ins = {id(module): part for part in hidden for module in part.modules}, hidden[0].stand_ins
+        assert stand_ins is not None
+        device = stand_ins.device
+
+        def called(key: int, args: Any, kwargs: Any) -> None:
+            if key in parts:
+                self.record(parts[key], args, kwargs, device)
+
+        self.untraced = shapes.trace(model, stand_ins, arguments, called)
+
+    def record(self, part: ReplayPart, args: Any, kwargs: Any, device: Any = None) -> None:
+        """Record the arguments of a call, if they are larger than those recorded before. ``device``: where they would
+        be, if they are on the meta device."""
+        if part.has_form and part.seen is not None:
+            part.cast = _cast(part.seen[0])
+            return
         leaves, tree = pytree.tree_flatten((args, kwargs))
         size = sum(leaf.numel() for leaf in leaves if torch.is_tensor(leaf))
         if part.seen is not None and part.seen[2] >= size:
             return
         likes: list[Any] = []
         for leaf in leaves:
-            if torch.is_tensor(leaf) and type(leaf) in (torch.Tensor, torch.nn.Parameter):
-                likes.append(Like(tuple(leaf.shape), leaf.dtype, leaf.device, leaf.is_floating_point()))
+            if type(leaf) in (torch.Tensor, torch.nn.Parameter) or (part.stand_ins and type(leaf).__name__ in _PIECES):
+                like = Like.of(leaf)
+                likes.append(replace(like, device=device or like.device))
             elif isinstance(leaf, _PLAIN):
                 likes.append(leaf)
             else:
@@ -111,11 +175,19 @@ class Parts:
         if numbers and (embedding_size(part.module) is None or any(n.dtype == torch.bool for n in numbers)):
             part.problem = f"an argument is a tensor of {numbers[0].dtype}"
             return
-        part.seen, part.batch = (likes, tree, size), self.present_batch
-        tensors = [*filter(torch.is_tensor, leaves), *part.module.parameters(), *part.module.buffers()]
-        part.device = next((tensor.device for tensor in tensors if tensor.is_cuda), None)
-        device = device_of(likes)
-        part.cast = torch.is_autocast_enabled(device), torch.get_autocast_dtype(device)
+        part.batch = self.present_batch
+        _see(part, likes, tree, size)
+
+
+def _see(part: ReplayPart, likes: list[Any], tree: Any, size: int) -> None:
+    held = [*(like for like in likes if isinstance(like, Like)), *part.module.parameters(), *part.module.buffers()]
+    part.device = next((each.device for each in held if each.device.type == "cuda"), None)
+    part.seen, part.cast = (likes, tree, size), _cast(likes)
+
+
+def _cast(likes: list[Any]) -> tuple[bool, Any]:
+    device = device_of(likes)
+    return torch.is_autocast_enabled(device), torch.get_autocast_dtype(device)
 
 
 def device_of(leaves: list[Any]) -> str:
@@ -129,34 +201,79 @@ def embedding_size(module: Any) -> int | None:
     return min((m.num_embeddings for m in module.modules() if isinstance(m, kinds)), default=None)
 
 
+def _inner(root: Any) -> tuple[Framework, Any]:
+    """Return the framework of a root, and the program's model in it."""
+    outer = framework_of(root := unwrapped(root))
+    return outer, unwrapped(outer.inner(root))
+
+
 def _parts(index: int, root: Any) -> Iterator[ReplayPart]:
-    outer = framework_of(root)
-    inner, layers = outer.inner(root), set(map(id, outer.replay_layers(root)))
+    (outer, inner), stand_ins = _inner(root), StandIns(root)
+    layers = set(map(id, outer.replay_layers(unwrapped(root))))
+    compiled = {id(each) for module in root.modules() if _is_compiled(module) for each in module.modules()}
     most = LARGEST_SHARE * sum(p.numel() for p in inner.parameters())
     skipped: set[int] = set()
     for name, module in inner.named_modules():
         shown = f"{index}.{name}" if index else name or type(module).__name__
-        if id(module) in layers:
-            yield ReplayPart(shown, module, outer.replay_problem(module), outer)
-        if id(module) in layers or id(module) in skipped:
-            continue
-        why = _wrapped(module)
-        if why:
-            skipped |= {id(m) for m in module.modules()}
-            yield ReplayPart(shown, module, why)
-            continue
-        framework = framework_of(module)
-        children = any(True for _ in module.children())
-        if children and (module is inner or sum(p.numel() for p in module.parameters()) > most):
-            continue
-        if framework.class_of(module).__name__ not in _CONTAINERS:
-            yield ReplayPart(shown, module, _problem_of(framework, module), framework)
+        is_layer, is_hidden = id(module) in layers, id(module) in compiled
+        framework = outer if is_layer else framework_of(module)
+        if not is_layer:
+            if id(module) in skipped or unwrapped(module) is not module:
+                continue
+            if why := _wrapped(module):
+                skipped |= {id(m) for m in module.modules()}
+                yield ReplayPart(shown, module, why)
+                continue
+            children = any(True for _ in module.children())
+            is_large = children and (module is inner or sum(p.numel() for p in module.parameters()) > most)
+            if is_large or framework.class_of(module).__name__ in _CONTAINERS:
+                continue
+        part = ReplayPart(shown, module, framework=framework, is_compiled=is_hidden)
+        if _source(framework, module) is None or (framework is PLAIN and not (is_hidden or stand_ins.is_divided)):
+            problem = outer.replay_problem(module) if is_layer else _problem_of(framework, module)
+            part.problem = COMPILED if is_hidden else problem
+        elif not is_layer and (why := _problem_inside(module)):
+            part.problem = why
+        else:
+            _give_stand_in(part, stand_ins)
+        yield part
+
+
+def _source(framework: Framework, module: Any) -> Any:
+    """Return the module from which a stand-in is made; None if the framework replays in its own way."""
+    return module if framework is PLAIN else framework.stand_in_for(module)
+
+
+def _give_stand_in(part: ReplayPart, stand_ins: StandIns) -> None:
+    source = _source(part.framework, part.module)
+    part.stand_ins, part.stand_in = stand_ins, stand_ins.of(source)
+    if (like := stand_ins.input_of(source)) is not None:
+        part.has_form = True
+        _see(part, [like], pytree.tree_structure(((0,), {})), 0)
+
+
+def _problem_inside(module: Any) -> str:
+    """Return why a module inside of this one has no stand-in; empty if all have."""
+    for each in (each for each in module.modules() if unwrapped(each) is each):
+        if why := _wrapped(each) or (SHARDED if _source(framework_of(each), each) is not each else ""):
+            return why
+    return ""
+
+
+def _problem_of_stand_in(stand_in: Any) -> str:
+    other = next((each.dtype for each in stand_in.parameters() if not each.is_floating_point()), None)
+    return copies.problem_of(stand_in) if other is None else f"a parameter is a tensor of {other}"
+
+
+def _is_compiled(module: Any) -> bool:
+    forward = getattr_static(module, "forward", None)
+    return "_orig_mod" in module._modules or module._compiled_call_impl is not None or is_compiled(forward)
 
 
 def _problem_of(framework: Framework, module: Any) -> str:
     """Return why this module cannot be computed separately; empty if it can."""
     parts = [part for part in module.modules() if part is not module]
-    inside = next((why for part in parts if (why := _wrapped(part))), "")
+    inside = COMPILED if any(map(_is_compiled, parts)) else next((why for part in parts if (why := _wrapped(part))), "")
     if inside or any(framework_of(part) is not PLAIN for part in parts):
         return inside or SHARDED
     if framework is PLAIN:
@@ -169,8 +286,6 @@ def _problem_of(framework: Framework, module: Any) -> str:
 def _wrapped(module: Any) -> str:
     """Return why neither this module nor its children can be computed separately; empty if they may be."""
     own, kind = vars(module), framework_of(module).class_of(module)
-    if kind.__name__ == "OptimizedModule" or getattr(module, "_compiled_call_impl", None) is not None:
-        return "it is compiled"
     if any(name in own or name in module._parameters or name in module._modules for name in _SHARDED):
         return SHARDED
     for base in kind.__mro__:

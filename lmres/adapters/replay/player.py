@@ -13,14 +13,19 @@ Rules:
 5. A part that fails is skipped and reported. The program never sees the error.
 6. On a device the host never waits: the digests are reported at a later boundary (``digests``). Only kernels that are
    known to repeat are compared (``kernels``), and the program's peak of memory is not exceeded (``room``).
+7. Where ranks hold different pieces of the model, and in compiled code, the parameters are generated too
+   (``stand_ins``). Such a result does not depend on the state.
 
 A hook on the module records its inputs in the step before its turn. In the first step after a worker start, all modules
-have such hooks.
+have such hooks. Compiled modules get none (``shapes``).
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
+import random
+import sys
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -34,10 +39,11 @@ from torch.utils import _pytree as pytree
 from lmres.adapters.capture.rng import kept_rng
 from lmres.adapters.replay import kernels, machine
 from lmres.adapters.replay.digests import LateDigest, digest_of
-from lmres.adapters.replay.parts import Like, Parts, ReplayPart, device_of, embedding_size
+from lmres.adapters.replay.parts import Parts, ReplayPart, device_of, embedding_size
 from lmres.adapters.replay.room import NoRoom, Room, Within
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.copies import ReplayGuard
+from lmres.adapters.spi.forms import Like
 from lmres.system.torch_names import describe
 
 LARGEST_BATCH = 8
@@ -72,21 +78,28 @@ class Player:
     number of covered modules, the number of all modules, and why the rest is not covered."""
 
     def __init__(
-        self, every: int, *, tell: Tell, covered: Callable[[int, int, str], None], learns: bool = True
+        self,
+        every: int,
+        *,
+        tell: Tell,
+        covered: Callable[[int, int, str], None],
+        learns: bool = True,
+        learns_stand_ins: bool = False,
     ) -> None:
-        """``learns``: first compute each part once, one per step, to learn which ranks compute the same."""
+        """``learns``: first compute each part once, one per step, to learn which ranks compute the same.
+        ``learns_stand_ins``: do that if all parts are stand-ins, which are few."""
         self.every = every
         """Steps between two replays. It may change, but on all ranks at the same step."""
         self.devices: set[Any] = set()
         """The CUDA devices that compute parts."""
         self.models = 0
         """The number of models whose parts it holds."""
-        self._learns = learns
+        self._learns, self._learns_stand_ins = learns, learns_stand_ins
         self._tell = tell
         self._covered = covered
         self._parts: Parts | None = None
         self._turn: list[ReplayPart] | None = None
-        self._learns_from = 0
+        self._learning = range(0)
         self._hooks: list[Any] = []
         self._queued: deque[_Queued] = deque()
         self._room = Room()
@@ -128,14 +141,17 @@ class Player:
         if self._parts is None:
             self._parts, self.models = Parts.of(roots), len(roots)
             self._record_inputs(self._parts.all, arguments)
+            self._parts.trace(roots, arguments)
             return
         if self._turn is None:
             self._turn = self._parts.covered
-            problems = [f"{part.name}: {part.problem or 'it was not called'}" for part in self._parts.all]
-            problems = [text for text, part in zip(problems, self._parts.all, strict=True) if part not in self._turn]
+            self._parts.weigh(roots)
+            left_out = [part for part in self._parts.all if part not in self._turn]
+            problems = [f"{part.name}: {self._parts.problem_of(part)}" for part in left_out]
             more = f"; and {len(problems) - MAX_REASONS} more" if len(problems) > MAX_REASONS else ""
-            self._covered(len(self._turn), len(self._parts.all), "; ".join(problems[:MAX_REASONS]) + more)
-            self._learns_from = step
+            self._covered(_count(self._turn), _count(self._parts.all), "; ".join(problems[:MAX_REASONS]) + more)
+            learns = self._learns or (self._learns_stand_ins and all(part.stand_ins for part in self._turn))
+            self._learning = range(step, step + len(self._turn) * learns)
             self.devices = {part.device for part in self._turn} - {None}
         if not self._turn:
             return
@@ -152,8 +168,8 @@ class Player:
         """Return the index of the part that is computed at this boundary, or None."""
         if not self._turn:
             return None
-        if self._learns and step - self._learns_from < len(self._turn):
-            return step - self._learns_from
+        if step in self._learning:
+            return self._learning.index(step)
         return step // self.every % len(self._turn) if step % self.every == 0 else None
 
     def _record_inputs(self, parts: list[ReplayPart], arguments: tuple[Any, Any]) -> None:
@@ -162,8 +178,8 @@ class Player:
         self._parts.present_batch = _batch(arguments)
         self._parts.batch = max(self._parts.batch, self._parts.present_batch)
         for part in parts:
-            if not part.problem:
-                self._hooks.append(_record_next(self._parts, part))
+            if not part.problem and not part.is_compiled:
+                self._hooks += [_record_next(self._parts, part, module) for module in part.modules]
 
     def _play(self, step: int, index: int, roots: list[Any], doubted: _Queued | None = None) -> None:
         """Compute a part, and report or queue the result. If it fails, it is no longer covered."""
@@ -195,7 +211,9 @@ class Player:
 
     def _report(self, step: int, index: int, what: str = "", digest: str = "", steady: bool = True) -> None:
         assert self._turn is not None
-        self._tell(step=step, part=index, parts=len(self._turn), what=what, digest=digest, steady=steady)
+        part = self._turn[index]
+        about = {"parts": len(self._turn), "share": part.share, "is_generated": part.stand_ins is not None}
+        self._tell(step=step, part=index, what=what, digest=digest, steady=steady, **about)
 
     def _report_change(self, part: ReplayPart, before: tuple[str, str]) -> None:
         """Report the coverage if this part has left it or is back. ``before``: its ``problem`` and ``lack``."""
@@ -204,7 +222,7 @@ class Player:
         out = [each for each in self._turn if each.problem or each.lack]
         shown = [part] if part in out else out[:MAX_REASONS]
         reason = "; ".join(f"{each.name}: {each.problem or each.lack}" for each in shown)
-        self._covered(len(self._turn) - len(out), len(self._parts.all), reason)
+        self._covered(_count(self._turn) - _count(out), _count(self._parts.all), reason)
 
     # -- on a device ---------------------------------------------------------------------------------------------------
 
@@ -272,7 +290,7 @@ class Player:
         """Return what was computed, the digest of the result, and whether the first two results agreed."""
         assert part.seen is not None and self._parts is not None
         leaves, tree, _ = part.seen
-        batch = self._parts.batch
+        batch = self._parts.batch if part.stand_ins is None else part.batch
         small = [_with_batch(leaf, batch, _smaller(batch)) for leaf in leaves]
         used, first = small, ""
         try:
@@ -301,9 +319,14 @@ class Player:
         buffers = digest(list(_relevant_buffers(module)))
         plain = [leaf for leaf in leaves if not isinstance(leaf, Like)]
         own = [(name, digest([leaf]) if torch.is_tensor(leaf) else repr(leaf)) for name, leaf in _own(module)]
-        rest = repr((plain, module.training, str(enabled and dtype), buffers, own))
+        forms = [(tuple(each.shape), each.dtype, each.requires_grad) for each in module.parameters() if each.is_meta]
+        rest = repr((plain, module.training, str(enabled and dtype), buffers, own, forms))
         kind = xxhash.xxh3_64_hexdigest(f"{rest} {machine.kind()}".encode())
         return f"{part.name} ({type(module).__name__}) of {shapes or 'nothing'}|{kind}"
+
+
+def _count(parts: list[ReplayPart]) -> int:
+    return sum(len(part.modules) for part in parts)
 
 
 def _results(part: ReplayPart, module: Any, leaves: list[Any], tree: Any, step: int) -> list[Any]:
@@ -312,7 +335,17 @@ def _results(part: ReplayPart, module: Any, leaves: list[Any], tree: Any, step: 
     torch.default_generator.manual_seed(seed)  # ``torch.manual_seed`` would queue a call for each device not in use
     if torch.cuda.is_initialized():
         torch.cuda.manual_seed_all(seed)
+    random.seed(seed)
+    if (numpy := sys.modules.get("numpy")) is not None:
+        numpy.random.seed(seed % (1 << 32))
     generated = _Generated(seed, embedding_size(module))
+    # Each run generates its own, so that one wrong value in them is not taken for a fault that repeats.
+    device = next((leaf.device for leaf in leaves if isinstance(leaf, Like)), part.device or "cpu")
+    with generated.parameters(module, device):
+        return _computed(part, module, leaves, tree, generated)
+
+
+def _computed(part: ReplayPart, module: Any, leaves: list[Any], tree: Any, generated: _Generated) -> list[Any]:
     inputs = [generated.like(leaf) if isinstance(leaf, Like) else leaf for leaf in leaves]
     args, kwargs = pytree.tree_unflatten(inputs, tree)
     enabled, dtype = part.cast
@@ -343,15 +376,17 @@ def _itself(tensor: Any) -> Any:
     return tensor
 
 
-def _record_next(parts: Parts, part: ReplayPart) -> Any:
+def _record_next(parts: Parts, part: ReplayPart, module: Any) -> Any:
     """Record the arguments of the module's next call. Return the handle of the hook that does it."""
 
     def record(module: Any, args: Any, kwargs: Any) -> None:
+        if torch.compiler.is_compiling():  # a compiled function of the program calls the module
+            return
         with contextlib.suppress(Exception):
             handle.remove()
             parts.record(part, args, kwargs)
 
-    handle = part.module.register_forward_pre_hook(record, with_kwargs=True)
+    handle = module.register_forward_pre_hook(record, with_kwargs=True)
     return handle
 
 
@@ -373,6 +408,21 @@ class _Generated:
         wide = torch.float32 if like.dtype.itemsize == 1 else like.dtype
         tensor = torch.randn(like.shape, generator=generator, device=like.device, dtype=wide).to(like.dtype)
         return tensor.requires_grad_(like.grad)
+
+    @contextlib.contextmanager
+    def parameters(self, module: Any, device: Any) -> Iterator[None]:
+        """Give values to the parameters of a stand-in. They are so small that no sum overflows in half precision."""
+        held = [(each._parameters, *item) for each in module.modules() for item in each._parameters.items()]
+        empty = [(table, name, form) for table, name, form in held if form is not None and form.is_meta]
+        try:
+            for table, name, form in empty:
+                values = self.like(Like(tuple(form.shape), form.dtype, device, False), floating=True)
+                values.mul_(max(1, math.prod(form.shape[1:])) ** -0.5)
+                table[name] = torch.nn.Parameter(values, form.requires_grad)
+            yield
+        finally:
+            for table, name, form in empty:
+                table[name] = form
 
 
 def _relevant_buffers(module: Any) -> Iterator[Any]:

@@ -110,6 +110,7 @@ class Checkpointer(ReleasedState):
             self._player = Player(
                 settings.replay_every,
                 learns=settings.interval_steps > 0,
+                learns_stand_ins=True,
                 tell=vault.replayed,
                 covered=report.replays,
             )

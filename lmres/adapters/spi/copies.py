@@ -69,11 +69,12 @@ class ReplayGuard(TorchDispatchMode):  # type: ignore[misc]
 
     def __init__(self, module: Any) -> None:
         super().__init__()
-        self._parameters = {storage_address(parameter) for parameter in module.parameters()}
+        self._parameters = {storage_address(each) for each in module.parameters() if not each.is_meta}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if "c10d" in func.namespace:
+        # The collectives of a distributed tensor would run below this mode.
+        if "c10d" in func.namespace or any(kind.__name__ == "DTensor" for kind in types):
             raise RuntimeError(f"it communicates with other ranks ({func})")
         for at, name in _written(func):
             for tensor in pytree.tree_leaves(args[at] if at < len(args) else kwargs.get(name)):

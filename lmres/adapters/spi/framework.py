@@ -55,6 +55,7 @@ from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.spi import copies
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import COSTS, Cost, Fit
+from lmres.adapters.spi.forms import Like
 
 Running = Sequence[tuple[str, Mapping[str, Any]]]
 """The functions on the stack, outermost first: the name and the variables of each."""
@@ -213,12 +214,22 @@ class Framework:
         return root
 
     def replay_layers(self, root: Any) -> Iterable[Any]:
-        """Yield layers that ``replay_copy`` can compute, although the modules around them are not plain PyTorch."""
+        """Yield layers that can be computed, although the modules around them are not plain PyTorch."""
         return ()
 
     def class_of(self, module: Any) -> type:
         """Return the module's class as the program has written it."""
         return type(module)
+
+    def stand_in_for(self, module: Any) -> Any:
+        """Return a module that computes what this one computes on this rank. It is replayed with generated parameters,
+        so ranks with different states compare too. None to replay with ``replay_copy``, among replicas."""
+        return None
+
+    def gathered_forms(self, module: Any) -> Iterable[tuple[Any, str, Like]]:
+        """Yield the parameters that are gathered for this module's forward: owner, name, and the form that they have
+        then."""
+        return ()
 
     def replay_problem(self, module: Any) -> str:
         """Return why this module cannot be computed separately; empty if it can."""

@@ -35,6 +35,8 @@ def problem_of(functions: Collection[Any], classes: Collection[type]) -> str:
     while waiting:
         function = waiting.pop()
         code = getattr(function, "__code__", None)
+        if is_compiled(function):  # other inputs would compile it again
+            return f"{function.__qualname__} is compiled"
         if code is None or id(function) in seen or _is_library(function):
             continue
         seen.add(id(function))
@@ -55,6 +57,11 @@ def problem_of(functions: Collection[Any], classes: Collection[type]) -> str:
             for inner in functions_in(getattr_static(kind, name, None))
         ]
     return ""
+
+
+def is_compiled(function: Any) -> bool:
+    """Return whether ``torch.compile`` has made this function."""
+    return hasattr(function, "_torchdynamo_orig_callable") and not hasattr(function, "_torchdynamo_disable")
 
 
 def functions_in(value: Any) -> Iterator[Any]:

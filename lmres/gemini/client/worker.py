@@ -25,6 +25,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from lmres.errors import RecordError, StateError, VaultAway, VaultError
 from lmres.gemini.client.mapped import (
@@ -238,10 +239,9 @@ class WorkerVault:
         """Report that this step has no snapshot, because its parameters are not finite. Replicas may have one."""
         self._send_or_skip(messages.Spoilt(step=step, layout=layout))
 
-    def replayed(self, *, step: int, part: int, parts: int, what: str, digest: str, steady: bool) -> None:
-        """Report the result of computing one part of the model again after this step (``certify.Replayed``)."""
-        result = Replayed(step=step, part=part, parts=parts, what=what, digest=digest, steady=steady)
-        self._send_or_skip(messages.ReplayReport(result))
+    def replayed(self, **fields: Any) -> None:
+        """Report the result of computing one part of the model again, with the fields of ``certify.Replayed``."""
+        self._send_or_skip(messages.ReplayReport(Replayed(**fields)))
 
     def pace(self, *, interval: int, wanted: int, replay_interval: int, overhead: dict[str, float]) -> None:
         """Report the current interval, the ones this rank asks for (0 for none), and the overhead of protection."""

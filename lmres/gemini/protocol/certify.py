@@ -21,7 +21,8 @@ never accused.
 - in a replay, a rank still differs in the same part after its node was replaced.
 
 Replays are compared only among ranks that once agreed on this part of the model, since a module may hold values of its
-own rank.
+own rank. A part with *generated* parameters does not depend on the state, so all ranks that have it are compared: those
+of pure FSDP too. The stages of a pipeline have different parts, and each goes through its own.
 
 *Certified by replay.* A replay shows that one part was computed correctly until then, and nothing about the other
 parts. So a state is certified once *every* part has passed at or after its step. Two keys older than the safe one are
@@ -68,7 +69,8 @@ class Replayed:
     """The result of computing one of ``parts`` parts of the model again, after ``step``.
 
     ``what``: names module, shapes and the kind of machine. Only results with the same text are compared. It is empty if
-    the part cannot be computed on this rank. ``steady``: two runs gave the same result.
+    the part cannot be computed on this rank. ``steady``: two runs gave the same result. ``share``: of the rank's
+    parameters, which the part stands for. ``is_generated``: it was computed with generated parameters.
     """
 
     step: int
@@ -77,6 +79,8 @@ class Replayed:
     what: str
     digest: str
     steady: bool = True
+    share: float = 0.0
+    is_generated: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,6 +114,21 @@ class Covered:
 
 
 @dataclass(slots=True)
+class _Turn:
+    """The parts of one rank. ``compared``: a bit for each one that was equal to another rank's when it last had its
+    turn. ``share``: the sum of their shares."""
+
+    parts: int
+    compared: int = 0
+    share: float = 0.0
+
+    def note(self, replayed: Replayed, *, is_compared: bool) -> None:
+        if bool(self.compared >> replayed.part & 1) != is_compared:
+            self.compared ^= 1 << replayed.part
+            self.share += replayed.share if is_compared else -replayed.share
+
+
+@dataclass(slots=True)
 class Certifier:
     """The checks of one generation.
 
@@ -119,11 +138,14 @@ class Certifier:
     - ``before``: the certifier of an earlier generation. The following is learned from it.
     - ``questioned``: keys whose replicas differed in an earlier generation without a majority, with the digests.
     - ``differed``: the same for any difference. If the same digests come again, the program makes the difference.
-    - ``doubted``, ``doubted_at``: the part of the model (``part_name``) that differed, and after which step.
+    - ``doubted``, ``doubted_at``, ``doubted_on``: the part of the model (``part_name``) that differed, after which
+      step, and on which ranks. Another stage of a pipeline may have a part of the same name.
 
     These are kept by part of the model:
 
     - ``agreed``: ranks that agreed once, and so must agree.
+    - ``circles``: with generated parameters, a number for each rank that is the same on those that agreed. A module may
+      compute with its place in a group of ranks.
     - ``strangers``: ranks that never agreed with another one.
     - ``accused``: ranks that differed, with their node at that time.
     - ``unlike``: parts that are not compared, since the program makes the difference.
@@ -140,6 +162,7 @@ class Certifier:
     differed: tuple[Key, dict[int, str]] | None = None
     doubted: str = ""
     doubted_at: int = 0
+    doubted_on: frozenset[int] = frozenset()
     anchor: Key | None = None
     candidate: Key | None = None
     findings: list[ReplicaMismatch] = field(default_factory=list)
@@ -147,6 +170,7 @@ class Certifier:
     verified: set[Key] = field(default_factory=set)
     differing: dict[Key, dict[int, str]] = field(default_factory=dict)
     agreed: dict[str, frozenset[int]] = field(default_factory=dict)
+    circles: dict[str, dict[int, int]] = field(default_factory=dict)
     strangers: dict[str, frozenset[int]] = field(default_factory=dict)
     accused: dict[str, dict[int, str]] = field(default_factory=dict)
     unlike: set[str] = field(default_factory=set)
@@ -156,13 +180,13 @@ class Certifier:
     _replica_sets: tuple[frozenset[int], ...] | None = None
     _replays: dict[int, dict[int, Replayed]] = field(default_factory=dict)
     _replayed_to: int = -1
-    _passed: dict[int, int] = field(default_factory=dict)
-    _parts: int = 0
+    _passed: dict[tuple[int, int], int] = field(default_factory=dict)  # steps, by ``parts`` and ``part``
+    _turns: dict[int, _Turn] = field(default_factory=dict)  # by rank
     _replay_coverage_reported: bool = False
     _state_found: bool = False
     _replay_found: bool = False
     _cleared: int = 0
-    _suspected: tuple[str, int] = ("", 0)  # ``doubted`` and ``doubted_at`` of the next generation
+    _suspected: tuple[str, int, frozenset[int]] = ("", 0, frozenset())  # what the next generation doubts
 
     def __post_init__(self, before: Certifier | None) -> None:
         if before is not None:
@@ -170,10 +194,10 @@ class Certifier:
             self.differed = first or before.differed
             undecided = first is not None and 2 * len(_groups(first[1])[0]) <= len(first[1])
             self.questioned = first if undecided else before.questioned
-            self.doubted, self.doubted_at = before._suspected
-            self.agreed, self.strangers = before.agreed, before.strangers
+            self.doubted, self.doubted_at, self.doubted_on = before._suspected
+            self.agreed, self.circles, self.strangers = before.agreed, before.circles, before.strangers
             self.accused, self.unlike = before.accused, before.unlike
-        self._suspected = self.doubted, self.doubted_at
+        self._suspected = self.doubted, self.doubted_at, self.doubted_on
         if self.certified:
             self.anchor = self.base
         else:
@@ -235,7 +259,7 @@ class Certifier:
             self._split_by_layout(prints)
             alone = self._all_ranks - frozenset().union(*replicas)
             if replicas and not alone and all(prints[rank].finite for rank in self._all_ranks):
-                self.verified = {*sorted(self.verified)[-_MAX_KEYS:], key}
+                self.verified = {*sorted(self.verified)[-_MAX_KEYS:], *self.verified.intersection(self.kept), key}
             self._attribute_earlier(key, {rank: prints[rank] for group in replicas for rank in group})
             return True
         return self._differs(key, {rank: prints[rank].digest for rank in unequal[0]}, safe)
@@ -341,36 +365,32 @@ class Certifier:
 
         A replay on a state with a flipped bit would look like wrong computing.
         """
+        everyone = self._all_ranks
+        whole = [step for step, replays in self._replays.items() if self._all_reported and everyone <= replays.keys()]
         for step in sorted(self._replays):
-            replays = self._replays[step]
-            whole = self._all_reported and self._all_ranks <= replays.keys()
-            if step > safe.step or (not whole and len(self._replays) <= _MAX_REPLAYS):
+            if step > safe.step or (step > max(whole, default=-1) and len(self._replays) <= _MAX_REPLAYS):
                 return  # the other ranks may still report
-            del self._replays[step]
             self._replayed_to = step
-            self._compare_replay(step, replays)
+            self._compare_replay(step, self._replays.pop(step))
 
     def _compare_replay(self, step: int, replays: Mapping[int, Replayed]) -> None:
-        """Compare the replays of one step among replicas. A part that no rank can compute passes."""
+        """Compare the replays of one step among equals. A part that no rank can compute passes. So does a generated one
+        that no other rank has in this form, if other parts of the rank are compared."""
         able = frozenset(
             rank for rank in replays if replays[rank].what and part_name(replays[rank].what) not in self.unlike
         )
-        by_what: dict[tuple[int, str], list[int]] = {}
-        for number, known in enumerate(self._replica_sets or ()):
-            for rank in sorted(known & able):
-                by_what.setdefault((number, replays[rank].what), []).append(rank)
-        replicas = [ranks for ranks in by_what.values() if len(ranks) > 1]
-        covered = frozenset(rank for ranks in replicas for rank in ranks)
+        equals = [ranks for ranks in self._equals(able, replays) if len(ranks) > 1]
+        covered = frozenset(rank for ranks in equals for rank in ranks)
         if not self._replay_coverage_reported and able:
             self._replay_coverage_reported = True
             alone = tuple(sorted(self._all_ranks - covered))
             self.coverage.append(Covered(check="replay", ranks=tuple(sorted(covered)), alone=alone))
-        key = Key(step, self.origin)
-        well = covered == able
-        for ranks in replicas:
+        key, well, equal = Key(step, self.origin), True, set[int]()
+        for ranks in equals:
             unsteady = tuple(rank for rank in ranks if not replays[rank].steady)
             digests = {rank: replays[rank].digest for rank in ranks if replays[rank].steady}
             groups = _groups(self._held_to(part_name(replays[ranks[0]].what), digests, step))
+            equal.update(*(group for group in groups if len(group) > 1))
             if unsteady:
                 well = False
                 self.findings.append(
@@ -381,8 +401,40 @@ class Certifier:
                 self._replay_differs(key, groups, replays[ranks[0]])
             elif len(set(digests.values())) > 1:
                 well = False  # ranks that never agreed on this part
-        if well:
-            self._pass(step, next(iter(replays.values())))
+        for rank, replayed in replays.items():
+            if rank not in self._turns or self._turns[rank].parts != replayed.parts:
+                self._turns[rank] = _Turn(replayed.parts)
+            self._turns[rank].note(replayed, is_compared=rank in equal)
+        if well and all(replays[rank].is_generated and self._turns[rank].compared for rank in able - covered):
+            if self.doubted and self.doubted_on <= equal:
+                self._clear(step, [replays[rank] for rank in sorted(self.doubted_on or equal)])
+            self._pass(step, replays.values())
+
+    def _equals(self, able: frozenset[int], replays: Mapping[int, Replayed]) -> Iterator[list[int]]:
+        """Yield each group of ranks that have computed the same."""
+        generated = frozenset(rank for rank in able if replays[rank].is_generated)
+        for known in (generated, *(replicas & able - generated for replicas in self._replica_sets or ())):
+            for ranks in _groups({rank: replays[rank].what for rank in known}):
+                if known is generated:
+                    yield from self._circles({rank: replays[rank] for rank in ranks})
+                else:
+                    yield list(ranks)
+
+    def _circles(self, replays: Mapping[int, Replayed]) -> Iterator[list[int]]:
+        """Divide ranks by whom they agreed with at first. A rank that has agreed with none goes with the most."""
+        groups = _groups({rank: replayed.digest for rank, replayed in replays.items()})
+        first = groups[0][0]
+        circles = self.circles.setdefault(part_name(replays[first].what), {})
+        for group in (group for group in groups if len(group) > 1):
+            number = next((circles[rank] for rank in group if rank in circles), group[0])
+            circles.update({rank: number for rank in group if rank not in circles})
+        yield from map(list, _groups({rank: str(circles.get(rank, circles.get(first))) for rank in replays}))
+
+    @property
+    def replayed_share(self) -> float:
+        """Return the fraction of its parameters whose modules were compared, on the rank where it is least."""
+        shares = (self._turns[rank].share if rank in self._turns else 0.0 for rank in self._all_ranks)
+        return max(0.0, round(min(shares, default=0.0), 4))
 
     def _held_to(self, part: str, digests: Mapping[int, str], step: int) -> dict[int, str]:
         """Return the digests of the ranks that must agree on this part, because they agreed on it before.
@@ -427,26 +479,32 @@ class Certifier:
         if self._replay_found or self._blame_program(part_name(one.what), groups, key.step):
             return
         self._replay_found = True
-        self._suspected = part_name(one.what), key.step
-        trusted = max((k for k in self.kept if self._passed.get(one.part, -1) >= k.step), default=None)
+        self._suspected = part_name(one.what), key.step, frozenset().union(*groups)
+        trusted = max((k for k in self.kept if self._passed.get((one.parts, one.part), -1) >= k.step), default=None)
         if trusted is None and self.certified:
             trusted = self.anchor
         self.findings.append(ReplicaMismatch(check="replay", key=key, groups=groups, what=one.what, trusted=trusted))
 
-    def _pass(self, step: int, one: Replayed) -> None:
-        if self.doubted and part_name(one.what) == self.doubted and step >= self.doubted_at:
+    def _clear(self, step: int, equal: Iterable[Replayed]) -> None:
+        """Count a pass of the doubted part. ``equal``: the results of the doubted ranks, which have agreed."""
+        one = next((each for each in equal if part_name(each.what) == self.doubted), None)
+        if one is not None and step >= self.doubted_at:
             self._cleared += 1
             if self._cleared == _CLEARED:
-                self._suspected = "", step
+                self._suspected = "", step, frozenset()
                 key = Key(step, self.origin)
                 self.findings.append(ReplicaMismatch(check="cleared", key=key, groups=(), what=one.what))
-        if one.parts != self._parts:
-            self._passed, self._parts = {}, one.parts
-        self._passed[one.part] = step
+
+    def _pass(self, step: int, replays: Iterable[Replayed]) -> None:
+        reached: dict[int, int] = {}
+        for each in replays:  # in their first turn, ranks may be at different parts
+            reached[each.parts] = min(each.part, reached.get(each.parts, each.part))
+        self._passed.update(dict.fromkeys(reached.items(), step))
         candidate = self.candidate
         if candidate is None or self._replay_found:
             return
-        if all(self._passed.get(part, -1) >= candidate.step for part in range(self._parts)):
+        lengths = {turn.parts for turn in self._turns.values()}
+        if all(self._passed.get((parts, part), -1) >= candidate.step for parts in lengths for part in range(parts)):
             self.anchor, self.candidate = candidate, None
 
     @property
@@ -469,7 +527,7 @@ class Certifier:
                 self.candidate = None
             if self.anchor != safe:
                 self.anchor = None
-        elif self.candidate is None and safe is not None and self._parts and safe not in self.differing:
+        elif self.candidate is None and safe is not None and self._passed and safe not in self.differing:
             is_kept = self.late or safe == self.base or safe.origin == self.origin  # else it is in no rank's buffers
             self.candidate = safe if is_kept and (self.anchor is None or safe > self.anchor) else None
         knows_replicas = self._replica_sets is not None or not self.late  # a late hub learns them from the next key

@@ -104,6 +104,7 @@ class GroupVerdict:
     - ``delete``: keys whose files are no longer needed, or will never be complete.
     - ``kept``: keys older than the safe one that must not be overwritten.
     - ``anchor``: the kept key that is certified by replay.
+    - ``replayed_share``: how much of the model replay has compared (``Certifier.replayed_share``).
     - ``verified``: the safe, kept and persisted keys whose replicas agree.
     - ``last_finite``: the safe key, if no vault has had finite parameters since. It is persisted, and its files stay.
     - ``unlike``: the newest key at which ranks that store their shared part once have differed, and training goes on.
@@ -126,6 +127,7 @@ class GroupVerdict:
     delete: tuple[Key, ...] = ()
     kept: tuple[Key, ...] = ()
     anchor: Key | None = None
+    replayed_share: float = 0.0
     verified: tuple[Key, ...] = ()
     last_finite: Key | None = None
     unlike: Key | None = None
@@ -233,6 +235,7 @@ class Hub:
             delete=tuple(key for key in self._deletable() if key.step not in self.held_steps),
             kept=self._kept(),
             anchor=self._anchor(),
+            replayed_share=self.certifier.replayed_share if self.certifier is not None else 0.0,
             verified=self._verified(),
             last_finite=self._last_finite(),
             unlike=self._unlike,

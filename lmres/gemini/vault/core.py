@@ -590,7 +590,7 @@ class VaultCore:
         anchor = verdict.anchor
         if anchor is not None and anchor != self._anchor:
             self._anchor = anchor
-            checks = ["state", "replay"]
+            checks = ["state", "replay"] if anchor in verdict.verified else ["replay"]
             self._services.emit("verified", {"step": anchor.step, "origin": anchor.origin, "checks": checks})
 
     def _send_gate(self) -> None:

@@ -27,6 +27,7 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
         "lag": None if lag is None else asdict(lag),
         "verified": _newest(core.coordinator.verdict.verified),
         "anchor": _newest([key for key in (core.coordinator.verdict.anchor,) if key is not None]),
+        "replayed_share": core.coordinator.verdict.replayed_share,
         "gate": core.coordinator.verdict.gate,
         "hub_connected": core.coordinator.connected,
         "ranks": {

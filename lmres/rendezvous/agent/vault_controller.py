@@ -502,6 +502,7 @@ class VaultController:
             copies_wanted=copies["wanted"],
             durable_step=None if newest is None else newest[0],
             verified_step=None if verified is None else verified[0],
+            replayed_share=status.get("replayed_share") if replays(self._context.policy) else None,
             interval_steps=max((rank["interval"] for rank in local), default=0),
             overhead=max((rank["overhead"] for rank in local), key=lambda parts: sum(parts.values()), default={}),
             bytes_per_s=status["bytes_per_s"],

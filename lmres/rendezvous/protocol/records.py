@@ -373,6 +373,9 @@ class VaultSummary:
 
     The lag (``gemini.protocol.lag``), None until a captured step is safe. ``safe_after_s``: from a capture until its
     step is safe. ``lag_s``, ``lag_steps``: the most that a fault would have cost lately.
+
+    ``replayed_share``: the fraction of its parameters whose modules replay has compared with another rank, on the rank
+    of the group where it is least. None if the vaults compare no replays.
     """
 
     memory_bytes: int
@@ -394,6 +397,7 @@ class VaultSummary:
     safe_after_s: float | None = None
     lag_s: float | None = None
     lag_steps: int | None = None
+    replayed_share: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -124,6 +124,29 @@ def the_peak_stays():
         del rank
 
 
+def stand_ins_agree_and_keep_the_rules():
+    """A compiled layer is computed with generated parameters, which count towards the peak."""
+
+    def compiled(width):
+        layer = nn.Linear(16, width)
+        layer.compile(backend="eager")
+        return layer
+
+    one, other = (Rank(lambda: compiled(16)) for _ in range(2))
+    nn.init.zeros_(other.model[3].weight)
+    assert one.train().of_part() == other.train().of_part(), (one.said, other.said)
+    assert one.of_part() and all(said["is_generated"] and said["digest"] for said in one.of_part()), one.covered
+    assert fakecuda.host_syncs("lmres/") == 0, fakecuda.syncs
+    del one, other
+    rank = Rank(lambda: compiled(4096), hidden=16)
+    rank.train(1, replays=False)
+    torch.cuda.reset_peak_memory_stats()
+    rank.train(replays=False)
+    own = fakecuda.stats["peak"]
+    rank.train().assert_left_out("memory")
+    assert fakecuda.stats["peak"] <= 1.02 * own
+
+
 class Atomics(torch.autograd.Function):
     """Like a kernel of an extension, whose order of additions is the same in most runs."""
 

@@ -1,7 +1,10 @@
-"""Replaying layers that are sharded by rows, with the rows of one rank."""
+"""Replaying sharded and compiled models, with generated parameters."""
 
 from __future__ import annotations
 
+import contextlib
+import random
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -9,161 +12,175 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-import torch.nn.utils.prune
 from torch import nn
+from torch._dynamo.testing import CompileCounter
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Shard
+from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.testing._internal.distributed.fake_pg import FakeStore
+from torch.utils._python_dispatch import TorchDispatchMode
 
-from lmres.adapters.frameworks.fsdp2 import Fsdp2
 from lmres.adapters.replay.parts import Parts
+from lmres.adapters.spi.copies import ReplayGuard
+from tests.e2e.programs.scout import layouts
 from tests.messages import mentions
-from tests.unit.adapters.test_replay import Rank
+from tests.unit.adapters.test_replay import Rank, Traces, differing
+
+pytestmark = pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")
+
+STEPS = 11
+MODULES = 42
 
 
-class Net(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.words = nn.Embedding(11, 8, padding_idx=10)
-        self.body = nn.Sequential(nn.Linear(8, 32), nn.GELU(), nn.LayerNorm(32))
-        self.image = nn.Conv1d(4, 6, 3, padding=1)
-        self.lonely = nn.Linear(48, 1)
-
-    def forward(self, words: torch.Tensor) -> torch.Tensor:
-        x = self.image(self.body(self.words(words).mean(1)).view(len(words), 4, 8))
-        return self.lonely(x.flatten(1))
-
-
-@pytest.fixture
-def rank(request: pytest.FixtureRequest) -> Iterator[int]:
-    """One rank of four: two replicas with two shards each. The other ranks do not run."""
-    number = getattr(request, "param", 0)
+@contextlib.contextmanager
+def as_rank(number: int) -> Iterator[None]:
+    """One rank of four. The other ranks do not run."""
     dist.init_process_group("fake", rank=number, world_size=4, store=FakeStore())
     try:
-        yield number
+        yield
     finally:
         dist.destroy_process_group()
+        _clear_sharding_prop_cache()  # it holds meshes of that group
 
 
-def sharded(**settings: Any) -> nn.Module:
-    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
-    torch.manual_seed(3)
-    model = Net()
-    for part in (model.words, model.body[0]):
-        fully_shard(part, mesh=mesh, **settings)
-    fully_shard(model, mesh=mesh, **settings)
-    return model
+def trained(layout: str, number: int) -> Rank:
+    with as_rank(number):
+        rank = Rank(layouts.build(layout.split("+"))[0])
+        torch.manual_seed(number)
+        rank.train(STEPS)
+    return rank
 
 
 def names(said: list[dict[str, Any]]) -> list[str]:
     return [one["what"].partition("|")[0] for one in said]
 
 
-@pytest.mark.parametrize("rank", [0, 2], indirect=True)
-def test_plain_layers_are_computed_by_rows_and_the_rest_is_reported(rank: int) -> None:
-    model = Rank(sharded())
-    said = model.train(7)
-    ((count, of, why),) = model.covered
-    assert (count, of) == (5, 6)
-    assert mentions(why, "body.2", "sharded", "linear")
-    assert names(said)[:5] == [
-        "words (Embedding) of 4x5 int64",
-        "body.0 (Linear) of 4x8 float32",
-        "body.1 (GELU) of 4x32 float32",
-        "image (Conv1d) of 4x4x8 float32",
-        "lonely (Linear) of 4x48 float32",
-    ]
-    assert all(one["steady"] for one in said)
-    for parameter in model.model.parameters():
-        assert parameter.grad is None or type(parameter.grad) is type(parameter)
+@pytest.mark.parametrize("layout", ["fsdp", "fsdp+tensor+recompute"])
+def test_ranks_with_different_shards_compute_the_same_for_the_whole_model(layout: str) -> None:
+    one, other = trained(layout, 0), trained(layout, 3)
+    assert one.said == other.said and all(each["digest"] and each["is_generated"] for each in one.said)
+    assert one.covered == [(MODULES, MODULES, "")]
+    turn = one.said[: one.said[0]["parts"]]
+    assert len(turn) < 10, "equal layers are computed once"
+    assert sum(each["share"] for each in turn) == pytest.approx(1)
+    assert all("bfloat16" in name for name in names(turn)[1:])
 
 
-@pytest.mark.parametrize("rank", [1], indirect=True)
-def test_a_rank_without_rows_computes_nothing_in_that_turn(rank: int) -> None:
-    said = Rank(sharded()).train(7)
-    assert {one["parts"] for one in said} == {5}
-    assert [one["what"] == "" for one in said[:5]] == [False, False, False, False, True]
+def test_a_wrong_function_shows_in_the_block_that_calls_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    right, silu = trained("fsdp", 0), F.silu
+    monkeypatch.setattr(F, "silu", lambda x: silu(x) * 1.01)
+    assert differing(right.said, trained("fsdp", 1).said) == {"blocks.0"}
 
 
-def test_a_wrong_product_is_found(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    right = Rank(sharded()).train(7)
-    linear = F.linear
-    monkeypatch.setattr(F, "linear", lambda *args: linear(*args) * (1 + 2**-10))
-    wrong = Rank(sharded()).train(7)
-    differing = [a["what"].split(" ")[0] for a, b in zip(right, wrong, strict=True) if a["digest"] != b["digest"]]
-    assert differing[:2] == ["body.0", "lonely"]
+def test_a_replay_adds_no_collective() -> None:
+    class Collectives(TorchDispatchMode):
+        count = 0
+
+        def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            self.count += "c10d" in func.namespace or bool(types)
+            return func(*args, **(kwargs or {}))
+
+    with as_rank(1):
+        rank = Rank(layouts.build(["fsdp"])[0])
+        rank.train(1)
+        rank.player.end_looking()
+        with Collectives() as seen:
+            for step in range(1, STEPS):
+                rank.player.at_boundary(step, [rank.model], ((), {}))
+        assert seen.count == 0 and all(each["digest"] for each in rank.said)
+        split = DTensor.from_local(torch.ones(2), init_device_mesh("cpu", (4,)), [Shard(0)])
+        with pytest.raises(RuntimeError, match="communicates"), ReplayGuard(nn.Identity()):
+            split.softmax(0)
 
 
-def test_the_compute_type_is_that_of_the_program(rank: int) -> None:
-    said = Rank(sharded(mp_policy=MixedPrecisionPolicy(param_dtype=torch.bfloat16))).train(7)
-    assert names(said)[1] == "body.0 (Linear) of 4x8 bfloat16"
+def sharded(*layers: nn.Module) -> Rank:
+    model = nn.Sequential(nn.Embedding(11, 4), *layers, nn.Linear(4, 99))
+    return Rank(fully_shard(model, mesh=init_device_mesh("cpu", (4,))))
 
 
-def mesh_of(*shape: int) -> Any:
-    return init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard")[-len(shape) :])
-
-
-def problems(model: nn.Module) -> dict[str, str]:
-    return {part.name: part.problem for part in Parts.of([model]).all}
-
-
-def pruned() -> nn.Module:
-    layer = nn.Linear(4, 4)
-    nn.utils.prune.identity(layer, "weight")
-    return layer
-
-
-def compiled() -> nn.Module:
-    layer = nn.Linear(4, 4)
-    layer.compile(backend="eager")
-    return layer
+class Scales(nn.Linear):
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return super().forward(x) * random.random()
 
 
 @pytest.mark.parametrize(
-    ("make", "reason"),
+    "make",
     [
-        (lambda: nn.Embedding(8, 4, max_norm=1.0), "computed separately"),
-        (lambda: nn.Conv1d(4, 4, 1, groups=2), "computed separately"),
-        (lambda: type("Own", (nn.Linear,), {})(4, 4), "only plain linear layers"),
-        (pruned, "from other parameters"),
-        (compiled, "it is compiled"),
-        (lambda: torch.compile(nn.Linear(4, 4), backend="eager"), "it is compiled"),
+        lambda: nn.Conv1d(5, 5, 3, padding=2, dilation=2, groups=5),
+        lambda: nn.BatchNorm1d(5),
+        lambda: nn.TransformerEncoderLayer(4, 2, 4),
+        lambda: nn.utils.parametrizations.weight_norm(nn.Linear(4, 4)),
+        lambda: Scales(4, 4),
     ],
 )
-@pytest.mark.parametrize("itself", [False, True])
-def test_layers_that_cannot_be_split_by_rows_are_not_computed(
-    rank: int, make: Callable[[], nn.Module], reason: str, itself: bool
-) -> None:
-    layer = make()
-    if itself:
-        fully_shard(layer, mesh=mesh_of(2, 2))
-    found = problems(fully_shard(nn.Sequential(layer, nn.Linear(4, 4)), mesh=mesh_of(2, 2)))
-    assert reason in found["0"] and found["1"] == ""
+def test_any_sharded_layer_is_computed(make: Callable[[], nn.Module]) -> None:
+    said = []
+    for number in (0, 1):
+        with as_rank(number):
+            rank = sharded(make())
+            said.append(rank.train(5))
+    assert said[0] == said[1] and any(name.startswith("1") for name in names(said[0])), rank.covered
+    assert all(each["digest"] and each["steady"] for each in said[0]), rank.covered
 
 
-@pytest.mark.parametrize("shape", [(4,), (1, 4)])
-def test_without_replicas_nothing_is_computed(rank: int, shape: tuple[int, ...]) -> None:
-    found = problems(fully_shard(nn.Sequential(nn.Linear(4, 4)), mesh=mesh_of(*shape)))
-    assert list(found) == ["0"] and mentions(found["0"], "sharded", "same rows")
+def test_a_sharded_module_with_side_effects_is_not_called() -> None:
+    with as_rank(0):
+        problems = {part.name: part.problem for part in Parts.of([sharded(Traces()).model]).all}
+    assert mentions(problems.pop("1"), "TRACE") and not any(problems.values())
 
 
-def test_parameters_gathered_at_one_boundary_are_computed_at_the_next(rank: int) -> None:
-    """An evaluation leaves the root's parameters gathered."""
-    model = Rank(sharded())
-    model.train(1)
-    model.model.eval()
-    with torch.no_grad():
-        model.model(torch.randint(11, (4, 5)))
-    model.model.train()
-    assert Fsdp2().is_gathered(model.model.lonely)
-    said = model.train(12)
-    assert {one["what"].split(" ")[0] for one in said} >= {"lonely", "image", "words"}
-    assert model.covered[0][:2] == (5, 6)
+def test_parameters_that_stay_gathered_are_covered() -> None:
+    with as_rank(0):
+        rank = sharded()
+        rank.model.set_reshard_after_backward(False)  # type: ignore[operator]
+        assert all(each["digest"] for each in rank.train(5)) and rank.covered == [(2, 2, "")]
 
 
-def test_parameters_that_stay_gathered_are_reported(rank: int) -> None:
-    model = Rank(sharded())
-    root: Any = model.model
-    root.set_reshard_after_backward(False)
-    model.train(14)
-    assert any("stay gathered" in why for _, _, why in model.covered)
+def around(model: Any, backend: Any) -> Any:
+    return torch.compile(model, backend=backend, fullgraph=True)
+
+
+def blocks(model: Any, backend: Any) -> Any:
+    for block in model.blocks:
+        block.compile(backend=backend, fullgraph=True)
+    return model
+
+
+def forward(model: Any, backend: Any) -> Any:
+    model.forward = torch.compile(model.forward, backend=backend, fullgraph=True)
+    return model
+
+
+@pytest.mark.parametrize("compile_", [around, blocks, forward])
+def test_compiled_modules_are_covered_and_compiled_once(compile_: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first boundary comes before the compilation, as after a restore."""
+    torch.compiler.reset()
+    counter = CompileCounter()
+    rank = Rank(compile_(layouts.Model(), counter))
+    right = [*rank.train(STEPS)]
+    assert counter.frame_count == 1 and rank.covered == [(MODULES, MODULES, "")]
+    silu = F.silu
+    monkeypatch.setattr(F, "silu", lambda x: silu(x) * 1.01)
+    rank.said.clear()
+    rank.player.end_looking()
+    for step in range(1, STEPS):
+        rank.player.at_boundary(step, [rank.model], ((), {}))
+    assert "blocks.0" in differing(right, rank.said)
+
+
+def test_the_layers_of_a_compiled_model_are_covered_if_its_forward_must_not_be_called() -> None:
+    model = nn.Sequential(nn.Embedding(11, 4), Traces(), nn.GELU(), nn.Linear(4, 4))
+    rank = Rank(torch.compile(model, backend="eager"))
+    assert {name.split()[0] for name in names(rank.train(4))} == {"0", "3"}
+    ((count, of, why),) = rank.covered
+    assert (count, of) == (2, 4) and mentions(why, "2: it is compiled", "TRACE")
+
+
+def test_a_scripted_module_leaves_the_others_covered() -> None:
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        model = nn.Sequential(nn.Embedding(11, 4), torch.jit.script(nn.Linear(4, 4)))
+    rank = Rank(model)
+    rank.train(3)
+    assert rank.covered[0][:2] == (1, 2)

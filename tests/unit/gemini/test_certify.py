@@ -513,3 +513,67 @@ def test_a_late_hub_learns_the_replicas_from_the_next_key() -> None:
     group.replayed(6, 1, differs={2: "wrong"})
     (finding,) = group.findings()
     assert finding.trusted is None
+
+
+# -- generated parameters ---------------------------------------------------------------------------------------------
+
+
+def divided(group: Group, step: int, turns: list[int], differs: Mapping[int, str] | None = None) -> None:
+    """No two ranks hold the same state. ``turns``: the number of parts of each rank, which tells its stage."""
+    said = {
+        rank: Replayed(
+            step=step,
+            part=step % parts,
+            parts=parts,
+            what=f"part {step % parts}|stage {parts}",
+            digest=(differs or {}).get(rank, "same"),
+            share=0.9 / parts,
+            is_generated=True,
+        )
+        for rank, parts in enumerate(turns)
+    }
+    group.step(step, {rank: f"shard {rank} at {step}" for rank in said}, replay=said)
+
+
+def test_ranks_with_different_states_are_compared_with_generated_parameters() -> None:
+    group = Group()
+    for step in range(1, 6):
+        divided(group, step, [2, 2, 2])
+    verdict = group.hub.verdict()
+    assert verdict.anchor is not None and verdict.verified == () and verdict.replayed_share == 0.9
+    divided(group, 6, [2, 2, 2], {1: "wrong"})
+    (finding,) = group.findings()
+    assert finding.groups == ((0, 2), (1,)) and finding.trusted is not None
+
+
+def test_a_state_is_certified_only_after_the_longest_turn_of_a_pipeline() -> None:
+    group, anchors = Group(4), []
+    for step in range(1, 7):
+        divided(group, step, [2, 2, 5, 5])
+        anchors.append(group.hub.verdict().anchor)
+    assert anchors == [None] * 4 + [key(1)] * 2 and group.hub.verdict().replayed_share == 0.9
+
+
+def test_a_rank_without_an_equal_is_not_covered_and_certifies_nothing() -> None:
+    group = Group()
+    for step in range(1, 12):
+        divided(group, step, [2, 2, 3])
+    assert group.hub.verdict().anchor is None and group.hub.verdict().replayed_share == 0
+
+
+def test_ranks_that_compute_with_their_place_are_compared_with_those_of_the_same_place() -> None:
+    group, odd = Group(6), dict.fromkeys((1, 3, 5), "odd")
+    for step in range(1, 4):
+        divided(group, step, [1] * 6, odd)
+    assert group.findings() == [] and group.hub.verdict().anchor is not None
+    divided(group, 4, [1] * 6, {**odd, 3: "wrong"})
+    assert group.findings()[0].groups == ((1, 5), (3,))
+
+
+def test_a_part_of_the_same_name_in_another_stage_clears_no_doubt() -> None:
+    group = Group(4, doubted="part 1", doubted_on=frozenset({2, 3}))
+    for step in range(1, 6):
+        divided(group, step, [2, 2, 5, 5])
+    assert group.findings() == []
+    divided(group, 6, [2, 2, 5, 5])
+    assert [finding.check for finding in group.findings()] == ["cleared"]

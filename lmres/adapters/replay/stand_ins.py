@@ -1,0 +1,120 @@
+"""Compute a module whose parameters no rank holds whole, or that must not be touched because it is compiled.
+
+A *stand-in* is the module as the program has written it, without hooks and wrappers. Its parameters have the forms with
+which this rank computes, but no values: each replay generates them, like the inputs. A device that computes wrongly
+does so with any weights. So nothing is gathered, no collective is added that could hang, and all ranks that have the
+same module can compare, whatever their states are.
+
+Modules with equal stand-ins are *twins*. They are the same computation, so one is computed for all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils import _pytree as pytree
+
+from lmres.adapters.spi.forms import Like
+from lmres.adapters.spi.outside import is_compiled
+from lmres.adapters.spi.registry import framework_of, managed
+from lmres.adapters.spi.sharding import is_sharded
+
+ROWS = 128
+"""Of the input of a layer whose parameters tell its form."""
+_WRAPPERS = {"OptimizedModule": "_orig_mod", "ActivationWrapper": "_checkpoint_wrapped_module"}
+"""Of ``torch.compile`` and of activation checkpointing, each with the name of the module that it holds."""
+_OF_MODULE = frozenset(vars(nn.Module()))
+_OF_WRAPPERS = ("__composable_api_state_key", "_compiled_call_impl")
+_PLAIN = (bool, int, float, str, type(None))
+
+
+class StandIns:
+    """Makes the stand-ins of one model. ``is_divided``: its ranks hold different pieces of some parameters.
+    ``device``: where it computes."""
+
+    def __init__(self, root: Any) -> None:
+        self._gathered = {
+            (id(owner), name): like
+            for framework, module in managed(root)
+            for owner, name, like in framework.gathered_forms(module)
+        }
+        self.is_divided = bool(self._gathered) or any(map(is_sharded, root.parameters()))
+        forms = [*self._gathered.values(), *root.parameters()]
+        self.device = next((each.device for each in forms if each.device.type != "cpu"), torch.device("cpu"))
+
+    def of(self, module: Any, made: dict[int, Any] | None = None) -> Any:
+        """Return the stand-in. It shares buffers and other values with the module, so only a copy may be computed.
+        ``made`` gets the stand-in of each module inside, by the id of that module."""
+        module, made = unwrapped(module), {} if made is None else made
+        if id(module) in made:
+            return made[id(module)]
+        new: Any = object.__new__(framework_of(module).class_of(module))
+        made[id(module)] = new
+        nn.Module.__init__(new)
+        own = vars(new)
+        own |= {name: value for name, value in _own(module) if not name.startswith(_OF_WRAPPERS)}
+        if is_compiled(own.get("forward")):
+            del own["forward"]
+        own |= {"training": module.training, "_buffers": dict(module._buffers)}
+        for name, child in module._modules.items():
+            new._modules[name] = None if child is None else self.of(child, made)
+        for name, held in module._parameters.items():
+            form = None if held is None else self._form(module, name).without_values()
+            new._parameters[name] = None if held is None else nn.Parameter(form, held.requires_grad)
+        if isinstance(new, nn.Embedding) and "weight" in new._parameters and len(new.weight) != new.num_embeddings:
+            own |= {"num_embeddings": len(new.weight), "padding_idx": None}  # tensor parallelism has split the rows
+        return new
+
+    def input_of(self, module: Any) -> Like | None:
+        """Return an input for a layer of a kind whose weight tells the form; else None. It is the same on all ranks,
+        also if they get different numbers of tokens, as experts do."""
+        if module._parameters.get("weight") is None:
+            return None
+        weight = self._form(module, "weight")
+        if isinstance(module, nn.Embedding):
+            return Like((ROWS,), torch.int64, weight.device, False)
+        shape: tuple[int, ...]
+        if isinstance(module, nn.Linear):
+            shape = ROWS, weight.shape[1]
+        elif isinstance(module, (nn.LayerNorm, nn.RMSNorm)):
+            shape = ROWS, *weight.shape
+        elif isinstance(module, (nn.Conv1d, nn.Conv2d, nn.Conv3d)):
+            sides = (gap * size + 8 for gap, size in zip(module.dilation, module.kernel_size, strict=True))
+            shape = 2, weight.shape[1] * module.groups, *sides
+        else:
+            return None
+        return Like(shape, weight.dtype, weight.device, True)
+
+    def _form(self, module: Any, name: str) -> Like:
+        return self._gathered.get((id(module), name)) or Like.of(module._parameters[name])
+
+
+def unwrapped(module: Any) -> Any:
+    """Return the module inside of wrappers that do not change what it computes."""
+    name = next((_WRAPPERS[kind.__name__] for kind in type(module).__mro__ if kind.__name__ in _WRAPPERS), None)
+    return module if name is None else unwrapped(module._modules[name])
+
+
+def signature(stand_in: Any) -> Hashable:
+    """Return a value that is equal for twins."""
+    return tuple(
+        (name, type(each), each.training, *map(_told, pytree.tree_leaves(_held(each))))
+        for name, each in stand_in.named_modules()
+    )
+
+
+def _own(module: Any) -> Iterator[tuple[str, Any]]:
+    return ((name, value) for name, value in vars(module).items() if name not in _OF_MODULE)
+
+
+def _held(module: Any) -> list[tuple[str, Any]]:
+    return [*module._parameters.items(), *module._buffers.items(), *_own(module)]
+
+
+def _told(value: Any) -> Hashable:
+    if torch.is_tensor(value):
+        return Like.of(value), value.requires_grad
+    return repr(value) if isinstance(value, _PLAIN) else id(value)

@@ -1,0 +1,28 @@
+"""The form of a tensor: all that a replay must know to generate one."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+
+@dataclass(frozen=True, slots=True)
+class Like:
+    """The properties of a tensor to generate. ``grad``: it has floating-point numbers."""
+
+    shape: tuple[int, ...]
+    dtype: Any
+    device: Any
+    grad: bool
+
+    @staticmethod
+    def of(tensor: Any) -> Like:
+        """Return the form of a tensor; for a distributed one, that of this rank's piece."""
+        local = getattr(tensor, "_local_tensor", tensor)
+        return Like(tuple(local.shape), local.dtype, local.device, local.is_floating_point())
+
+    def without_values(self) -> Any:
+        """Return a tensor of this form on the meta device."""
+        return torch.empty(self.shape, dtype=self.dtype, device="meta")
