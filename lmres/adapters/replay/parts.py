@@ -10,7 +10,8 @@ In a model that is divided among ranks, and in compiled code, stand-ins are comp
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
+import functools
+from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field, replace
 from inspect import getattr_static
 from typing import Any
@@ -108,8 +109,13 @@ class Parts:
     @staticmethod
     def of(roots: list[Any]) -> Parts:
         found: dict[Hashable, ReplayPart] = {}
+        kinds: dict[Hashable, int] = {}
+        # A module is in several parts, and a model with experts has very many.
+        kind_of = functools.cache(lambda each: kinds.setdefault(signature(each), len(kinds)))
         for part in (part for i, root in enumerate(roots) for part in _parts(i, root)):
-            key = id(part) if part.stand_in is None else (signature(part.stand_in), part.is_compiled)
+            key: Hashable = id(part)
+            if part.stand_in is not None:
+                key = part.is_compiled, *((name, kind_of(each)) for name, each in part.stand_in.named_modules())
             if (first := found.setdefault(key, part)) is not part:
                 first.twins.append(part.module)
             elif part.stand_in is not None:
@@ -138,7 +144,7 @@ class Parts:
         if not hidden:
             return
         model = _inner(roots[0])[1]
-        self.untraced = "the program calls several models" if len(roots) > 1 else _problem_inside(model)
+        self.untraced = "the program calls several models" if len(roots) > 1 else _problem_inside(model, _obstacle)
         if self.untraced:
             return
         parts, stand_ins = {id(module): part for part in hidden for module in part.modules}, hidden[0].stand_ins
@@ -213,6 +219,8 @@ def _parts(index: int, root: Any) -> Iterator[ReplayPart]:
     compiled = {id(each) for module in root.modules() if _is_compiled(module) for each in module.modules()}
     most = LARGEST_SHARE * sum(p.numel() for p in inner.parameters())
     skipped: set[int] = set()
+    made: dict[int, Any] = {}
+    obstacle = functools.cache(_obstacle)
     for name, module in inner.named_modules():
         shown = f"{index}.{name}" if index else name or type(module).__name__
         is_layer, is_hidden = id(module) in layers, id(module) in compiled
@@ -232,10 +240,10 @@ def _parts(index: int, root: Any) -> Iterator[ReplayPart]:
         if _source(framework, module) is None or (framework is PLAIN and not (is_hidden or stand_ins.is_divided)):
             problem = outer.replay_problem(module) if is_layer else _problem_of(framework, module)
             part.problem = COMPILED if is_hidden else problem
-        elif not is_layer and (why := _problem_inside(module)):
+        elif not is_layer and (why := _problem_inside(module, obstacle)):
             part.problem = why
         else:
-            _give_stand_in(part, stand_ins)
+            _give_stand_in(part, stand_ins, made)
         yield part
 
 
@@ -244,20 +252,23 @@ def _source(framework: Framework, module: Any) -> Any:
     return module if framework is PLAIN else framework.stand_in_for(module)
 
 
-def _give_stand_in(part: ReplayPart, stand_ins: StandIns) -> None:
+def _give_stand_in(part: ReplayPart, stand_ins: StandIns, made: dict[int, Any]) -> None:
     source = _source(part.framework, part.module)
-    part.stand_ins, part.stand_in = stand_ins, stand_ins.of(source)
+    part.stand_ins, part.stand_in = stand_ins, stand_ins.of(source, made if source is part.module else None)
     if (like := stand_ins.input_of(source)) is not None:
         part.has_form = True
         _see(part, [like], pytree.tree_structure(((0,), {})), 0)
 
 
-def _problem_inside(module: Any) -> str:
-    """Return why a module inside of this one has no stand-in; empty if all have."""
-    for each in (each for each in module.modules() if unwrapped(each) is each):
-        if why := _wrapped(each) or (SHARDED if _source(framework_of(each), each) is not each else ""):
-            return why
-    return ""
+def _problem_inside(module: Any, obstacle: Callable[[Any], str]) -> str:
+    return next(filter(None, map(obstacle, module.modules())), "")
+
+
+def _obstacle(module: Any) -> str:
+    """Return why this module cannot be inside of a stand-in; empty if it can."""
+    if unwrapped(module) is not module:
+        return ""
+    return _wrapped(module) or ("" if _source(framework_of(module), module) is module else SHARDED)
 
 
 def _problem_of_stand_in(stand_in: Any) -> str:

@@ -179,7 +179,8 @@ class Player:
         self._parts.batch = max(self._parts.batch, self._parts.present_batch)
         for part in parts:
             if not part.problem and not part.is_compiled:
-                self._hooks += [_record_next(self._parts, part, module) for module in part.modules]
+                modules = [part.module] if part.has_form else part.modules  # any twin may get the largest inputs
+                self._hooks += [_record_next(self._parts, part, module) for module in modules]
 
     def _play(self, step: int, index: int, roots: list[Any], doubted: _Queued | None = None) -> None:
         """Compute a part, and report or queue the result. If it fails, it is no longer covered."""

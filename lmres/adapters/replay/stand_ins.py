@@ -98,12 +98,9 @@ def unwrapped(module: Any) -> Any:
     return module if name is None else unwrapped(module._modules[name])
 
 
-def signature(stand_in: Any) -> Hashable:
-    """Return a value that is equal for twins."""
-    return tuple(
-        (name, type(each), each.training, *map(_told, pytree.tree_leaves(_held(each))))
-        for name, each in stand_in.named_modules()
-    )
+def signature(module: Any) -> Hashable:
+    """Return what one module of a stand-in is and holds, without its children. Twins are equal in all their modules."""
+    return type(module), module.training, *map(_told, pytree.tree_leaves(_held(module)))
 
 
 def _own(module: Any) -> Iterator[tuple[str, Any]]:

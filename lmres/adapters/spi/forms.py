@@ -25,4 +25,5 @@ class Like:
 
     def without_values(self) -> Any:
         """Return a tensor of this form on the meta device."""
-        return torch.empty(self.shape, dtype=self.dtype, device="meta")
+        # Not ``torch.empty``: programs replace it to choose a device, and then it would have values.
+        return torch.ops.aten.empty.memory_format(self.shape, dtype=self.dtype, device=torch.device("meta"))

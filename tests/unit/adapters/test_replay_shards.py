@@ -17,7 +17,6 @@ from torch._dynamo.testing import CompileCounter
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard
-from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -41,7 +40,6 @@ def as_rank(number: int) -> Iterator[None]:
         yield
     finally:
         dist.destroy_process_group()
-        _clear_sharding_prop_cache()  # it holds meshes of that group
 
 
 def trained(layout: str, number: int) -> Rank:
@@ -58,7 +56,7 @@ def names(said: list[dict[str, Any]]) -> list[str]:
 
 @pytest.mark.parametrize("layout", ["fsdp", "fsdp+tensor+recompute"])
 def test_ranks_with_different_shards_compute_the_same_for_the_whole_model(layout: str) -> None:
-    one, other = trained(layout, 0), trained(layout, 3)
+    one, other = trained(layout, 0), trained(layout, 1)
     assert one.said == other.said and all(each["digest"] and each["is_generated"] for each in one.said)
     assert one.covered == [(MODULES, MODULES, "")]
     turn = one.said[: one.said[0]["parts"]]
