@@ -84,7 +84,7 @@ def measure(name: str, *, interval: int, batch: int, steps: int, generated: bool
         "largest_replay_ms": round(max(replays) * 1000, 2),
         "added_per_step_ms": round(added_s * 1000, 3),
         "share_of_step": round(added_s / step_s, 4),
-        "steps_to_certify": interval * covered,
+        "steps_to_certify": interval * results[-1]["parts"],
     }
 
 
