@@ -46,8 +46,8 @@ class Training:
         replicas.least = 1
 
         def leave() -> None:
+            membership.leave(has_finished=False)  # first, as a worker does: else the others try to connect with it
             replicas.stop()
-            membership.leave(has_finished=False)
             raise Left
 
         withdraw = self.withdrawn.setdefault(slot, []).extend
