@@ -196,6 +196,8 @@ def agree(progress: Sequence[MemberProgress]) -> Agreement:
     lead = max((each.step for each in progress if each.holds is Holds.SKIPPING), default=-1)
     if best is not Holds.TRAINED and all(each.step < lead for each in progress if each.holds > Holds.AWAY):
         return Agreement(hand_overs=(), present=())  # all wait for the member that has the newest state
+    if best is Holds.ALIKE and max(progress, key=lambda each: (each.step, each.holds)).holds is Holds.INITIAL:
+        best = Holds.INITIAL  # it has trained, or loaded a later checkpoint
     if best is Holds.NOTHING:
         raise StateLost(
             "no replica is left that has the training state: the program starts again, from its own checkpoint if"

@@ -62,8 +62,8 @@ class Assigner(Protocol):
     def contributors(self) -> int:
         """Return how many gradients are in the sum that has just been computed."""
 
-    def reset(self) -> None:
-        """Forget what was fetched and not used."""
+    def skip(self) -> None:
+        """Let the samples of this step count as not used."""
 
     def check_counted(self) -> None:
         """Raise RuntimeError if a step ends whose samples are not counted."""
@@ -177,6 +177,8 @@ class Manager:
         self._error: Exception | None = None
         self._timed_out: TimeoutError | None = None
         """Of the last ``start_quorum``."""
+        self._deciding = threading.Lock()
+        """Held while the ranks begin or end a step, in which all must see the same errors."""
         self._own_step = 0
         """The step with which the program has begun."""
         self.assigner: Assigner | None = None
@@ -270,17 +272,17 @@ class Manager:
             )
         if self._is_shut_down:
             raise ProgramError("this Manager has been shut down: create a new one to take part again")
-        if self._has_joined and self._timed_out is None:
-            self._share_error()
-        self._error = self._timed_out = None
-        self.replicas.contributors.begin_step()
         limit_s = self._quorum_s if timeout is None else timeout.total_seconds()
-        try:
-            with self.replicas.connector.within(limit_s, f"a quorum, which needs {self._least} replicas"):
-                self._begin_step() if self._has_joined else self._join()
-        except TimeoutError as error:
-            self._timed_out = error
-            raise
+        with self._deciding:
+            if not self._has_joined or self._timed_out is not None or self._share_error()[0]:
+                self._error = self._timed_out = None
+            self.replicas.contributors.begin_step()
+            try:
+                with self.replicas.connector.within(limit_s, f"a quorum, which needs {self._least} replicas"):
+                    self._begin_step() if self._has_joined else self._join()
+            except TimeoutError as error:
+                self._timed_out = error
+                raise
 
     def _begin_step(self) -> None:
         replicas = self.replicas
@@ -288,13 +290,16 @@ class Manager:
             replicas.step = self._step
             if (received := replicas.come_back()) is not None:
                 self._load(received)
+            elif replicas.connector.is_last:
+                log.warning("the other replicas have finished, so this one goes on alone from step %d", self._step)
             if self._kept is not None:
                 self._kept.counter.reached(self._step)
-            return
-        if self._kept is not None:
-            self._kept.at_boundary(self._step)
-        replicas.connector.await_entry(self._join_s)
-        replicas.at_boundary(self._step)
+            replicas.wait_for_enough(self._step)
+        else:
+            if self._kept is not None:
+                self._kept.at_boundary(self._step)
+            replicas.connector.await_entry(self._join_s)
+            replicas.at_boundary(self._step)
         # If too few replicas are left to finish this step, a new one must be able to take part in it. The ranks of a
         # larger replica could not agree on that.
         replicas.can_give = replicas.local is None
@@ -378,8 +383,8 @@ class Manager:
             TimeoutError: The other replicas have not ended the step within ``timeout``. This manager is shut down then.
             RuntimeError: No step has begun, or more than ``max_retries`` steps in a row were skipped.
         """
-        if self.assigner is not None:
-            self.assigner.check_counted() if self._error is None else self.assigner.reset()
+        if self.assigner is not None and self._error is None:
+            self.assigner.check_counted()
         self.wait_quorum()
         try:
             with self.replicas.connector.within(
@@ -411,37 +416,47 @@ class Manager:
         would not stay equal. All replicas find the same.
         """
         self.wait_quorum()
-        if self._error is None and self._pg is not None:
-            self._error = self._pg.errored()
-        if self._error is not None:
-            self._skip_step()
-        self.reductions.finish()
-        changes = self.replicas.contributors.changes
-        digest = zlib.crc32(repr(changes).encode())
-        most, least = self._share_error(*((digest, -digest) if changes else (_NO_DIGEST, _NO_DIGEST)))
-        return self._error is None and most <= -least
+        with self._deciding:
+            if self._error is None and self._pg is not None:
+                self._error = self._pg.errored()
+            if self._error is not None:
+                self._skip_step()
+            self.reductions.finish()
+            changes = self.replicas.contributors.changes
+            digest = zlib.crc32(repr(changes).encode())
+            skips, most, least = self._share_error(*((digest, -digest) if changes else (_NO_DIGEST, _NO_DIGEST)))
+        return not skips and most <= -least
 
     def _share_error(self, *values: int) -> list[int]:
-        """Skip the step if a rank of this replica has an error. Return the maximum of each value over the ranks."""
-        if has_error := self._error is not None or self.replicas.holds is not Holds.TRAINED:
+        """Skip the step if a rank of this replica has an error. Return whether one has, and the maximum of each value
+        over the ranks."""
+        if has_error := self._error is not None:
             self._skip_step()
-        has_any, *found = self.replicas.ranks.max_of(has_error, *values, meets=not has_error)
-        if has_any:
+        found = self.replicas.ranks.max_of(has_error, *values, meets=not has_error)
+        if found[0]:
             self._error = self._error or ProgramError("another rank of this replica has reported an error")
             self._skip_step()
         return found
 
     def report_error(self, e: Exception) -> None:
         """Say that this replica has computed something wrong. It skips this step, and the others finish it without this
-        replica. Its next ``start_quorum`` gets their state. Any thread may call it."""
+        replica. What was reduced before has reached them. Its next ``start_quorum`` gets their state. Any thread may
+        call it."""
         self._error = e
-        with self.replicas.presence.replaced() as is_outside:  # else it leaves at the end of the step
-            if is_outside and self._has_joined and self._timed_out is None:
-                self.replicas.skip_step()
+        if self._deciding.acquire(blocking=False):  # else, or within a collective, it leaves at the end of the step
+            try:
+                with self.replicas.presence.replaced() as is_outside:
+                    if is_outside and self._error is e and self._has_joined and self._timed_out is None:
+                        self.replicas.skip_step()
+            finally:
+                self._deciding.release()
 
     def _skip_step(self) -> None:
         with self.replicas.presence:
             self.replicas.skip_step()
+        self.reductions.finish()  # alone: they must not be a part of the next step
+        if self.assigner is not None:
+            self.assigner.skip()
 
     def errored(self) -> Exception | None:
         """Return what was reported in this step. A failed collective is not: it is repeated."""

@@ -99,6 +99,8 @@ class Connector:
         self.is_last = False
         self.gives_up = ""
         """Why the program waits no longer (see ``within``)."""
+        self.hands_over = False
+        """Whether the members send each other results or a state, which has time limits of its own."""
         self.has_left = False
         """Whether another rank of this replica has ended the program, and the replica is no member any more."""
 
@@ -139,7 +141,8 @@ class Connector:
                     return
                 self.gives_up = f"timed out after {limit_s:g} s of waiting for {what}"
                 self._threads.changed.notify_all()
-            self.met.cut()
+            if not self.hands_over:
+                self.met.cut()
 
         timer = threading.Timer(limit_s, give_up)
         timer.daemon = True

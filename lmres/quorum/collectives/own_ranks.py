@@ -28,8 +28,8 @@ class OwnRanks:
         ranks wait for a result from here. So meet the others meanwhile."""
         group = group or self._local
         assert group is not None
+        works = [group.start(collective, *arguments) for arguments in calls]  # NCCL may connect: a thread stands in
         with self._presence:
-            works = [group.start(collective, *arguments) for arguments in calls]
             group.wait(works, meanwhile=self._meet_if_over)
 
     def max_of(self, *values: int, meets: bool = True, waits: bool = True) -> list[int]:

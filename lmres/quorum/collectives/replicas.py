@@ -34,6 +34,7 @@ from lmres.quorum.collectives.threads import Threads
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Contributors, Presence, Units
 from lmres.quorum.epoch import (
+    Agreement,
     Holds,
     MemberProgress,
     PreCopy,
@@ -351,6 +352,11 @@ class Replicas:
                     self.before_giving(step)
                 self.meet()
             self._leave_if_asked(have_met=self.can_give)
+            self.wait_for_enough(step)
+
+    def wait_for_enough(self, step: int) -> None:
+        """Wait between two steps while fewer than ``least`` replicas take part."""
+        with self.presence:
             while self._vote_on_waiting(step):
                 log.info("waiting for other replicas; training needs %d", self.least)
                 self.can_give = True
@@ -555,7 +561,16 @@ class Replicas:
             if self.is_in_loop:
                 raise StateLost("the other replicas begin the program again, so this one does too")
             raise GroupBroken("a member has to begin its program again")
-        agreed = agree(progress)
+        self.connector.hands_over = True
+        try:
+            return self._carry_out(now, agree(progress), progress)
+        finally:
+            self.connector.hands_over = False
+
+    def _carry_out(
+        self, now: Reconfiguration, agreed: Agreement, progress: tuple[MemberProgress, ...]
+    ) -> ReconfigurationResult:
+        control = now.control
         self.hand_over.pass_results(now, agreed, self.units)
         now.present = agreed.present
         now.takes_part = control.rank in agreed.present

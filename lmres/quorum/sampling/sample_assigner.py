@@ -55,6 +55,10 @@ class SampleAssigner:
         self._settle()
         self._drawn = 0
 
+    def skip(self) -> None:
+        """Let the samples of this step count as not used."""
+        self._counted, self._drawn = None, 0
+
     def draw(self, number: tuple[int, int], batch_size: int | None) -> int | None:
         """Return the place of the next sample in the order of this pass, None if the batch or the pass is over.
 

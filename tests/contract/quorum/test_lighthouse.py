@@ -78,6 +78,26 @@ def test_an_error_skips_the_step_and_the_replica_stays(lighthouse, ranks, when, 
     assert on_replicas(2, work, ranks) == [(6.0, 2, True)] * 2 * ranks
 
 
+def test_a_reduction_of_an_abandoned_step_is_no_part_of_the_next(lighthouse):
+    def work(manager, state, replica, _):
+        has_failed, states = replica == 0, {}
+        while manager.current_step() < 6:
+            manager.start_quorum()
+            gradient = torch.full((1,), 10.0 * replica + manager.current_step())
+            reduction = manager.allreduce(gradient)
+            if not has_failed and manager.current_step() == 2:
+                has_failed = True
+                manager.report_error(ValueError("wrong"))
+                continue
+            reduction.wait()
+            if manager.should_commit():
+                states[manager.current_step()] = float(state.add_(gradient))
+        return states
+
+    first, second = on_replicas(2, work)
+    assert 6 in second and second.items() <= first.items()
+
+
 @pytest.mark.parametrize("lighthouse", [1], indirect=True)
 def test_a_replica_alone_keeps_its_state_over_errors_until_max_retries(lighthouse):
     def work(manager, state, *_):

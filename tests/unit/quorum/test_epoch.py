@@ -164,6 +164,8 @@ def test_a_newcomer_does_not_begin_anew_while_a_member_that_skips_a_step_has_the
     skipping = MemberProgress(holds=Holds.SKIPPING, can_give=True, step=8, finished=(9,))
     assert agree([skipping, progress_of(0, holds=Holds.INITIAL)]).present == ()
     assert agree([skipping, progress_of(9)]).present == (1,)
+    back = replace(skipping, holds=Holds.INITIAL)
+    assert agree([progress_of(0, holds=Holds.ALIKE, can_give=True), back]).sender == 1
 
 
 TRAINS = MemberProgress(holds=Holds.TRAINED, can_give=True, step=500, finished=(7,), precopy=PreCopy.READY)
