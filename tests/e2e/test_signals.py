@@ -108,6 +108,14 @@ def test_a_flag_that_follows_from_a_signal_is_not_captured(tmp_path: Path, way: 
         assert ("can end the loop" in run.logs(), run.generation()) == (has_stopped, 1 + has_stopped), run.logs()
 
 
+def test_a_signal_in_the_first_step_is_no_success(tmp_path: Path) -> None:
+    """The program's own handler runs, a moment before ours takes its place."""
+    with running(tmp_path, "late_stop.py", "property", env={"STEP_S": "0.05", "AT_ONCE": "1"}) as run:
+        run.cluster.form("a", "b")
+        run.assert_bitwise()
+        assert "rank 1 has received SIGTERM" in run.logs()
+
+
 def test_variables_that_change_by_chance_after_a_signal_do_not_end_the_captures(tmp_path: Path) -> None:
     with running(tmp_path, "guarded.py", env={"STEP_S": "0.04", "HOLD_AT": "175"}) as run:
         node, _ = run.cluster.form("a", "b")

@@ -36,6 +36,8 @@ class HandlerChanges:
         """By object and place, the values before and after."""
         self._flags: ExitFlags | None = None
         """As they were before a signal, while that may still change one."""
+        self.unseen_signal: Callable[[], str] = str
+        """See ``Signals.unseen``."""
         self._signalled_at = 0
         self._told = ""
 
@@ -69,6 +71,8 @@ class HandlerChanges:
     def objection(self, frame: FrameType) -> str:
         """Return why the present state must not be captured, "" if it may."""
         why = (name := self.changed_flag(frame)) and f"'{name}' has changed after a signal, and can end the loop"
+        if not why and (name := self.unseen_signal()):
+            why = f"the handler of {name} has run before lmres could watch it, and what it has changed can end the loop"
         if why and why != self._told:
             self._told = why
             say(f"lmres: {why}. No step from {self._engine.steps} on is captured while it may still do so")

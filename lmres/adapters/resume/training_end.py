@@ -36,7 +36,7 @@ class TrainingEnd:
         self._handlers = HandlerChanges(engine, contents)
         contents.edit, checkpointer.objection = self._handlers.hide, self._handlers.objection
         if signals is not None:
-            signals.program = self._handlers
+            signals.program, self._handlers.unseen_signal = self._handlers, lambda: signals.unseen
 
     def at_forward(self, frame: FrameType) -> None:
         if self._signals is not None:

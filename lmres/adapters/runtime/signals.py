@@ -78,9 +78,11 @@ class Signals:
         self._held: dict[int, Any] = {}
         self._held_s, self._held_word = 0.0, 0
         self._got: set[int] = set()
+        self._unseen: set[int] = set()
         self._got_at = self._cleared_word = self._noted_word = self._steps_since_word = 0
         self._is_due = self._is_delivering = self._has_handled_stop = False
         self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._reading = threading.RLock()
         _show_as_default()
         self._take_wakeups()
         if signal.getsignal(_DUE) is signal.SIG_DFL:
@@ -100,6 +102,13 @@ class Signals:
         return bool(self._got)
 
     @property
+    def unseen(self) -> str:
+        """The name of a signal whose handler has run without a holder, so that its changes are not known. Empty if none
+        can still end the program."""
+        is_recent = self._session.step - self._got_at <= FORGOTTEN_AFTER
+        return next((signal.Signals(each).name for each in self._unseen if is_recent or each in END_SIGNALS), "")
+
+    @property
     def _is_stopped(self) -> bool:
         return bool(self._word(STOPPED_AT))
 
@@ -108,7 +117,7 @@ class Signals:
 
     def forget(self) -> None:
         """Note that the signals so far have not ended the training."""
-        self._got, self._cleared_word = set(), self._word(DELIVERY_AT)
+        self._got, self._unseen, self._cleared_word = set(), set(), self._word(DELIVERY_AT)
         self._session.send(b'{"kind": "trained"}')
 
     def report_interruption(self) -> None:
@@ -135,7 +144,15 @@ class Signals:
                     self._of_libraries.add(number)
                     continue
                 if type(action) is not _Holder and (callable(action) or is_default):
-                    signal.signal(number, _Holder(self, action))
+                    self._stand_in(number, action)
+
+    def _stand_in(self, number: int, action: Any) -> None:
+        """The program's handler may just have run. The thread would take that signal for one that is held."""
+        with self._reading:
+            signal.signal(number, _Holder(self, action))
+            if number in self._report_wakeups() and number not in self._held:
+                self._report_unseen(number)
+        os.write(self._write, b"\0")
 
     def at_forward(self, frame: FrameType) -> None:
         word = self._word(DELIVERY_AT)
@@ -203,14 +220,19 @@ class Signals:
         name, held = signal.Signals(number).name.encode(), b"true" if is_held else b"false"
         self._session.send(b'{"kind": "signal", "name": "%s", "is_held": %s}' % (name, held))
 
+    def _report_unseen(self, number: int) -> None:
+        self._unseen = self._unseen | {number}
+        self._report(number)
+
     def _report_wakeups(self) -> bytes:
         """Report the signals that have gone to the program's own handlers. Return all that have come."""
         numbers = b""
-        with contextlib.suppress(OSError):
-            numbers = os.read(self._read, 4096)
-        for number in set(numbers).intersection(_WATCHED):
-            if type(signal.getsignal(number)) is not _Holder:
-                self._report(number)
+        with self._reading:
+            with contextlib.suppress(OSError):
+                numbers = os.read(self._read, 4096)
+            for number in set(numbers).intersection(_WATCHED):
+                if type(signal.getsignal(number)) is not _Holder:
+                    self._report_unseen(number)
         return numbers
 
     def _watch(self) -> None:

@@ -57,6 +57,8 @@ def main():
                 break
             loss = F.cross_entropy(parallel(x), y)
             loss.backward()
+            if os.environ.get("AT_ONCE") and (step, dist.get_rank(), os.environ["LMRES_GENERATION"]) == (0, 1, "1"):
+                signal.raise_signal(signal.SIGTERM)
             optimizer.step()
             optimizer.zero_grad()
             step += 1
