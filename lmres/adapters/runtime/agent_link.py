@@ -117,8 +117,9 @@ class WorkerSession:
         end = time.monotonic() + bound_s
         received = b""
         while self._usable() and (left_s := end - time.monotonic()) > 0:
-            if not _poll(self._channel, select.POLLIN, int(left_s * 1000) + 1):
-                return
+            # In turns: a signal that comes just before the call, or to another thread, does not end it.
+            if not _poll(self._channel, select.POLLIN, min(250, int(left_s * 1000) + 1)):
+                continue
             try:
                 data = os.read(self._channel, 4096)
             except BlockingIOError:
