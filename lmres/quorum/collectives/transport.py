@@ -141,16 +141,12 @@ def _digest(secret: Secret | None, head: bytes) -> bytes:
     return b"" if secret is None else secret.digest(b"parcel", head)
 
 
-def _in_huge_pages(size: int) -> torch.Tensor:
+def allocate(size: int) -> torch.Tensor:
+    """Return so many bytes. Their pages exist already, because to create them takes longer than to fill them."""
     memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
     with contextlib.suppress(OSError):  # not every kernel has them
         memory.madvise(mmap.MADV_HUGEPAGE)  # faster to fill and to free
-    return torch.frombuffer(memory, dtype=torch.uint8)
-
-
-def allocate(size: int) -> torch.Tensor:
-    """Return so many bytes. Their pages exist already, because to create them takes longer than to fill them."""
-    tensor = _in_huge_pages(size)
+    tensor = torch.frombuffer(memory, dtype=torch.uint8)
     ctypes.memset(tensor.data_ptr(), 0, size)  # ``populate`` would make other threads wait when they allocate memory
     return tensor
 
@@ -158,7 +154,7 @@ def allocate(size: int) -> torch.Tensor:
 def _fitting(memory: torch.Tensor | None, size: int) -> torch.Tensor:
     if memory is not None and memory.numel() >= size:
         return memory[:size]
-    return _in_huge_pages(size) if size >= LARGE_BYTES else torch.empty(size, dtype=torch.uint8, device="cpu")
+    return torch.empty(size, dtype=torch.uint8, device="cpu")
 
 
 def _wait(group: Link, work: Any, limit_s: float) -> None:
