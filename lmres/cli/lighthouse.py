@@ -6,11 +6,10 @@ import argparse
 import signal
 
 from lmres.cli.command import Command, CommandOutput, between, file_to_read
-from lmres.quorum.lighthouse.quorums import DEFAULT_PORT
+from lmres.quorum.lighthouse.quorums import DEFAULT_PORT, MOST_MS
 from lmres.system.daemon import allow_files
 
 _ENDS = {signal.SIGINT, signal.SIGTERM}
-_DAY_MS = 86_400_000
 _TIMES = (
     ("join_timeout_ms", 0, 60_000, "how long the others wait for a replica that lives but is not there yet"),
     ("quorum_tick_ms", 1, 100, "how often a quorum of LighthouseClient that cannot form yet is tried again"),
@@ -24,7 +23,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
     add("min_replicas", type=between(int, 1, 100_000), default=1, metavar="N", help="with fewer, training waits (1)")
     for name, least, default, meaning in _TIMES:
-        add(name, type=between(int, least, _DAY_MS), default=default, metavar="MS", help=f"{meaning} ({default})")
+        add(name, type=between(int, least, MOST_MS), default=default, metavar="MS", help=f"{meaning} ({default})")
     add("bind", default=f"[::]:{DEFAULT_PORT}", metavar="HOST:PORT", help="where to listen (%(default)s)")
     add("secret_file", type=file_to_read, metavar="FILE", help="serve only those that have it (see lmres secret)")
 

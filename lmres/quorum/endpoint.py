@@ -20,7 +20,7 @@ from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.lighthouse.address import host_and_port, joined
+from lmres.quorum.lighthouse.address import ADDRESS, host_and_port, joined
 from lmres.quorum.lighthouse.client import CONF, settings_of
 from lmres.quorum.lighthouse.quorums import Settings
 from lmres.quorum.membership.heartbeat import Heartbeat
@@ -39,8 +39,6 @@ log = logging.getLogger("lmres")
 ENDPOINT = "LMRES_QUORUM_ENDPOINT"
 LIGHTHOUSE = "TORCHFT_LIGHTHOUSE"
 RUN = "LMRES_QUORUM_RUN"
-ADDRESS = "LMRES_QUORUM_LOCAL_ADDR"
-"""As ``--local-addr``."""
 _TIMEOUT_S = 60.0
 _LEAST_SILENCE_S = 4 * INTERVAL_S
 

@@ -7,7 +7,8 @@ from lmres.errors import ConfigError
 from lmres.policy.paths import escaped
 from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.corruption.search import SearchSettings
-from lmres.quorum.endpoint import ADDRESS, ENDPOINT, RUN
+from lmres.quorum.endpoint import ENDPOINT, RUN
+from lmres.quorum.lighthouse.address import ADDRESS
 from lmres.quorum.lighthouse.client import CONF
 from lmres.quorum.transparent.worker import ReplicaSettings
 from lmres.rendezvous.options import PATH_KEYS, AgentOptions

@@ -1,4 +1,4 @@
-"""Read the address of a lighthouse."""
+"""Addresses of replicas and of their lighthouse."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ from urllib.parse import urlsplit
 from lmres.errors import ConfigError
 from lmres.policy.messages import shown
 from lmres.quorum.lighthouse.quorums import DEFAULT_PORT
+
+ADDRESS = "LMRES_QUORUM_LOCAL_ADDR"
+"""As ``--local-addr``."""
 
 
 def host_and_port(address: str, what: str) -> tuple[str, int]:

@@ -17,6 +17,7 @@ FOLDER = f"{ROOT}/lighthouse/"
 SETTINGS, BEATS, REQUESTS, ANSWERS = (FOLDER + name for name in ("settings", "in/beat/", "in/request/", "answers/"))
 INBOX = f"{FOLDER}in/"
 DEFAULT_PORT = 29510
+MOST_MS = 86_400_000
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):

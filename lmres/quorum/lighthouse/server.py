@@ -26,7 +26,6 @@ log = logging.getLogger("lmres")
 _OWNER = "lighthouse"
 _REQUEST_MS = 10_000
 _KEPT_ANSWERS = 16
-_MOST_MS = 86_400_000
 
 
 class LighthouseServer:
@@ -168,8 +167,8 @@ def _text(record: object) -> str:
 
 
 def _checked(name: str, value: int | None, default: int, *, least: int) -> int:
-    if value is not None and not least <= value <= _MOST_MS:
-        raise ConfigError(f"{name}: found {value}; allowed: a number from {least} to {_MOST_MS}")
+    if value is not None and not least <= value <= quorums.MOST_MS:
+        raise ConfigError(f"{name}: found {value}; allowed: a number from {least} to {quorums.MOST_MS}")
     return default if value is None else int(value)
 
 
