@@ -24,6 +24,7 @@ from lmres import __version__
 from lmres.observer.metrics import COMMON_LABELS, METRICS, Figures, Metric, Values
 from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
+from lmres.store.address import joined
 from lmres.system.addresses import is_loopback
 from lmres.system.listen import ANY, Ports, listen_on
 
@@ -121,8 +122,7 @@ class AgentMetrics:
         threading.Thread(target=self._server.serve_forever, name="lmres-prometheus", daemon=True).start()
         port = listener.getsockname()[1]
         why = f" ({self._port} is taken)" if port != self._port else ""
-        host = f"[{self._address}]" if ":" in self._address else self._address
-        log.info("metrics for Prometheus: http://%s:%d/metrics%s", host, port, why)
+        log.info("metrics for Prometheus: http://%s/metrics%s", joined(self._address, port), why)
 
     def collect(self) -> Iterator[Any]:
         """Return the metrics as the library of Prometheus wants them."""

@@ -20,7 +20,7 @@ from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.lighthouse.address import ADDRESS, host_and_port, joined
+from lmres.quorum.lighthouse.address import ADDRESS, host_and_port
 from lmres.quorum.lighthouse.client import CONF, settings_of
 from lmres.quorum.lighthouse.quorums import Settings
 from lmres.quorum.membership.heartbeat import Heartbeat
@@ -30,6 +30,7 @@ from lmres.rendezvous.agent.connect import StoreConnection, connect
 from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
 from lmres.rendezvous.options import parse_options, split_conf
 from lmres.rendezvous.protocol.records import Epoch, EpochMember, Keys, Participation
+from lmres.store.address import joined
 from lmres.store.api import Store
 from lmres.system.auth import read_secret
 from lmres.system.listen import ANY, Ports

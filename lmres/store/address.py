@@ -10,6 +10,11 @@ import msgspec
 DEFAULT_PREFIX = "/lmres"
 
 
+def joined(host: str, port: int) -> str:
+    """Return ``host:port`` as a URL has it."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 class EtcdAccess(msgspec.Struct, frozen=True, kw_only=True):
     """How to use an etcd cluster. The files are read again for each connection, so they may be renewed.
 

@@ -22,7 +22,3 @@ def host_and_port(address: str, what: str) -> tuple[str, int]:
     except ValueError:
         pass  # the same message serves
     raise ConfigError(f"{what}: found {shown(address)}; expected HOST:PORT, http://HOST:PORT or [IPv6]:PORT")
-
-
-def joined(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -13,9 +13,10 @@ import msgspec
 
 from lmres.errors import ConfigError, StoreError
 from lmres.quorum.lighthouse import quorums
-from lmres.quorum.lighthouse.address import host_and_port, joined
+from lmres.quorum.lighthouse.address import host_and_port
 from lmres.quorum.lighthouse.client import await_change
 from lmres.quorum.lighthouse.quorums import Answer, Quorum, QuorumMember, Settings, Timestamp
+from lmres.store.address import joined
 from lmres.store.api import MAX_VALUE_BYTES, Compare, Delete, Put, Range, Store, StoreEntry, Txn
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import ServerOptions, StoreServer

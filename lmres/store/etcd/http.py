@@ -21,7 +21,7 @@ import threading
 from typing import Any, cast
 
 from lmres.errors import StoreDenied, StoreError, StoreProtocolError, StoreUnavailable
-from lmres.store.address import EtcdAccess
+from lmres.store.address import EtcdAccess, joined
 from lmres.store.etcd.messages import check_status
 from lmres.system.sockets import Connection, Deadline, connect_any, lookup
 
@@ -164,8 +164,11 @@ class MemberConnection(Connection):
     def _send(self, version: str, path: str, body: bytes, deadline: Deadline, token: str | None) -> None:
         assert self._sock is not None
         self._deadline = deadline
-        host = f"[{self._host}]" if ":" in self._host else self._host
-        head = [f"POST {path} HTTP/{version}", f"Host: {host}:{self._port}", f"Content-Length: {len(body)}"]
+        head = [
+            f"POST {path} HTTP/{version}",
+            f"Host: {joined(self._host, self._port)}",
+            f"Content-Length: {len(body)}",
+        ]
         head += [f"Authorization: {token}"] if token is not None else []
         # A member that has lost the others must end a watch, not stay silent.
         head += ["Grpc-Metadata-hasleader: true", "", ""]

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from lmres.errors import ConfigError
+from lmres.store.address import joined
 
 NAME = "lmres-"
 """The names of such members begin with this. Any other cluster is left as it is."""
@@ -34,11 +35,11 @@ class MemberAddress:
 
     @property
     def client_url(self) -> str:
-        return f"http://{_bracketed(self.host)}:{self.port}"
+        return f"http://{joined(self.host, self.port)}"
 
     @property
     def peer_url(self) -> str:
-        return f"http://{_bracketed(self.host)}:{self.peer_port}"
+        return f"http://{joined(self.host, self.peer_port)}"
 
 
 class KnownMember(msgspec.Struct, frozen=True, kw_only=True):
@@ -140,7 +141,3 @@ def founders(addresses: Sequence[MemberAddress]) -> tuple[KnownMember, ...]:
             "is lost, the other has no majority. Name three hosts, or use store_type=tcp with one"
         )
     return tuple(KnownMember(id=0, name=address.name, peer_urls=(address.peer_url,)) for address in addresses)
-
-
-def _bracketed(host: str) -> str:
-    return f"[{host}]" if ":" in host else host
