@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from lmres.cli.doctor.run import check_same_policy
 from lmres.cli.main import main
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
@@ -109,3 +111,11 @@ def test_a_machine_id_that_cannot_be_read_is_refused(tmp_path: Path, monkeypatch
     monkeypatch.setenv("LM_RESILIENCY_MACHINE_ID_PATH", str(tmp_path / "missing"))
     with pytest.raises(ConfigError, match="LM_RESILIENCY_MACHINE_ID_PATH"):
         default_node_id()
+
+
+def test_doctor_allows_for_a_heartbeat_from_the_command_line(tmp_path: Path) -> None:
+    file = str(saved(tmp_path, "schema_version = 1"))
+    policy = load_policy(file)
+    of_run = options("lm_resiliency_heartbeat_timeout_ms=900").applied_to(policy)
+    found = [check_same_policy(each, file).status for each in (policy, of_run, replace(of_run, mode="quorum"))]
+    assert found == ["ok", "warn", "fail"]

@@ -7,6 +7,7 @@ import socket
 import statistics
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Literal
 
 from lmres.cli.doctor.finding import CheckResult
@@ -163,7 +164,10 @@ def check_same_policy(policy: Policy | None, file: str) -> CheckResult:
         here = load_policy(file)
     except ConfigError:
         return CheckResult("skip", "the policy file has errors, see the check of the policy")
-    if policy is None or policy_digest(policy) != policy_digest(here):
-        advice = "copy the file from a host of the run; an agent with another policy is refused (exit code 64)"
+    advice = "copy the file from a host of the run; an agent with another policy is refused (exit code 64)"
+    if policy is None or policy_digest(policy) != policy_digest(replace(here, heartbeat=policy.heartbeat)):
         return CheckResult("fail", f"{file} is not the policy of the run", advice)
+    if policy.heartbeat != here.heartbeat:
+        found = f"{file} is the policy of the run, except for its heartbeat"
+        return CheckResult("warn", found, f"unless the agents get lm_resiliency_heartbeat_timeout_ms, {advice}")
     return CheckResult("ok", f"{file} is the policy of the run")
