@@ -9,12 +9,10 @@ from __future__ import annotations
 import atexit
 import logging
 import os
-import re
 import threading
 import zlib
 from collections.abc import Callable
 from datetime import timedelta
-from enum import Enum
 from typing import Any, Protocol
 
 import torch
@@ -22,18 +20,19 @@ import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link as attached
 from lmres.errors import ConfigError, ProgramError
-from lmres.policy.messages import shown
-from lmres.policy.values import number
 from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.program_group import in_backward
-from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
-from lmres.quorum.endpoint import RankPlace, connect_replica, leave
+from lmres.quorum.collectives.reductions import Reduction, Reductions
+from lmres.quorum.collectives.works import LaterWork, with_default
+from lmres.quorum.endpoint import connect_replica, leave
 from lmres.quorum.epoch import Holds, MemberProgress
 from lmres.quorum.kept_state import KeptState
+from lmres.quorum.manager_arguments import WorldSizeMode, check_supported, name_needless, place_of, seconds
+from lmres.quorum.manager_state import ManagerState
 from lmres.quorum.process_group import ProcessGroup, uses_nccl
 
 log = logging.getLogger("lmres")
@@ -42,13 +41,6 @@ JOIN_S = 1.0
 """How long a step waits for a replica that has begun to join, unless a lighthouse allows more."""
 _NO_DIGEST = -1 << 40
 """Of a rank that has averaged nothing. Less than any other one, with any sign."""
-
-
-class WorldSizeMode(Enum):
-    """How many replicas count in a mean. Only DYNAMIC, all living ones, is supported."""
-
-    DYNAMIC = 0
-    FIXED_WITH_SPARES = 1
 
 
 class Assigner(Protocol):
@@ -74,6 +66,7 @@ class Manager:
 
     Args:
         pg: Says which backend joins the replicas. By default NCCL for the tensors of GPUs, and gloo for all others.
+            Its timeout is not used, and a warning says so.
         load_state_dict: Sets the program's state, which comes from another replica or the agent's vault.
         state_dict: Returns that state.
         min_replica_size: Without so many replicas, training waits. The lighthouse may ask for more.
@@ -130,8 +123,9 @@ class Manager:
         max_retries: int | None = None,
         quorum_retries: int = 0,
     ) -> None:
-        _check_supported(pg, world_size_mode, checkpoint_transport)
-        _name_needless(
+        check_supported(pg, world_size_mode, checkpoint_transport)
+        name_needless(
+            pg,
             port=port,
             heartbeat_interval=heartbeat_interval,
             checkpoint_transport=checkpoint_transport,
@@ -139,29 +133,18 @@ class Manager:
         )
         _leave_state_to_replicas()
         self._pg, self._max_retries, self._skipped = pg, max_retries, 0
-        self._timeout_s = _seconds("TORCHFT_TIMEOUT_SEC", timeout) or 5.0
-        self._quorum_s = _seconds("TORCHFT_QUORUM_TIMEOUT_SEC", quorum_timeout)
+        self._timeout_s = seconds("TORCHFT_TIMEOUT_SEC", timeout) or 5.0
+        self._quorum_s = seconds("TORCHFT_QUORUM_TIMEOUT_SEC", quorum_timeout)
         self._use_async_quorum = use_async_quorum
-        self._functions: dict[str, tuple[Callable[[Any], None], Callable[[], Any]]] = {}
+        self._state = ManagerState(lambda: getattr(self.first, "optim", None))
         if load_state_dict is not None and state_dict is not None:
             self.register_state_dict_fn("default", load_state_dict, state_dict)
-        self._step = self._batches = 0
         self._initial = Holds.INITIAL if init_sync else Holds.ALIKE
-        rank = rank if rank is not None else int(os.environ.get("RANK", "0"))
-        ranks = world_size if world_size is not None else int(os.environ.get("WORLD_SIZE", "1"))
-        local_store = None
-        if ranks > 1:
-            host, place = store_addr or os.environ["MASTER_ADDR"], store_port or int(os.environ["MASTER_PORT"])
-            attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun keeps this store for all attempts
-            found = dist.TCPStore(host, place, is_master=False, wait_for_workers=False)
-            nth = found.add(f"lmres/quorum/{attempt}/managers of {rank}", 1)  # this may not be the first one
-            local_store = dist.PrefixStore(f"lmres/quorum/{attempt}/{nth}", found)
-        digits = re.search(r"\d+$", replica_id or "")
         self._connection = connect_replica(
-            RankPlace(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, local_store=local_store),
+            place_of(replica_id, rank, world_size, store_addr, store_port),
             timeout_s=self._timeout_s,
             lighthouse=lighthouse_addr,
-            connect_s=_seconds("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),
+            connect_s=seconds("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),
             address=hostname,
         )
         self._membership, self.replicas = self._connection.membership, self._connection.replicas
@@ -200,9 +183,9 @@ class Manager:
         Raises:
             ValueError: The key is in use.
         """
-        if key in self._functions:
+        if key in self._state.parts:
             raise ValueError(f"the state {key!r} is registered already")
-        self._functions[key] = load_state_dict, state_dict
+        self._state.parts[key] = load_state_dict, state_dict
 
     def set_state_dict_fns(self, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]) -> None:
         """Do the same as ``register_state_dict_fn``. torchft has both."""
@@ -216,42 +199,20 @@ class Manager:
 
     def state_dict(self) -> dict[str, int]:
         """Return the counters, for the program's checkpoints."""
-        return {"step": self._step, "batches_committed": self._batches}
+        return self._state.counters()
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """Set the counters from a checkpoint."""
-        self._step, self._batches = state_dict["step"], state_dict["batches_committed"]
-
-    def _state(self) -> tuple[object, object]:
-        return self.state_dict(), {key: save() for key, (_, save) in self._functions.items()}
-
-    def _load(self, state: Any) -> None:
-        counters, parts, *rates = state
-        if missing := self._functions.keys() - parts.keys():
-            raise ConfigError(f"the state that this replica takes over has only {sorted(parts)}, not {sorted(missing)}")
-        if not self._functions:
-            raise ConfigError("this replica can not take over the others' state: give Manager load_state_dict")
-        self.load_state_dict(counters)
-        for key, (load, _) in self._functions.items():
-            load(parts[key])
-        for group, rate in zip(self._param_groups(), rates, strict=False):
-            if isinstance(rate, float):
-                group["lr"] = rate
-
-    def _param_groups(self) -> list[dict[str, Any]]:
-        """Return those of the optimizers that make the same steps on all replicas. Their learning rates go with the
-        state: TorchTitan gives the rate of its first step, with which a new replica would not stay equal."""
-        wrapped = getattr(self.first, "optim", None)
-        optimizers = [] if wrapped is None else getattr(wrapped, "optimizers", [wrapped])
-        return [group for optimizer in optimizers for group in optimizer.param_groups]
+        self._state.set_counters(state_dict)
 
     def _give(self, newcomer: MemberProgress, far: bool) -> object:
         """Return the state for a new replica. If that has a newer one, this replica has begun before it came, and ends.
         A lead of one step is no proof: the newcomer may have stored the step that this replica is about to finish."""
-        if self._kept is not None and newcomer.step > self._step + 1:
-            log.error("a new replica has step %d, so this one ends at step %d, to get that", newcomer.step, self._step)
+        step = self._state.step
+        if self._kept is not None and newcomer.step > step + 1:
+            log.error("a new replica has step %d, so this one ends at step %d, to get that", newcomer.step, step)
             os._exit(NOT_FIT)
-        return *self._state(), *(group.get("lr") for group in self._param_groups())
+        return self._state.save()
 
     # -- a step --------------------------------------------------------------------------------------------------------
 
@@ -287,19 +248,21 @@ class Manager:
     def _begin_step(self) -> None:
         replicas = self.replicas
         if replicas.holds is not Holds.TRAINED:
-            replicas.step = self._step
+            replicas.step = self._state.step
             if (received := replicas.come_back()) is not None:
-                self._load(received)
+                self._state.load(received)
             elif replicas.connector.is_last:
-                log.warning("the other replicas have finished, so this one goes on alone from step %d", self._step)
+                log.warning(
+                    "the other replicas have finished, so this one goes on alone from step %d", self._state.step
+                )
             if self._kept is not None:
-                self._kept.counter.reached(self._step)
-            replicas.wait_for_enough(self._step)
+                self._kept.counter.reached(self._state.step)
+            replicas.wait_for_enough(self._state.step)
         else:
             if self._kept is not None:
-                self._kept.at_boundary(self._step)
+                self._kept.at_boundary(self._state.step)
             replicas.connector.await_entry(self._join_s)
-            replicas.at_boundary(self._step)
+            replicas.at_boundary(self._state.step)
         # If too few replicas are left to finish this step, a new one must be able to take part in it. The ranks of a
         # larger replica could not agree on that.
         replicas.can_give = replicas.local is None
@@ -309,22 +272,22 @@ class Manager:
         if self._is_member:
             received = self.replicas.come_back()
         else:
-            self._own_step, holds, worker = self._step, self._initial, attached.current()
-            if worker is not None and worker.managed is not None and self._functions:
-                self._kept = KeptState(worker, self._state, self.replicas.ranks.max_of)
-                if self._kept.load(self._step, self._load):
+            self._own_step, holds, worker = self._state.step, self._initial, attached.current()
+            if worker is not None and worker.managed is not None and self._state.parts:
+                self._kept = KeptState(worker, self._state.save, self.replicas.ranks.max_of)
+                if self._kept.load(self._state.step, self._state.load):
                     holds = Holds.ALIKE  # with STORED it would train on alone after the others have finished
             self._is_member = True
-            self.replicas.at_boundary(self._step)
+            self.replicas.at_boundary(self._state.step)
             epoch = self._membership.join(may_begin_anew=self._connection.lighthouse is not None)
             received = self.replicas.enter(epoch.number, holds, least=self._least)
         self._has_joined = True
         if received is not None:
-            self._load(received)
+            self._state.load(received)
         elif len(self.replicas.slots) == 1:  # the others may have finished the training while this one was away
-            log.warning("no other replica trains, so this one begins with its own state, at step %d", self._step)
+            log.warning("no other replica trains, so this one begins with its own state, at step %d", self._state.step)
         if self._kept is not None:
-            self._kept.begin(self._step, is_own=self._step == self._own_step and not self.replicas.is_late)
+            self._kept.begin(self._state.step, is_own=self._state.step == self._own_step and not self.replicas.is_late)
 
     def wait_quorum(self) -> None:
         """Check that a step has begun: ``start_quorum`` has waited for the replicas. Raises its TimeoutError again."""
@@ -402,10 +365,10 @@ class Manager:
         if not is_complete:
             return False
         self.replicas.can_give = False
-        self._step += 1
-        self._batches += self.num_participants()
+        self._state.step += 1
+        self._state.batches += self.num_participants()
         if self._kept is not None:
-            self._kept.counter.reached(self._step)
+            self._kept.counter.reached(self._state.step)
         return True
 
     def is_complete(self) -> bool:
@@ -467,36 +430,18 @@ class Manager:
     ) -> torch.futures.Future[Any]:
         """Return a future with the same value. If that fails, or takes longer than ``timeout``, the error is reported
         and the value is ``default``."""
-        wrapped: torch.futures.Future[Any] = torch.futures.Future()
-        limit_s, is_first = self._timeout_s if timeout is None else timeout.total_seconds(), threading.Lock()
-
-        def end(_: object = None) -> None:
-            timer.cancel()
-            if is_first.acquire(blocking=False):
-                try:
-                    if not fut.done():
-                        raise TimeoutError(f"a future has timed out after {limit_s:g} s")
-                    value = fut.value()
-                except Exception as error:
-                    self.report_error(error)
-                    value = default
-                wrapped.set_result(value)
-
-        timer = threading.Timer(limit_s, end)
-        timer.daemon = True
-        timer.start()
-        fut.add_done_callback(end)
-        return wrapped
+        limit_s = self._timeout_s if timeout is None else timeout.total_seconds()
+        return with_default(fut, default, limit_s, self.report_error)
 
     # -- numbers -------------------------------------------------------------------------------------------------------
 
     def current_step(self) -> int:
         """Return the number of completed steps."""
-        return self._step
+        return self._state.step
 
     def batches_committed(self) -> int:
         """Return the number of batches in all completed steps and replicas."""
-        return self._batches
+        return self._state.batches
 
     def num_participants(self) -> int:
         """Return the number of replicas in the last mean, or of those that begin a step now. 0 before the first one."""
@@ -526,36 +471,6 @@ class Manager:
             self._membership.close()
             self.replicas.stop()
         self._connection.close()
-
-
-def _check_supported(pg: object, world_size_mode: WorldSizeMode, transport: object) -> None:
-    """Raise ConfigError if the program wants what would change its results."""
-    if pg is not None and not isinstance(pg, ProcessGroup):
-        raise ConfigError(f"pg must be a lmres.quorum.ProcessGroupGloo or ProcessGroupNCCL, found {type(pg).__name__}")
-    if WorldSizeMode(world_size_mode) is not WorldSizeMode.DYNAMIC:
-        raise ConfigError("world_size_mode must be DYNAMIC: all living replicas count")
-    if transport is not None and not isinstance(transport, CheckpointTransport):
-        raise ConfigError(
-            f"checkpoint_transport {type(transport).__name__} can not be used: the replicas send the state themselves"
-        )
-
-
-def _name_needless(**given: object) -> None:
-    if names := [name for name, value in given.items() if value is not None]:
-        log.warning(
-            "Manager does not use %s: the replicas watch each other, and send the state over their own connections",
-            ", ".join(names),
-        )
-
-
-def _seconds(variable: str, given: timedelta | None) -> float | None:
-    """Return a timeout. As in torchft, the variable comes first. Raises ConfigError."""
-    if text := os.environ.get(variable, "").strip():
-        found = number(text, "s")
-        if found is None or found <= 0:
-            raise ConfigError(f"{variable}: found {shown(text)}; allowed: seconds, more than 0")
-        return found
-    return None if given is None else given.total_seconds()
 
 
 def _leave_state_to_replicas() -> None:

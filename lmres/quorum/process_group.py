@@ -12,13 +12,15 @@ from typing import Any, Protocol
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Work
+from torch.utils._pytree import tree_leaves
 
 from lmres.errors import ProgramError
-from lmres.quorum.collectives.background import Background, DoneWork, FutureWork
+from lmres.quorum.collectives.background import Background
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
 from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
 from lmres.quorum.collectives.program_group import refuse_other_collectives
+from lmres.quorum.collectives.works import FutureWork, done
 from lmres.quorum.lighthouse.address import host_and_port
 
 _TIMEOUT = timedelta(seconds=60)
@@ -240,7 +242,7 @@ class ProcessGroupDummy(ProcessGroup):
                 arguments[0][0][0].copy_(arguments[1][0])
             elif collective in ("_reduce_scatter_base", "alltoall_base"):
                 arguments[0].copy_(arguments[1])
-        return DoneWork(result)
+        return done(result, tree_leaves(result))
 
 
 class ProcessGroupWrapper(ProcessGroup):
@@ -317,14 +319,22 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
                 return FutureWork(super().run(collective, calls, result).get_future().then(ended))
             except RuntimeError as error:
                 self.report_error(error)
-        return DoneWork(result)
+        return done(result, tree_leaves(result))
 
 
 def uses_nccl(pg: ProcessGroup | None) -> bool:
     """Return whether a ``Manager`` with this group reduces the tensors of GPUs with NCCL."""
-    while isinstance(pg, ProcessGroupWrapper):
-        pg = pg.parent
-    return torch.cuda.is_available() if pg is None else isinstance(pg, ProcessGroupNCCL)
+    return torch.cuda.is_available() if pg is None else isinstance(_unwrapped(pg), ProcessGroupNCCL)
+
+
+def own_timeout(pg: ProcessGroup | None) -> timedelta | None:
+    """Return the timeout of a group, if the program has chosen one."""
+    inner = _unwrapped(pg)
+    return inner.timeout if isinstance(inner, ProcessGroupGloo) and inner.timeout is not _TIMEOUT else None
+
+
+def _unwrapped(pg: ProcessGroup | None) -> ProcessGroup | None:
+    return _unwrapped(pg.parent) if isinstance(pg, ProcessGroupWrapper) else pg
 
 
 class _Unavailable:

@@ -11,7 +11,8 @@ format release     differs from the next line in
 5                  no extra state of modules, and no tensor subclasses (``subclasses``)
 6                  the parts of Grain's iterators, not their states
 7                  no state at the exit of a loop (``resume.loop_end``)
-8
+8                  no learning rates beside the state of a ``Manager``; fewer variables in ``life``
+9
 ====== =========== ===================================================================================================
 
 Two releases wrote the number 1, so they are told apart by what an image holds. The names of the notes are spelled out

@@ -7,51 +7,16 @@ import functools
 import queue
 import threading
 from collections.abc import Callable, Sequence
-from datetime import timedelta
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import Work
 from torch.utils._pytree import tree_leaves
 
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.works import FutureWork
 from lmres.system.time_limit import TimeLimit
 
 _END_S = 10.0
-
-
-class FutureWork(Work):
-    """A work that ends with a future. ``on_timeout`` is called if a ``wait`` with a limit is in vain."""
-
-    def __init__(self, future: torch.futures.Future[Any], on_timeout: Callable[[float], None] | None = None) -> None:
-        super().__init__()
-        self._future, self._on_timeout = future, on_timeout
-
-    def wait(self, timeout: timedelta | None = None) -> bool:
-        if timeout and self._on_timeout is not None and not self._future.done():  # for torch, 0 is no limit
-            has_ended = threading.Event()
-            self._future.add_done_callback(lambda _: has_ended.set())
-            if not has_ended.wait(timeout.total_seconds()):
-                self._on_timeout(timeout.total_seconds())
-        self._future.wait()
-        return True
-
-    def is_completed(self) -> bool:
-        return bool(self._future.done())
-
-    def result(self) -> Any:
-        return self._future.value()
-
-    def get_future(self) -> torch.futures.Future[Any]:
-        return self._future
-
-
-class DoneWork(FutureWork):
-    """A work that has its result at once."""
-
-    def __init__(self, result: object) -> None:
-        super().__init__(torch.futures.Future())
-        self.get_future().set_result(result)
 
 
 class Background:

@@ -26,7 +26,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.program_group import ProgramGroup, in_backward
-from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
+from lmres.quorum.collectives.reductions import Reduction, Reductions
+from lmres.quorum.collectives.works import LaterWork
 
 
 class GradientGroup(ProgramGroup):

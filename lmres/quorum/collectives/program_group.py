@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
@@ -41,9 +41,9 @@ from lmres.quorum.collectives.device import HostCopy, overwrite, writable
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
 from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
-from lmres.quorum.collectives.reductions import LaterWork
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.units import Units
+from lmres.quorum.collectives.works import done
 from lmres.quorum.epoch import players
 
 _LIVING_ONLY = (dist.ReduceOp.MIN, dist.ReduceOp.MAX, dist.ReduceOp.PRODUCT, dist.ReduceOp.BAND, dist.ReduceOp.BOR)
@@ -145,13 +145,13 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             for tensor in tensors:
                 with writable(tensor) as memory:
                     memory.div_(self.size())
-            return _done(tensors)
+            return done(tensors)
         if self.replicas.trains_alone and in_backward():
             self._in_replica("allreduce", tensors, opts)
             for tensor in tensors:
                 with writable(tensor) as memory:
                     memory.mul_(self._slots)  # the sum if all replicas had this gradient
-            return _done(tensors)
+            return done(tensors)
         mine, attempts = [HostCopy(t) for t in tensors], itertools.count()
 
         def attempt(group: GlooGroup) -> None:
@@ -168,12 +168,12 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
         self._run(attempt, tensors)
         self._in_replica("allreduce", tensors, opts)
-        return _done(tensors)
+        return done(tensors)
 
     def allreduce_coalesced(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
         for tensor in tensors:
             self.allreduce([tensor], opts and opts.reduceOp)
-        return _done(tensors)
+        return done(tensors)
 
     def allgather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any = None) -> Work:
         (own,) = inputs
@@ -193,7 +193,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             self._in_replica("allgather", [of_ranks], [of_slots])
         for i, output in enumerate(outputs[0]):
             overwrite(output, of_ranks[i % self._ranks][i // self._ranks])
-        return _done(outputs, outputs[0])
+        return done(outputs, outputs[0])
 
     def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Work:
         return self.allgather([list(output.view(self.size(), *own.shape).unbind())], [own])
@@ -202,7 +202,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         """Gather for the functional collectives, and so for DTensor."""
         for output, own in zip(outputs, inputs, strict=True):
             self._allgather_base(output, own)
-        return _done(outputs)
+        return done(outputs)
 
     # The names differ between the versions of torch.
     all_gather_single, allgather_into_tensor_coalesced = _allgather_base, all_gather_single_coalesced
@@ -223,7 +223,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             self._run(attempt, tensors)
         options.rootRank = rank
         self._in_replica("broadcast", tensors, options)
-        return _done(tensors)
+        return done(tensors)
 
     def scatter(self, outputs: list[torch.Tensor], inputs: list[list[torch.Tensor]], opts: Any) -> Work:
         """Send all parts to all ranks, so that any replica can hand on the result."""
@@ -233,13 +233,13 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         options.rootRank = opts.rootRank
         self.broadcast([parts], options)
         overwrite(own, parts[self.rank()])
-        return _done(outputs)
+        return done(outputs)
 
     def reduce(self, tensors: list[torch.Tensor], opts: Any) -> Work:
         """Send the result to all ranks, so that any replica can hand it on."""
         is_destination = opts.rootRank == self.rank()
         self.allreduce(tensors if is_destination else [t.detach().clone() for t in tensors], reducing(opts.reduceOp))
-        return _done(tensors)
+        return done(tensors)
 
     def gather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any) -> Work:
         places = outputs if outputs else [[torch.empty_like(inputs[0]) for _ in range(self.size())]]
@@ -254,7 +254,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def barrier(self, opts: Any = None) -> Work:
         self._in_replica("barrier")
         self._run(lambda group: group.wait([group.start("barrier")]), [])
-        return _done([])
+        return done([])
 
     def monitored_barrier(self, *args: Any, **settings: Any) -> Work:
         return self.barrier()
@@ -306,13 +306,6 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         units.finish(guarded)
         if first is not None:
             first.note(units.group, units.begun, writes)
-
-
-def _done(result: Any, tensors: Sequence[torch.Tensor] | None = None) -> Work:
-    """Return a finished work. ``tensors``: those in its result, if that is not a list of them."""
-    work = LaterWork(result if tensors is None else tensors)
-    work.future.set_result(result)
-    return work
 
 
 def _is_collective(method: str) -> bool:

@@ -7,49 +7,22 @@ the number of living replicas at the end. So all of them get the same, whenever 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import Work
 
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.quantized import QuantizedSum
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.units import Units
+from lmres.quorum.collectives.works import LaterWork
 
 
 def local_part(parameter: torch.Tensor) -> torch.Tensor:
     """Return the memory of a parameter, of the local shard if it is a DTensor."""
     return parameter.to_local().detach() if hasattr(parameter, "to_local") else parameter.detach()
-
-
-class LaterWork(Work):
-    """A work that is complete when its unit is finished. ``result``: the tensors that its future will have. ``finish``
-    finishes the unit, None if another call does."""
-
-    def __init__(self, result: Iterable[torch.Tensor] = (), finish: Callable[[], None] | None = None) -> None:
-        super().__init__()
-        devices = {tensor.device for tensor in result if tensor.is_cuda}
-        self.future: torch.futures.Future[Any] = torch.futures.Future(devices=list(devices))
-        self._finish = finish
-
-    def wait(self, timeout: timedelta | None = None) -> bool:
-        if self._finish is not None and not self.future.done():
-            self._finish()
-        self.future.wait()
-        return True
-
-    def is_completed(self) -> bool:
-        return bool(self.future.done())
-
-    def result(self) -> Any:
-        return self.future.value()
-
-    def get_future(self) -> torch.futures.Future[Any]:
-        return self.future
 
 
 @dataclass(slots=True, kw_only=True)

@@ -11,7 +11,8 @@ import torch
 import torch.distributed as dist
 
 from lmres.errors import ConfigError, ProgramError
-from lmres.quorum.collectives.reductions import LaterWork, Reduction
+from lmres.quorum.collectives.reductions import Reduction
+from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.manager import Manager
 from lmres.quorum.sampling.assignment import Pool, after_step, assigned
 

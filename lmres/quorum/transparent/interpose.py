@@ -21,8 +21,9 @@ from lmres.adapters.resume.engine import ResumeEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.reductions import LaterWork, Reductions
+from lmres.quorum.collectives.reductions import Reductions
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.works import FutureWork, LaterWork
 from lmres.quorum.transparent import dcp, ddp_join
 
 rendezvous = importlib.import_module("torch.distributed.rendezvous")  # torch.distributed hides it behind a function
@@ -56,7 +57,7 @@ def _replace_builtin_hooks() -> None:
 
 def _hide_from_compiler() -> None:
     """Keep ``torch.compile`` out of the groups. A compiled DDP module calls them in its forward."""
-    for kind in (ProgramGroup, GradientGroup, Reductions, LaterWork):
+    for kind in (ProgramGroup, GradientGroup, Reductions, FutureWork, LaterWork):
         for method in filter(inspect.isfunction, vars(kind).values()):
             untraced(inspect.unwrap(method).__code__, all_below=True)
 

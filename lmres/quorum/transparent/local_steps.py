@@ -24,8 +24,9 @@ from lmres.adapters.resume.engine import ResumeEngine
 from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
-from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions, local_part
+from lmres.quorum.collectives.reductions import Reduction, Reductions, local_part
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.outer_step import outer_step
 
 Algorithm: TypeAlias = Literal["ddp", "local_sgd", "diloco"]

@@ -23,6 +23,7 @@ from lmres.errors import ConfigError
 from lmres.quorum.checkpointing.http_transport import HTTPTransport
 from lmres.quorum.checkpointing.pg_transport import PGTransport
 from lmres.quorum.manager import WorldSizeMode
+from lmres.quorum.manager_state import ManagerState
 from lmres.quorum.membership.heartbeat import is_alive
 from lmres.quorum.process_group import ManagedProcessGroup
 from tests import leaks
@@ -270,8 +271,20 @@ def test_the_state_of_a_sampler_and_of_diloco_can_be_stored(monkeypatch: pytest.
             tensors[str(path)] = tensor
             return str(path)
 
-        stored = values.encode(manager._state(), (), put)
-        manager._load(values.decode(stored, lambda item, _: tensors[item]))
-        assert values.encode(manager._state(), (), put) == stored
+        stored = values.encode(manager._state.save(), (), put)
+        manager._state.load(values.decode(stored, lambda item, _: tensors[item]))
+        assert values.encode(manager._state.save(), (), put) == stored
     finally:
         manager.shutdown()
+
+
+def test_learning_rates_are_stored_beside_the_state_and_older_states_lack_them() -> None:
+    optimizer = torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), lr=0.5)
+    first, state = optimizer.state_dict(), ManagerState(lambda: optimizer)
+    state.parts["stale"] = optimizer.load_state_dict, lambda: first
+    optimizer.param_groups[0]["lr"] = 0.25
+    stored = state.save()
+    state.load(stored)
+    assert optimizer.param_groups[0]["lr"] == 0.25
+    state.load(stored[:2])
+    assert optimizer.param_groups[0]["lr"] == 0.5

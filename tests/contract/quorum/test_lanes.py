@@ -21,10 +21,11 @@ from lmres.quorum.collectives import connector
 from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.reductions import LaterWork, Reduction, Reductions
+from lmres.quorum.collectives.reductions import Reduction, Reductions
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Units
+from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.endpoint import leave
 from lmres.quorum.epoch import Holds
 from lmres.quorum.manager import Manager

@@ -180,8 +180,11 @@ def test_quantized_means_are_equal_on_all_replicas_and_near_the_exact_one(lighth
 
 
 def test_arguments_without_a_use_are_named(lighthouse, caplog):
-    quorum.Manager(rank=0, world_size=1, port=1234, quorum_retries=2).shutdown()
-    assert "does not use port, quorum_retries" in caplog.text
+    quorum.Manager(quorum.ProcessGroupGloo(), rank=0, world_size=1).shutdown()
+    assert "does not use" not in caplog.text
+    pg = quorum.ProcessGroupGloo(timeout=timedelta(seconds=7))
+    quorum.Manager(pg, rank=0, world_size=1, port=1234, quorum_retries=2).shutdown()
+    assert "does not use port, quorum_retries" in caplog.text and "process group (7 s)" in caplog.text
 
 
 def test_a_wrong_address_says_what_to_do(lighthouse):

@@ -1,0 +1,84 @@
+"""The works that our process groups return. Each ends with a future."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+from typing import Any
+
+import torch
+from torch._C._distributed_c10d import Work
+
+
+class FutureWork(Work):
+    """``on_timeout`` is called if a ``wait`` with a limit is in vain."""
+
+    def __init__(self, future: torch.futures.Future[Any], on_timeout: Callable[[float], None] | None = None) -> None:
+        super().__init__()
+        self.future, self._on_timeout = future, on_timeout
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        if timeout and self._on_timeout is not None and not self.future.done():  # for torch, 0 is no limit
+            has_ended = threading.Event()
+            self.future.add_done_callback(lambda _: has_ended.set())
+            if not has_ended.wait(timeout.total_seconds()):
+                self._on_timeout(timeout.total_seconds())
+        self.future.wait()
+        return True
+
+    def is_completed(self) -> bool:
+        return bool(self.future.done())
+
+    def result(self) -> Any:
+        return self.future.value()
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        return self.future
+
+
+class LaterWork(FutureWork):
+    """A work that is complete when its unit is finished. ``result``: the tensors that its future will have. ``finish``
+    finishes the unit, None if another call does."""
+
+    def __init__(self, result: Iterable[torch.Tensor] = (), finish: Callable[[], None] | None = None) -> None:
+        super().__init__(torch.futures.Future(devices=list({tensor.device for tensor in result if tensor.is_cuda})))
+        self._finish = finish
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        if self._finish is not None and not self.future.done():
+            self._finish()
+        return super().wait()
+
+
+def done(result: Any, tensors: Iterable[torch.Tensor] | None = None) -> FutureWork:
+    """Return a finished work. ``tensors``: those in its result, if that is not a list of them."""
+    work = LaterWork(result if tensors is None else tensors)
+    work.future.set_result(result)
+    return work
+
+
+def with_default(
+    future: torch.futures.Future[Any], default: Any, limit_s: float, on_error: Callable[[Exception], None]
+) -> torch.futures.Future[Any]:
+    """Return a future with the same value, or with ``default`` if that one fails or takes longer than ``limit_s``."""
+    wrapped: torch.futures.Future[Any] = torch.futures.Future()
+    is_first = threading.Lock()
+
+    def end(_: object = None) -> None:
+        timer.cancel()
+        if is_first.acquire(blocking=False):
+            try:
+                if not future.done():
+                    raise TimeoutError(f"a future has timed out after {limit_s:g} s")
+                value = future.value()
+            except Exception as error:
+                on_error(error)
+                value = default
+            wrapped.set_result(value)
+
+    timer = threading.Timer(limit_s, end)
+    timer.daemon = True
+    timer.start()
+    future.add_done_callback(end)
+    return wrapped
