@@ -51,6 +51,7 @@ class ReplayPart:
     ``device``: the CUDA device that computed that call, or None. ``batch``: the batch size of that step.
     ``lack``: why there was no room for it in its last turn. ``has_repeated``: its last results there were equal.
     ``share``: the fraction of this rank's parameters for which this is the smallest part.
+    ``first_labels``: the integers and texts that it held in its first turn.
 
     ``stand_ins``: makes its ``stand_in``; None if the module itself is computed. ``twins``: other modules that the
     stand-in stands for. ``has_form``: its weight tells its input. ``is_compiled``: it must get no hook."""
@@ -67,6 +68,7 @@ class ReplayPart:
     lack: str = ""
     has_repeated: bool = False
     share: float = 0.0
+    first_labels: dict[str, str] | None = None
     stand_ins: StandIns | None = None
     stand_in: Any = None
     twins: list[Any] = field(default_factory=list)

@@ -321,6 +321,9 @@ class Player:
         plain = [leaf for leaf in leaves if not isinstance(leaf, Like)]
         own = [(name, digest([leaf]) if torch.is_tensor(leaf) else repr(leaf)) for name, leaf in _own(module)]
         forms = [(tuple(each.shape), each.dtype, each.requires_grad) for each in module.parameters() if each.is_meta]
+        labels = _labels(module)
+        part.first_labels = labels if part.first_labels is None else part.first_labels
+        own += [(name, text) for name, text in labels.items() if part.first_labels.get(name) != text]
         rest = repr((plain, module.training, str(enabled and dtype), buffers, own, forms))
         kind = xxhash.xxh3_64_hexdigest(f"{rest} {machine.kind()}".encode())
         return f"{part.name} ({type(module).__name__}) of {shapes or 'nothing'}|{kind}"
@@ -436,7 +439,7 @@ def _relevant_buffers(module: Any) -> Iterator[Any]:
 
 def _own(module: Any) -> list[tuple[str, Any]]:
     """Return floating-point numbers, flags and tensors that the modules hold, also in lists and dictionaries. Ranks
-    where these differ are not compared. Integers are ignored, because they may be ranks or sizes."""
+    where these differ are not compared."""
     values: list[Any] = []
     for each in module.modules():
         for name in sorted(vars(each)):
@@ -447,6 +450,14 @@ def _own(module: Any) -> list[tuple[str, Any]]:
                 if isinstance(leaf, (bool, float)) or torch.is_tensor(leaf):
                     values.append((name, leaf))
     return values
+
+
+def _labels(module: Any) -> dict[str, str]:
+    """Return the integers and texts that the modules hold. They may be ranks or sizes, which never change. So only
+    those that have changed since the first turn, such as the length of a batch, keep ranks from being compared."""
+    held = ((f"{path}.{name}", value) for path, each in module.named_modules() for name, value in vars(each).items())
+    leaves = ((name, [leaf for leaf in pytree.tree_leaves(value) if type(leaf) in (int, str)]) for name, value in held)
+    return {name: repr(found) for name, found in leaves if found}
 
 
 def _batch(arguments: tuple[Any, Any]) -> int:

@@ -47,6 +47,8 @@ def problem_of(module: Any) -> str:
         elif isinstance(value, (FunctionType, MethodType, functools.partial)):  # a hook, for example
             functions.append(value)
             waiting.append(getattr(value, "__self__", None))
+            if isinstance(value, functools.partial):
+                waiting.extend((value.func, value.args, value.keywords))
         elif not isinstance(value, torch.Tensor):
             classes.add(type(value))
             waiting.extend(getattr(value, "__dict__", {}).values())

@@ -1,8 +1,9 @@
 """Decide whether the program's functions in a module keep something outside of it.
 
 A replay computes a copy of the module (``copies``), so what a forward or a hook changes in the module is gone with the
-copy. Only global variables, variables of enclosing functions, and output would remain. So a function may be replayed if
-it uses nothing from outside but functions, classes and plain values. This can be read from its byte code.
+copy. Only global variables, variables of enclosing functions, attributes of classes, and output would remain. So a
+function may be replayed if it uses nothing from outside but functions, classes and plain values, and assigns to none of
+them. This can be read from its byte code.
 Functions that it calls are checked too: every function that one of its names could mean. In doubt the answer is no.
 """
 
@@ -15,8 +16,16 @@ import functools
 import random
 import sys
 from collections.abc import Collection, Iterator
-from inspect import getattr_static
-from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
+from inspect import getattr_static, isdatadescriptor
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FunctionType,
+    MethodDescriptorType,
+    MethodType,
+    ModuleType,
+    WrapperDescriptorType,
+)
 from typing import Any
 
 _LIBRARIES = frozenset(
@@ -31,7 +40,7 @@ _SYSTEM = frozenset({"posix", "_io", "_socket"})
 def problem_of(functions: Collection[Any], classes: Collection[type]) -> str:
     """Return why these functions must not be called an extra time; empty if they may. ``classes``: those of all objects
     that the module holds, whose methods may be called."""
-    waiting, seen = list(functions), set()
+    waiting, seen, kinds = list(functions), set(), set(classes)
     while waiting:
         function = waiting.pop()
         code = getattr(function, "__code__", None)
@@ -44,15 +53,24 @@ def problem_of(functions: Collection[Any], classes: Collection[type]) -> str:
         if names.changed:
             return f"{function.__qualname__} assigns to {min(names.changed)}"
         used = dict(_outside(function, names.read))
-        for module in [value for value in used.values() if isinstance(value, ModuleType) and not _is_library(value)]:
-            used |= {name: vars(module)[name] for name in names.attributes if name in vars(module)}
+        holders = [value for name, value in used.items() if name != "__class__" and _takes_attributes(value)]
+        if names.assigned and (names.reaches_class or any(not isinstance(each, FunctionType) for each in holders)):
+            return f"{function.__qualname__} may assign to {min(names.assigned)} of a class or of a Python module"
+        kinds |= {each for each in holders if isinstance(each, type)}
+        for holder in (each for each in holders if not isinstance(each, type)):
+            if changed := names.assigned & vars(holder).keys():
+                return f"{function.__qualname__} assigns to {min(changed)}"
+            used |= {name: vars(holder)[name] for name in names.attributes if name in vars(holder)}
+        for base in {base for kind in kinds for base in kind.__mro__ if _takes_attributes(base)}:
+            held = {name: vars(base)[name] for name in names.attributes if name in vars(base)}
+            used |= {f"{base.__name__}.{name}": value for name, value in held.items() if not _is_accessor(value)}
         for name, value in used.items():
             if not _may_be_used(value):
                 return f"{function.__qualname__} uses {name} ({type(value).__name__})"
         waiting += [inner for value in used.values() for inner in functions_in(value)]
         waiting += [
             inner
-            for kind in classes
+            for kind in kinds
             for name in names.attributes
             for inner in functions_in(getattr_static(kind, name, None))
         ]
@@ -81,22 +99,27 @@ def functions_in(value: Any) -> Iterator[Any]:
 
 
 class _Names:
-    """The names in a function's code. ``read`` and ``changed`` belong to no variable of the function itself."""
+    """The names in a function's code. ``read`` and ``changed`` belong to no variable of the function itself.
+    ``assigned``: attributes of any object."""
 
     def __init__(self, code: CodeType) -> None:
         self.read: set[str] = set(code.co_freevars)
         self.changed: set[str] = set()
         self.attributes: set[str] = set()
+        self.assigned: set[str] = set()
         for step in (step for part in _parts_of(code) for step in dis.get_instructions(part)):
             match step.opname:
                 case "LOAD_GLOBAL" | "LOAD_NAME":
                     self.read.add(step.argval)
                 case "LOAD_ATTR" | "LOAD_METHOD" | "LOAD_SUPER_ATTR":
                     self.attributes.add(step.argval)
+                case "STORE_ATTR" | "DELETE_ATTR":
+                    self.assigned.add(step.argval)
                 case "STORE_GLOBAL" | "DELETE_GLOBAL":
                     self.changed.add(step.argval)
                 case "STORE_DEREF" | "DELETE_DEREF" if step.argval in code.co_freevars:
                     self.changed.add(step.argval)
+        self.reaches_class = "type" in self.read or "__class__" in self.attributes or "cls" in code.co_varnames
 
 
 _names = functools.lru_cache(maxsize=4096)(_Names)
@@ -143,6 +166,18 @@ def _may_be_used(value: Any) -> bool:
         or type(value).__module__.startswith(("torch._ops", "torch._C", "typing"))
         or (type(value).__module__ == "numpy" and type(value).__name__ != "ndarray")
     )
+
+
+def _takes_attributes(value: Any) -> bool:
+    """Return whether this is a class, a Python module or a function in which the program may keep something."""
+    is_class = isinstance(value, type) and value.__module__ != "builtins"
+    return (is_class or isinstance(value, (ModuleType, FunctionType))) and not _is_library(value)
+
+
+def _is_accessor(value: Any) -> bool:
+    """Return whether this attribute of a class only leads to a function, or to a value of an instance."""
+    kinds = staticmethod, classmethod, functools.cached_property, MethodDescriptorType, WrapperDescriptorType
+    return isinstance(value, kinds) or isdatadescriptor(value)
 
 
 def _is_library(value: Any) -> bool:

@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import pytest
@@ -677,3 +677,75 @@ def test_a_module_that_is_shared_is_deep_copied_with_its_hooks() -> None:
     model = seeded()
     model.last.register_forward_hook(lambda module, args, output: output * 1.01)
     assert Rank(copy.deepcopy(model)).train(5) == Rank(model).train(5)
+
+
+class Masks(nn.Linear):
+    cache: ClassVar[dict[int, torch.Tensor]] = {}
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x * self.cache.setdefault(len(x), torch.ones_like(x))
+
+
+class Losses:
+    found: ClassVar[list[torch.Tensor]] = []
+    calls = 0
+
+    @classmethod
+    def add(cls, loss: torch.Tensor) -> None:
+        cls.found.append(loss)
+
+
+def tallied() -> None:
+    tallied.calls += 1
+
+
+tallied.calls = 0
+
+
+def counts_in_its_class(module: nn.Module, _: Any) -> None:
+    type(module).calls += 1
+
+
+def counts_in_a_class(module: nn.Module, _: Any) -> None:
+    Losses.calls += 1
+
+
+@pytest.mark.parametrize(
+    "hook",
+    [
+        lambda _, args: Losses.found.append(args[0]),
+        lambda _, args: Losses.add(args[0]),
+        lambda *_: tallied(),
+        counts_in_its_class,
+        counts_in_a_class,
+        functools.partial(lambda other, *_: None, nn.Linear(2, 2)),
+    ],
+)
+def test_a_module_that_reaches_outside_through_a_class_or_a_function_is_not_called(hook: Any) -> None:
+    module = nn.Linear(2, 2)
+    assert copies.problem_of(module) == ""
+    module.register_forward_pre_hook(hook)
+    assert copies.problem_of(module)
+
+
+def test_a_module_with_a_cache_in_its_class_is_not_called() -> None:
+    assert "Masks.cache (dict)" in copies.problem_of(Masks(2, 2))
+
+
+class Scaled(nn.Module):
+    def __init__(self, rank: int) -> None:
+        super().__init__()
+        self.rank, self._tokens = rank, 1
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x / self._tokens
+
+
+def test_ranks_are_not_compared_once_an_integer_has_changed_on_one() -> None:
+    ranks = [Rank(nn.Sequential(seeded(), Scaled(number))) for number in range(2)]
+    first, second = ([said["what"] for said in rank.train(12)] for rank in ranks)
+    assert first == second
+    ranks[1].model[1]._tokens = 7
+    pairs = [(a, b) for a, b in zip(*(rank.train(12) for rank in ranks), strict=True) if a["digest"] != b["digest"]]
+    pairs = [(a, b) for a, b in pairs if "Scaled" in a["what"]]
+    assert pairs and all(a["what"] != b["what"] for a, b in pairs)
