@@ -32,6 +32,7 @@ passed.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import InitVar, dataclass, field, replace
 from typing import Literal
@@ -116,13 +117,16 @@ class Covered:
 @dataclass(slots=True)
 class _Turn:
     """The parts of one rank. ``compared``: a bit for each one that was equal to another rank's when it last had its
-    turn. ``share``: the sum of their shares."""
+    turn. ``share``: the sum of their shares. ``equal_at``: by part, the last step at which it was equal."""
 
     parts: int
     compared: int = 0
     share: float = 0.0
+    equal_at: dict[int, int] = field(default_factory=dict)
 
     def note(self, replayed: Replayed, *, is_compared: bool) -> None:
+        if is_compared:
+            self.equal_at[replayed.part] = replayed.step
         if bool(self.compared >> replayed.part & 1) != is_compared:
             self.compared ^= 1 << replayed.part
             self.share += replayed.share if is_compared else -replayed.share
@@ -363,19 +367,20 @@ class Certifier:
     def _compare_replays(self, safe: Key) -> None:
         """Compare replays up to the newest step at which the states agree.
 
-        A replay on a state with a flipped bit would look like wrong computing.
+        A replay on a state with a flipped bit would look like wrong computing. Generated parameters need no state.
         """
         everyone = self._all_ranks
         whole = [step for step, replays in self._replays.items() if self._all_reported and everyone <= replays.keys()]
         for step in sorted(self._replays):
-            if step > safe.step or (step > max(whole, default=-1) and len(self._replays) <= _MAX_REPLAYS):
+            is_early = step > safe.step and not all(each.is_generated for each in self._replays[step].values())
+            if is_early or (step > max(whole, default=-1) and len(self._replays) <= _MAX_REPLAYS):
                 return  # the other ranks may still report
             self._replayed_to = step
             self._compare_replay(step, self._replays.pop(step))
 
     def _compare_replay(self, step: int, replays: Mapping[int, Replayed]) -> None:
-        """Compare the replays of one step among equals. A part that no rank can compute passes. So does a generated one
-        that no other rank has in this form, if other parts of the rank are compared."""
+        """Compare the replays of one step among equals. A part that cannot be compared passes, if other parts of each
+        rank are compared: ``replayed_share`` says how far a certificate goes."""
         able = frozenset(
             rank for rank in replays if replays[rank].what and part_name(replays[rank].what) not in self.unlike
         )
@@ -405,7 +410,7 @@ class Certifier:
             if rank not in self._turns or self._turns[rank].parts != replayed.parts:
                 self._turns[rank] = _Turn(replayed.parts)
             self._turns[rank].note(replayed, is_compared=rank in equal)
-        if well and all(replays[rank].is_generated and self._turns[rank].compared for rank in able - covered):
+        if well and all(rank in self._turns and self._turns[rank].compared for rank in self._all_ranks):
             if self.doubted and self.doubted_on <= equal:
                 self._clear(step, [replays[rank] for rank in sorted(self.doubted_on or equal)])
             self._pass(step, replays.values())
@@ -421,11 +426,18 @@ class Certifier:
                     yield list(ranks)
 
     def _circles(self, replays: Mapping[int, Replayed]) -> Iterator[list[int]]:
-        """Divide ranks by whom they agreed with at first. A rank that has agreed with none goes with the most."""
+        """Divide ranks by whom they agreed with at first. A rank that has agreed with none goes with the most. So do
+        the ranks of one node that agree only with each other: the node may be wrong."""
         groups = _groups({rank: replayed.digest for rank, replayed in replays.items()})
         first = groups[0][0]
-        circles = self.circles.setdefault(part_name(replays[first].what), {})
+        part = part_name(replays[first].what)
+        circles = self.circles.setdefault(part, {})
         for group in (group for group in groups if len(group) > 1):
+            node = next((ranks for ranks in self._ranks.values() if ranks.issuperset(group)), None)
+            is_outvoted = 2 * len(groups[0]) > len(replays) and node is not None and not node.issuperset(groups[0])
+            if is_outvoted and circles.keys().isdisjoint(group):
+                self._estrange(part, frozenset(group), replays[first].step)
+                continue
             number = next((circles[rank] for rank in group if rank in circles), group[0])
             circles.update({rank: number for rank in group if rank not in circles})
         yield from map(list, _groups({rank: str(circles.get(rank, circles.get(first))) for rank in replays}))
@@ -434,7 +446,7 @@ class Certifier:
     def replayed_share(self) -> float:
         """Return the fraction of its parameters whose modules were compared, on the rank where it is least."""
         shares = (self._turns[rank].share if rank in self._turns else 0.0 for rank in self._all_ranks)
-        return max(0.0, round(min(shares, default=0.0), 4))
+        return max(0.0, math.floor(min(shares, default=0.0) * 10_000 + 1e-6) / 10_000)
 
     def _held_to(self, part: str, digests: Mapping[int, str], step: int) -> dict[int, str]:
         """Return the digests of the ranks that must agree on this part, because they agreed on it before.
@@ -446,12 +458,15 @@ class Certifier:
         new = digests.keys() - known - strangers
         if new:
             alike = frozenset(r for group in _groups(digests) if len(set(group) - strangers) > 1 for r in group)
-            never = new - alike
             self.agreed[part] = known = known | (new & alike)
-            if never:
-                self.strangers[part] = strangers | never
-                self._report_unlike(part, tuple(sorted(never)), f"since their first comparison at step {step}")
+            self._estrange(part, frozenset(new - alike), step)
         return {rank: digest for rank, digest in digests.items() if rank in known}
+
+    def _estrange(self, part: str, ranks: frozenset[int], step: int) -> None:
+        known = self.strangers.get(part, frozenset())
+        if new := ranks - known:
+            self.strangers[part] = known | new
+            self._report_unlike(part, tuple(sorted(new)), f"since their first comparison at step {step}")
 
     def _report_unlike(self, part: str, ranks: tuple[int, ...], when: str) -> None:
         reason = f"{part}: these ranks compute different results {when}. The program causes it, so it is not compared"
@@ -480,8 +495,11 @@ class Certifier:
             return
         self._replay_found = True
         self._suspected = part_name(one.what), key.step, frozenset().union(*groups)
-        trusted = max((k for k in self.kept if self._passed.get((one.parts, one.part), -1) >= k.step), default=None)
-        if trusted is None and self.certified:
+        suspects = groups[1:] if 2 * len(groups[0]) > sum(map(len, groups)) else groups
+        turns = (self._turns.get(rank, _Turn(one.parts)) for group in suspects for rank in group)
+        right_at = min(self._passed.get((one.parts, one.part), -1), *(t.equal_at.get(one.part, -1) for t in turns))
+        trusted = max((k for k in self.kept if k.step <= right_at), default=None)
+        if trusted is None and self.certified and self.anchor == self.base:
             trusted = self.anchor
         self.findings.append(ReplicaMismatch(check="replay", key=key, groups=groups, what=one.what, trusted=trusted))
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -577,3 +578,63 @@ def test_a_part_of_the_same_name_in_another_stage_clears_no_doubt() -> None:
     assert group.findings() == []
     divided(group, 6, [2, 2, 5, 5])
     assert [finding.check for finding in group.findings()] == ["cleared"]
+
+
+def uneven(group: Group, step: int, *, lacking: Collection[int] = (), wrong: Collection[int] = ()) -> None:
+    """Two parts in turn. The ranks in ``lacking`` have no room for the first."""
+    said = {
+        rank: Replayed(step=step, part=step % 2, parts=2, what=f"part {step % 2}", digest=str(rank in wrong), share=0.5)
+        for rank in range(len(group.names))
+    }
+    group.step(step, replay=said | {rank: replace(said[rank], what="") for rank in lacking if step % 2 == 0})
+
+
+def test_nothing_is_certified_while_a_rank_has_nothing_compared() -> None:
+    group = Group()
+    for step in range(1, 12):
+        group.step(step, replay={r: Replayed(step=step, part=0, parts=1, what="p" * r, digest="") for r in (0, 1, 2)})
+    assert group.hub.verdict().anchor is None
+
+
+def test_no_key_is_trusted_from_the_time_in_which_the_wrong_rank_was_not_compared() -> None:
+    group = Group(4)
+    for step in range(1, 30):
+        uneven(group, step, lacking=[3] if step >= 8 else [])
+    assert group.hub.verdict().replayed_share == 0.5
+    uneven(group, 30, wrong=[3])
+    (finding,) = group.findings()
+    assert finding.groups == ((0, 1, 2), (3,)) and finding.trusted is None
+
+
+def generated(certifier: Certifier, step: int, part: int, wrong: Collection[int] = (), share: float = 1.0) -> None:
+    """Four nodes of two ranks. Only step 0 is safe."""
+    for node in range(4):
+        ranks = 2 * node, 2 * node + 1
+        one = Replayed(step=step, part=part, parts=24, what=f"part {part}", digest="", share=share, is_generated=True)
+        said = [(rank, replace(one, digest=str(rank in wrong))) for rank in ranks]
+        certifier.take(f"n{node}", ranks=ranks, room=True, prints={}, replays=said)
+        certifier.advanced(key(0))
+
+
+@pytest.fixture
+def of_four_nodes() -> Certifier:
+    return Certifier(members=frozenset(f"n{node}" for node in range(4)), origin=1)
+
+
+def test_the_ranks_of_a_node_do_not_vouch_for_each_other(of_four_nodes: Certifier) -> None:
+    for step in (1, 2):
+        generated(of_four_nodes, step, 0, wrong=(6, 7))
+    assert of_four_nodes.replayed_share == 0 and of_four_nodes.findings == []
+    assert [each.alone for each in of_four_nodes.coverage if each.reason] == [(6, 7)]
+
+
+def test_a_long_first_turn_is_compared_before_the_next_capture(of_four_nodes: Certifier) -> None:
+    for part in range(24):
+        generated(of_four_nodes, 1 + part, part)
+    generated(of_four_nodes, 25, 0, wrong=(5,))
+    assert [finding.groups[1] for finding in of_four_nodes.findings] == [(5,)]
+
+
+def test_nearly_all_is_not_rounded_to_all(of_four_nodes: Certifier) -> None:
+    generated(of_four_nodes, 1, 0, share=0.99997)
+    assert of_four_nodes.replayed_share == 0.9999
