@@ -27,7 +27,6 @@ COUNTERPARTS: Final = {
     _FLUSH: ("checkpoint.durable.interval_steps",),
     "replay.straggler_min_slowdown_ratio": ("detection.straggler.slowdown",),
     "replay.straggler_confirmation_rounds": ("detection.straggler.windows",),
-    "replay.hang_stall_threshold_s": ("detection.hang_timeout_s",),
 }
 _WITHOUT: Final = (
     (
@@ -54,9 +53,9 @@ _WITHOUT: Final = (
     ),
     (
         "replay",
-        "hang_confirmation_interval_s hang_state_dir hang_master_addr hang_master_port "
+        "hang_stall_threshold_s hang_confirmation_interval_s hang_state_dir hang_master_addr hang_master_port "
         "checkpoint_io_latency_threshold_s checkpoint_io_min_slowdown_ratio checkpoint_io_confirmation_rounds",
-        "the agents find hangs, by detection.hang_timeout_s",
+        "the agents find hangs and restart the workers, after detection.hang_timeout_s",
     ),
 )
 INSTEAD: Final = {f"{table}.{name}": how for table, names, how in _WITHOUT for name in names.split()}

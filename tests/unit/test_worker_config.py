@@ -35,7 +35,7 @@ straggler_confirmation_rounds = 4
 YAML = """schema_version: 1
 checkpoint: {interval_steps: 20, durable: {directory: /shared/état, interval_steps: 20}}
 detection:
-  {enabled: false, hang_timeout_s: 90, straggler: {slowdown: 2.5, windows: 4}, corruption: {interval_steps: 20}}
+  {enabled: false, straggler: {slowdown: 2.5, windows: 4}, corruption: {interval_steps: 20}}
 """
 
 
@@ -83,7 +83,10 @@ def test_yaml_stays_yaml_under_any_name(tmp_path: Path) -> None:
         ("schema_version = 1\nintervall = 3\nenable_detection = 1", ["intervall", "'interval'", "enable_detection"]),
         ("schema_version = 1\ninterval = 0\nreplay = 3", ["interval", "from 1", "[replay]"]),
         ("schema_version = 1\n[checkpoint]\ndisk_flush_interval = -1", ["checkpoint.disk_flush_interval", "-1"]),
-        ("schema_version = 1\n[replay]\nhang_stall_threshold_s = nan", ["replay.hang_stall_threshold_s", "nan"]),
+        (
+            "schema_version = 1\n[replay]\nstraggler_min_slowdown_ratio = nan",
+            ["replay.straggler_min_slowdown_ratio", "nan"],
+        ),
         ("schema_version = 1\nadapter = 'mine:make'", ["adapter", "mine:make"]),
     ],
 )
