@@ -6,8 +6,8 @@ each agent measures the round trip to two others, and so each host is in up to f
 1. A pair is slow if its round trip takes ``slowdown`` times as long as the usual one, and at least 2 ms longer.
 2. A host is a suspect if it is in at least two pairs, and even its fastest one is slow beside the fastest ones of the
    other hosts. So one fast pair clears a host, and two hosts alone name none.
-3. It is named if its pairs are also slow beside nine in ten of the pairs without a suspect. Otherwise the network
-   itself is uneven, as between two sites.
+3. It is named if its pairs are also slow beside nine in ten of the pairs without a suspect, and no other host has two
+   such pairs that are as slow. Otherwise the network itself is uneven, as between two sites.
 """
 
 from __future__ import annotations
@@ -45,8 +45,11 @@ def slow_links(measured_us: Measured, slowdown: float) -> dict[str, SlowLink]:
 
     fastest_us = median_low(min(others.values()) for others in pairs.values())
     suspects = {node for node, others in pairs.items() if len(others) > 1 and is_slow(node, fastest_us)}
-    rest = sorted(us for node in pairs.keys() - suspects for other, us in pairs[node].items() if other not in suspects)
+    of_rest = [
+        sorted(us for other, us in pairs[node].items() if other not in suspects) for node in pairs.keys() - suspects
+    ]
+    rest = sorted(us for times in of_rest for us in times)
     if not rest:
         return {}
-    high_us = rest[len(rest) * 9 // 10]
+    high_us = max([rest[len(rest) * 9 // 10], *(times[-2] for times in of_rest if len(times) > 1)])
     return {node: SlowLink(pairs[node], median_low(rest)) for node in sorted(suspects) if is_slow(node, high_us)}

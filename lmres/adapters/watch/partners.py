@@ -1,7 +1,8 @@
 """Note the ranks before and after this one in a pipeline, without knowing the framework.
 
-Neighbouring stages exchange tensors in both directions in every step: activations one way, gradients back. A ring, as
-in context parallelism, and the gathering of metrics send in one direction only.
+Neighbouring stages exchange tensors in both directions in every step: activations one way, gradients back. The
+gathering of metrics sends in one direction only. A ring of context parallelism that goes back in the backward looks
+like an interleaved pipeline, so its ranks are compared with those at the same place in other rings.
 """
 
 from __future__ import annotations

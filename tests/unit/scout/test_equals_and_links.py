@@ -96,8 +96,9 @@ def test_hosts_whose_pairs_are_all_slow_are_named_once(count: int, slow: set[int
         (5, lambda *pair: 1500 if 1 in pair else 100, 50),
         (5, lambda *pair: 9000 if 1 in pair else 100, 1),
         (16, lambda a, b: 100 if "AABAAABBBABBAABB"[a] == "AABAAABBBABBAABB"[b] else 9000, 50),
+        (64, lambda a, b: 100 if (a in (5, 6, 30)) == (b in (5, 6, 30)) else 9000, 50),
     ],
-    ids=["two hosts", "all slow", "one pair", "a little slower", "no rank waits", "two sites"],
+    ids=["two hosts", "all slow", "one pair", "a little slower", "no rank waits", "two sites", "a small site"],
 )
 def test_no_host_is_named(count: int, trip_us: Callable[[int, int], int], waiting_ms: int) -> None:
     assert judged([20] * count, trip_us=trip_us, waiting_ms=waiting_ms) == []
