@@ -442,7 +442,7 @@ class Replicas:
         """Enter the newest epoch: hand on finished units and receive those that this process lacks. A newcomer gets
         what another member hands on. ``after``: an epoch that is too old."""
         self._is_reconfiguring = True
-        after = max(after, self.connector.met.epoch.number)
+        after, members = max(after, self.connector.met.epoch.number), self.connector.met.epoch.members
         while True:
             if self.connector.met.takes_part:
                 self.connector.leave(self.connector.met)
@@ -466,7 +466,9 @@ class Replicas:
             if has_joined:
                 break
         assert result is not None
-        self.connector.met.close_entry()
+        # A loss brings all lanes here. After a skipped step, another lane may wait for this rank to agree on a step.
+        if self.local is None or self.connector.met.epoch.members != members:
+            self.connector.met.close_entry()
         if result.place is not None:
             self._place, self.step = result.place, result.place.step
             if not self.is_in_loop:
