@@ -167,10 +167,10 @@ def connect_replica(
     folder = prepare_state_dir(default_state_dir(run_id=run, node_id="replicas"))
     try:
         found = connect(options, client_id=uuid.uuid4().hex, state_dir=folder, heartbeat_timeout_s=None)
-    except StoreLost as error:
+    except StoreLost:
         if lighthouse:
             why = f"no lighthouse has answered at {lighthouse} within {options.timeout_s:g} s"
-            raise NoLighthouse(f"{why}: start lmres lighthouse there, or correct the address") from error
+            raise NoLighthouse(f"{why}: start lmres lighthouse there, or correct the address") from None
         raise
     if found.server is None and (found.supervisor is None or options.is_host is False):  # else the store writes there
         with contextlib.suppress(OSError):

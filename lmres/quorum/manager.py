@@ -25,6 +25,7 @@ from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.nccl import NcclUse
+from lmres.quorum.collectives.overdue import watch
 from lmres.quorum.collectives.program_group import in_backward
 from lmres.quorum.collectives.reductions import Reduction, Reductions
 from lmres.quorum.collectives.works import LaterWork, with_default
@@ -33,7 +34,7 @@ from lmres.quorum.epoch import Holds, MemberProgress
 from lmres.quorum.kept_state import KeptState
 from lmres.quorum.manager_arguments import WorldSizeMode, check_supported, name_needless, place_of, seconds
 from lmres.quorum.manager_state import ManagerState
-from lmres.quorum.process_group import ProcessGroup, uses_nccl
+from lmres.quorum.process_group import TIMEOUT, ProcessGroup, own_timeout, uses_nccl
 
 log = logging.getLogger("lmres")
 
@@ -66,7 +67,8 @@ class Manager:
 
     Args:
         pg: Says which backend joins the replicas. By default NCCL for the tensors of GPUs, and gloo for all others.
-            Its timeout is not used, and a warning says so.
+            With a lighthouse, the others wait for a replica as long as its timeout and ``join_timeout_ms`` together.
+            Then that one skips the step.
         load_state_dict: Sets the program's state, which comes from another replica or the agent's vault.
         state_dict: Returns that state.
         min_replica_size: Without so many replicas, training waits. The lighthouse may ask for more.
@@ -125,7 +127,6 @@ class Manager:
     ) -> None:
         check_supported(pg, world_size_mode, checkpoint_transport)
         name_needless(
-            pg,
             port=port,
             heartbeat_interval=heartbeat_interval,
             checkpoint_transport=checkpoint_transport,
@@ -166,7 +167,19 @@ class Manager:
         """The step with which the program has begun."""
         self.assigner: Assigner | None = None
         """Assigns the samples, if the program's sampler knows this manager."""
+        self._limit_waits(own_timeout(pg))
         atexit.register(self.shutdown)
+
+    def _limit_waits(self, timeout: timedelta | None) -> None:
+        def skip(error: Exception) -> None:
+            log.warning("%s. They go on, and it gets their state when its next step begins", error)
+            self.report_error(error)
+
+        if self._connection.lighthouse is not None:
+            limit_s = (timeout or TIMEOUT).total_seconds() + self._join_s
+            self.replicas.threads.start(lambda: watch(self.replicas, self._units, limit_s, skip), "lmres-overdue")
+        elif timeout is not None:
+            log.warning("without a lighthouse, Manager does not use the timeout of its group: only agents end a hang")
 
     # -- the program's state -------------------------------------------------------------------------------------------
 

@@ -15,7 +15,7 @@ from lmres.policy.messages import shown
 from lmres.policy.values import number
 from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.endpoint import RankPlace
-from lmres.quorum.process_group import ProcessGroup, own_timeout
+from lmres.quorum.process_group import ProcessGroup
 
 log = logging.getLogger("lmres")
 
@@ -39,18 +39,12 @@ def check_supported(pg: object, world_size_mode: WorldSizeMode, transport: objec
         )
 
 
-def name_needless(pg: ProcessGroup | None, **given: object) -> None:
+def name_needless(**given: object) -> None:
     """Warn of the arguments that have no effect."""
     if names := [name for name, value in given.items() if value is not None]:
         log.warning(
             "Manager does not use %s: the replicas watch each other, and send the state over their own connections",
             ", ".join(names),
-        )
-    if (timeout := own_timeout(pg)) is not None:
-        log.warning(
-            "Manager does not use the timeout of its process group (%g s): a replica is waited for as long as its"
-            " process answers. Agents end one that hangs",
-            timeout.total_seconds(),
         )
 
 

@@ -23,7 +23,7 @@ from lmres.quorum.collectives.program_group import refuse_other_collectives
 from lmres.quorum.collectives.works import FutureWork, done
 from lmres.quorum.lighthouse.address import host_and_port
 
-_TIMEOUT = timedelta(seconds=60)
+TIMEOUT = timedelta(seconds=60)
 _Calls = list[tuple[Any, ...]]
 
 
@@ -162,7 +162,7 @@ class ProcessGroupGloo(ProcessGroup):
     """Collectives over gloo. If one fails or takes longer than ``timeout``, its ``wait`` raises RuntimeError, and so do
     all later ones until ``configure``."""
 
-    def __init__(self, timeout: timedelta | float = _TIMEOUT) -> None:
+    def __init__(self, timeout: timedelta | float = TIMEOUT) -> None:
         super().__init__()
         self.timeout = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
         self._background: Background | None = None
@@ -171,7 +171,7 @@ class ProcessGroupGloo(ProcessGroup):
     def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
         self.shutdown()
         address, _, prefix = store_addr.partition("/")
-        host, port = host_and_port(address, "store_addr")
+        host, port = host_and_port(address, "store_addr", default_port=None)
         try:
             store = dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=self.timeout)
             group = self._connect(dist.PrefixStore(prefix, store), rank, world_size, 5 * self.timeout.total_seconds())
@@ -330,7 +330,7 @@ def uses_nccl(pg: ProcessGroup | None) -> bool:
 def own_timeout(pg: ProcessGroup | None) -> timedelta | None:
     """Return the timeout of a group, if the program has chosen one."""
     inner = _unwrapped(pg)
-    return inner.timeout if isinstance(inner, ProcessGroupGloo) and inner.timeout is not _TIMEOUT else None
+    return inner.timeout if isinstance(inner, ProcessGroupGloo) and inner.timeout is not TIMEOUT else None
 
 
 def _unwrapped(pg: ProcessGroup | None) -> ProcessGroup | None:

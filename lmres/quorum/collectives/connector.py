@@ -91,7 +91,7 @@ class Connector:
         threads: Threads,
     ) -> None:
         self._member, self._me, self._rank = member, me, rank
-        self._epochs, self._open_store, self._threads = epochs, open_store, threads
+        self._epochs, self.open_store, self._threads = epochs, open_store, threads
         self._stores: list[RunStore] = []
         self.now = self.met = self.newest = _alone(me)
         self._awaited = self.seen = 0
@@ -235,7 +235,7 @@ class Connector:
         with self._threads.changed:
             if self._threads.leaving.is_set():
                 return
-            store, entries = (self._open_store(f"{epoch.number}/{name}/") for name in (self._rank, "entry"))
+            store, entries = (self.open_store(f"{epoch.number}/{name}/") for name in (self._rank, "entry"))
             self._stores = [*(each for each in self._stores if not each.is_closed), store, entries]
         store.set_timeout(timedelta(seconds=CONNECT_S))
         entries.set_timeout(timedelta(seconds=2 * CONNECT_S))  # the other ranks of a replica may connect later

@@ -12,13 +12,15 @@ ADDRESS = "LMRES_QUORUM_LOCAL_ADDR"
 """As ``--local-addr``."""
 
 
-def host_and_port(address: str, what: str) -> tuple[str, int]:
+def host_and_port(address: str, what: str, default_port: int | None = DEFAULT_PORT) -> tuple[str, int]:
     """Return the parts of ``host:port`` or ``http://host:port``. ``what`` names it in a ConfigError."""
     text = address.strip()
     try:
         parts = urlsplit(text if "://" in text else f"http://{text}")
-        if parts.hostname and parts.scheme == "http" and parts.path in ("", "/") and parts.username is None:
-            return parts.hostname, DEFAULT_PORT if parts.port is None else parts.port
+        port = default_port if parts.port is None else parts.port
+        is_plain = parts.scheme == "http" and parts.path in ("", "/") and parts.username is None
+        if parts.hostname and port is not None and is_plain:
+            return parts.hostname, port
     except ValueError:
         pass  # the same message serves
     raise ConfigError(f"{what}: found {shown(address)}; expected HOST:PORT, http://HOST:PORT or [IPv6]:PORT")

@@ -154,7 +154,7 @@ class Membership:
 
     def remove(self, replica: EpochMember, reason: str) -> None:
         """Continue without a replica. Waits for the store."""
-        log.warning("replica %d is lost: %s. The others continue without it", replica.slot, reason)
+        log.warning("replica %d is lost: %s", replica.slot, reason)
         me = self._me.life
         # If the others have removed this replica, it must not remove them.
         self._commit_surely(

@@ -1,6 +1,7 @@
 """Managers that meet at a lighthouse mean what torchft's do. Each replica is a thread here."""
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -18,13 +19,15 @@ SHORT, LONG = timedelta(seconds=0.2), timedelta(seconds=60)
 
 @pytest.fixture
 def lighthouse(request, monkeypatch):
-    server = LighthouseServer("127.0.0.1:0", getattr(request, "param", 2), heartbeat_timeout_ms=60_000)
+    server = LighthouseServer(
+        "127.0.0.1:0", getattr(request, "param", 2), join_timeout_ms=1000, heartbeat_timeout_ms=60_000
+    )
     monkeypatch.setenv("TORCHFT_LIGHTHOUSE", server.address())
     yield server
     server.shutdown()
 
 
-def on_replicas(count, work, ranks=1, **settings):
+def on_replicas(count, work, ranks=1, pg=None, **settings):
     """Return what ``work(manager, state, replica, rank)`` returns in each thread."""
     stores = [dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False) for _ in range(count)]
 
@@ -33,7 +36,7 @@ def on_replicas(count, work, ranks=1, **settings):
         state = torch.zeros(1)
         place = {"rank": rank, "world_size": ranks, "store_addr": "127.0.0.1", "store_port": stores[replica].port}
         manager = quorum.Manager(
-            None,
+            pg,
             state.copy_,
             state.clone,
             replica_id=str(replica),
@@ -180,14 +183,66 @@ def test_quantized_means_are_equal_on_all_replicas_and_near_the_exact_one(lighth
 
 
 def test_arguments_without_a_use_are_named(lighthouse, caplog):
-    quorum.Manager(quorum.ProcessGroupGloo(), rank=0, world_size=1).shutdown()
-    assert "does not use" not in caplog.text
-    pg = quorum.ProcessGroupGloo(timeout=timedelta(seconds=7))
-    quorum.Manager(pg, rank=0, world_size=1, port=1234, quorum_retries=2).shutdown()
-    assert "does not use port, quorum_retries" in caplog.text and "process group (7 s)" in caplog.text
+    quorum.Manager(rank=0, world_size=1, port=1234, quorum_retries=2).shutdown()
+    assert "does not use port, quorum_retries" in caplog.text
+
+
+def test_without_a_lighthouse_the_timeout_of_the_group_is_named(monkeypatch, caplog):
+    monkeypatch.setenv("LMRES_QUORUM_ENDPOINT", f"127.0.0.1:{free_port()}")
+    quorum.Manager(quorum.ProcessGroupGloo(LONG), rank=0, world_size=1).shutdown()
+    assert "does not use the timeout of its group" in caplog.text
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("where", ["before the gradients", "between the gradients", "after the step"])
+def test_the_others_go_on_without_a_replica_that_hangs_and_it_comes_back(lighthouse, ranks, where):
+    hung_at, have_gone_on = [], threading.Event()
+
+    def work(manager, state, replica, _):
+        def reach(place):
+            if replica == 2 and place == where and len(states) == 1:
+                hung_at.append(manager.current_step())
+                assert have_gone_on.wait(60)
+
+        states = {}
+        while state < 3:  # it counts the steps after the return
+            manager.start_quorum()
+            is_back = replica == 2 and have_gone_on.is_set()
+            first, second = torch.ones(1), torch.tensor([float(is_back)])
+            reach("before the gradients")
+            manager.allreduce(first)
+            reach("between the gradients")
+            manager.allreduce(second)
+            if manager.should_commit():
+                state += first * (second > 0)
+                states[manager.current_step()] = float(state)
+            if hung_at and manager.current_step() >= hung_at[0] + 3:
+                have_gone_on.set()
+            reach("after the step")
+        return states
+
+    found = on_replicas(3, work, ranks, pg=quorum.ProcessGroupGloo(SHORT), min_replica_size=2)
+    merged = {step: value for states in found for step, value in states.items()}
+    assert all(states.items() <= merged.items() and states[max(merged)] == 3 for states in found), found
+    assert hung_at[0] + 2 not in found[-1]
+
+
+def test_no_replica_skips_a_step_while_all_are_away(lighthouse):
+    def work(manager, *_):
+        commits = []
+        for pause_s in (0, 3, 0):
+            manager.start_quorum()
+            time.sleep(pause_s)
+            manager.allreduce(torch.ones(1))
+            commits.append(manager.should_commit())
+        return commits
+
+    assert on_replicas(2, work, pg=quorum.ProcessGroupGloo(SHORT)) == [[True] * 3] * 2
 
 
 def test_a_wrong_address_says_what_to_do(lighthouse):
+    with pytest.raises(ConfigError, match=r"store_addr: found .*expected HOST:PORT"):
+        quorum.ProcessGroupGloo().configure("127.0.0.1/prefix", "0", 0, 1)
     with pytest.raises(ConfigError, match="expected HOST:PORT"):
         quorum.Manager(rank=0, world_size=1, lighthouse_addr="http://127.0.0.1:port")
     with pytest.raises(TimeoutError, match="start lmres lighthouse"):
