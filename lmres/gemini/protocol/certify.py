@@ -372,8 +372,10 @@ class Certifier:
         everyone = self._all_ranks
         whole = [step for step, replays in self._replays.items() if self._all_reported and everyone <= replays.keys()]
         for step in sorted(self._replays):
-            is_early = step > safe.step and not all(each.is_generated for each in self._replays[step].values())
-            if is_early or (step > max(whole, default=-1) and len(self._replays) <= _MAX_REPLAYS):
+            is_open = step > max(whole, default=-1)
+            if step > safe.step and (is_open or not all(each.is_generated for each in self._replays[step].values())):
+                return
+            if is_open and len(self._replays) <= _MAX_REPLAYS:
                 return  # the other ranks may still report
             self._replayed_to = step
             self._compare_replay(step, self._replays.pop(step))

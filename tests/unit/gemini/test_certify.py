@@ -638,3 +638,12 @@ def test_a_long_first_turn_is_compared_before_the_next_capture(of_four_nodes: Ce
 def test_nearly_all_is_not_rounded_to_all(of_four_nodes: Certifier) -> None:
     generated(of_four_nodes, 1, 0, share=0.99997)
     assert of_four_nodes.replayed_share == 0.9999
+
+
+def test_a_node_that_reports_its_first_turn_late_is_compared(of_four_nodes: Certifier) -> None:
+    for node in range(4):
+        one = Replayed(step=0, part=0, parts=8, what="", digest="same", share=1 / 8, is_generated=True)
+        said = [(node, replace(one, step=1 + part, part=part, what=f"part {part}")) for part in range(8)]
+        of_four_nodes.take(f"n{node}", ranks=[node], room=True, prints={}, replays=said)
+        of_four_nodes.advanced(key(0))
+    assert of_four_nodes.replayed_share == 1
