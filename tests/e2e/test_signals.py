@@ -23,6 +23,17 @@ TABLE = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def no_signal_is_ignored():
+    """Under ``nohup``, or in a shell's background, the job would inherit ignored signals. It inherits no handler."""
+    ignored = [number for number in END_SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
+    for number in ignored:
+        signal.signal(number, lambda *_: None)
+    yield
+    for number in ignored:
+        signal.signal(number, signal.SIG_IGN)
+
+
 def steps(run: Run, rank: int = 0) -> list[int]:
     logs = "".join(node.log for node in run.cluster.nodes.values())
     return sorted(map(int, re.findall(rf"^rank {rank} step (\d+)$", logs, re.MULTILINE)))
