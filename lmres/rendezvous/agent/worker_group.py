@@ -26,6 +26,7 @@ import msgspec
 
 from lmres.adapters.bootstrap import bootstrap_env
 from lmres.adapters.runtime.modules import unpack
+from lmres.errors import ExitCode
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.own_checkpoints import OwnCheckpoints
 from lmres.rendezvous.agent.pause import PauseCoordinator
@@ -486,6 +487,8 @@ class WorkerGroup:
             log.warning("rank %d has reported a difference that cannot be read: %s", place.rank, error)
             return
         worker.reported.failed |= found.leaves  # its exit is no second fault
+        for each in self.monitor.workers(place.generation):
+            each.reported.is_left_out |= found.leaves
         more = {"reaction": charge.reaction, "evict": charge.evict, "attributed": charge.attributed}
         self.add_evidence(charge.cause, "primary", now_ms(), generation=place.generation, **more)
 
@@ -532,6 +535,7 @@ class WorkerGroup:
         if worker.place.generation != self.generation:
             return
         worker.reported.has_exited = True
+        worker.reported.failed |= worker.reported.is_left_out and status == ExitCode.INFRASTRUCTURE_LOST
         if status != 0 and not worker.reported.failed and (message := _abort_message(worker, status)):
             info = ExceptionInfo(type_name=ABORT_TYPE, message=message, last_lines=last_lines(worker.logs))
             self._add_fault(worker, classify_exception(type_name=ABORT_TYPE, message=message), status, at_ms, info)

@@ -32,6 +32,7 @@ class Reported:
     - ``seeks``: it restores a state, and its set-up has ended.
     - ``has_exited``: its exit was noticed, so all of its reports are read.
     - ``signal``: the last one that it has received, unless its training has reached its end since.
+    - ``is_left_out``: a rank of its node has taken their replica out of the training, so it will end by itself.
     - ``loop_ended_at``: the step after which it has left its training loop, with its state captured.
     - ``saves``: the paths of its last own checkpoints. ``loads``: the last one that its set-up has begun to load.
     """
@@ -39,6 +40,7 @@ class Reported:
     attached: bool = False
     stepped: bool = False
     failed: bool = False
+    is_left_out: bool = False
     holding: bool = False
     unwatched: str | None = None
     stacks: tuple[int, int] | None = None
