@@ -32,6 +32,8 @@ class Reconfiguration:
     groups: dict[int, GlooGroup] = field(default_factory=dict)
     takes_part: bool = True
     """Whether this process is present. If not, the others need its connections nevertheless."""
+    is_skipped: bool = False
+    """Whether a member was skipping a step when they met."""
     entry: Entry | None = None
     refusal: str = ""
     """Why this process gives its state to no newcomer here, once it has said so."""

@@ -442,7 +442,7 @@ class Replicas:
         """Enter the newest epoch: hand on finished units and receive those that this process lacks. A newcomer gets
         what another member hands on. ``after``: an epoch that is too old."""
         self._is_reconfiguring = True
-        after, members = max(after, self.connector.met.epoch.number), self.connector.met.epoch.members
+        after = max(after, self.connector.met.epoch.number)
         while True:
             if self.connector.met.takes_part:
                 self.connector.leave(self.connector.met)
@@ -467,7 +467,7 @@ class Replicas:
                 break
         assert result is not None
         # A loss brings all lanes here. After a skipped step, another lane may wait for this rank to agree on a step.
-        if self.local is None or self.connector.met.epoch.members != members:
+        if self.local is None or not self.connector.met.is_skipped:
             self.connector.met.close_entry()
         if result.place is not None:
             self._place, self.step = result.place, result.place.step
@@ -556,6 +556,7 @@ class Replicas:
         if self.holds is not Holds.TRAINED and (link := self.hand_over.link) is not None:
             self.hand_over.end_link(link)  # of a reconfiguration that another rank has missed
         progress = self._exchange_progress(control, self.holds)
+        now.is_skipped = any(each.holds is Holds.SKIPPING for each in progress)
         if now.epoch.is_last and not self._skips and all(each.holds < Holds.TRAINED for each in progress):
             self._end_with_others()
             raise GroupBroken("the other replicas have not finished")

@@ -235,13 +235,13 @@ def test_epochs_that_are_never_entered_leave_nothing_open() -> None:
     with Members() as alone:
         members, here = alone.create(0)
         opened: list[RunStore] = []
-        open_store = here.connector._open_store
+        open_store = here.connector.open_store
 
         def note(prefix: str) -> RunStore:
             opened.append(open_store(prefix))
             return opened[-1]
 
-        here.connector._open_store = note
+        here.connector.open_store = note
         here.enter(members.join().number, Holds.ALIKE, least=1)
         for _ in range(10):
             number = here.connector.newest.epoch.number
