@@ -431,18 +431,19 @@ class Certifier:
         """Divide ranks by whom they agreed with at first. A rank that has agreed with none goes with the most. So do
         the ranks of one node that agree only with each other: the node may be wrong."""
         groups = _groups({rank: replayed.digest for rank, replayed in replays.items()})
-        first = groups[0][0]
+        first, outvoted = groups[0][0], _outvoted(groups)
         part = part_name(replays[first].what)
         circles = self.circles.setdefault(part, {})
         for group in (group for group in groups if len(group) > 1):
-            node = next((ranks for ranks in self._ranks.values() if ranks.issuperset(group)), None)
-            is_outvoted = 2 * len(groups[0]) > len(replays) and node is not None and not node.issuperset(groups[0])
-            if is_outvoted and circles.keys().isdisjoint(group):
+            if circles.keys().isdisjoint(group) and group in outvoted and self._is_one_node(group, without=groups[0]):
                 self._estrange(part, frozenset(group), replays[first].step)
                 continue
             number = next((circles[rank] for rank in group if rank in circles), group[0])
             circles.update({rank: number for rank in group if rank not in circles})
         yield from map(list, _groups({rank: str(circles.get(rank, circles.get(first))) for rank in replays}))
+
+    def _is_one_node(self, group: tuple[int, ...], *, without: tuple[int, ...]) -> bool:
+        return any(ranks.issuperset(group) and not ranks.issuperset(without) for ranks in self._ranks.values())
 
     @property
     def replayed_share(self) -> float:
@@ -478,9 +479,8 @@ class Certifier:
     def _blame_program(self, part: str, groups: tuple[tuple[int, ...], ...], step: int) -> bool:
         """Note who differs. Report and return whether the program makes the difference: all ranks differ, or one
         differs on another node too."""
-        total = sum(map(len, groups))
-        all_differ = total > 2 and all(len(group) == 1 for group in groups)
-        wrong = [rank for group in groups[1:] for rank in group] if 2 * len(groups[0]) > total else []
+        all_differ = len(groups) > 2 and len(groups[0]) == 1
+        wrong = [rank for group in _outvoted(groups) for rank in group]
         nodes = {rank: node for node, ranks in self._ranks.items() for rank in ranks}
         before = self.accused.setdefault(part, {})
         again = [rank for rank in wrong if rank in before and before[rank] != nodes.get(rank, "")]
@@ -497,7 +497,7 @@ class Certifier:
             return
         self._replay_found = True
         self._suspected = part_name(one.what), key.step, frozenset().union(*groups)
-        suspects = groups[1:] if 2 * len(groups[0]) > sum(map(len, groups)) else groups
+        suspects = _outvoted(groups) or groups
         turns = (self._turns.get(rank, _Turn(one.parts)) for group in suspects for rank in group)
         right_at = min(self._passed.get((one.parts, one.part), -1), *(t.equal_at.get(one.part, -1) for t in turns))
         trusted = max((k for k in self.kept if k.step <= right_at), default=None)
@@ -577,3 +577,8 @@ def _groups(values: Mapping[int, str]) -> tuple[tuple[int, ...], ...]:
     for rank in sorted(values):
         found.setdefault(values[rank], []).append(rank)
     return tuple(sorted((tuple(ranks) for ranks in found.values()), key=lambda ranks: (-len(ranks), ranks)))
+
+
+def _outvoted(groups: tuple[tuple[int, ...], ...]) -> tuple[tuple[int, ...], ...]:
+    """Return the groups after the first, if that has more than half of the ranks."""
+    return groups[1:] if 2 * len(groups[0]) > sum(map(len, groups)) else ()

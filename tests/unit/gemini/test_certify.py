@@ -589,11 +589,13 @@ def uneven(group: Group, step: int, *, lacking: Collection[int] = (), wrong: Col
     group.step(step, replay=said | {rank: replace(said[rank], what="") for rank in lacking if step % 2 == 0})
 
 
-def test_nothing_is_certified_while_a_rank_has_nothing_compared() -> None:
+@pytest.mark.parametrize("last", ["part", "another part", ""])
+def test_nothing_is_certified_while_a_rank_has_nothing_compared(last: str) -> None:
     group = Group()
     for step in range(1, 12):
-        group.step(step, replay={r: Replayed(step=step, part=0, parts=1, what="p" * r, digest="") for r in (0, 1, 2)})
-    assert group.hub.verdict().anchor is None
+        one = Replayed(step=step, part=0, parts=1, what="part", digest="")
+        group.step(step, replay={0: one, 1: one, 2: replace(one, what=last)})
+    assert (group.hub.verdict().anchor is not None) == (last == "part")
 
 
 def test_no_key_is_trusted_from_the_time_in_which_the_wrong_rank_was_not_compared() -> None:
