@@ -29,7 +29,7 @@ class ManagerState:
     def save(self) -> tuple[object, ...]:
         parts = {key: save() for key, (_, save) in self.parts.items()}
         rates = (group.get("lr") for group in self._param_groups())
-        return self.counters(), parts, *(rate if type(rate) is float else None for rate in rates)
+        return self.counters(), parts, *(float(rate) if isinstance(rate, float) else None for rate in rates)
 
     def load(self, state: Any) -> None:
         """Set what ``save`` has returned. Formats 8 and older have no rates. Raises ConfigError."""

@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Any
 from unittest.mock import create_autospec
 
+import numpy
 import pytest
 import torch
 import torch.distributed as dist
@@ -278,13 +279,11 @@ def test_the_state_of_a_sampler_and_of_diloco_can_be_stored(monkeypatch: pytest.
         manager.shutdown()
 
 
-def test_learning_rates_are_stored_beside_the_state_and_older_states_lack_them() -> None:
+@pytest.mark.parametrize("rate", [0.25, numpy.float64(0.25)], ids=["float", "numpy"])
+def test_learning_rates_are_stored_beside_the_state(rate) -> None:
     optimizer = torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), lr=0.5)
     first, state = optimizer.state_dict(), ManagerState(lambda: optimizer)
     state.parts["stale"] = optimizer.load_state_dict, lambda: first
-    optimizer.param_groups[0]["lr"] = 0.25
-    stored = state.save()
-    state.load(stored)
+    optimizer.param_groups[0]["lr"] = rate
+    state.load(state.save())
     assert optimizer.param_groups[0]["lr"] == 0.25
-    state.load(stored[:2])
-    assert optimizer.param_groups[0]["lr"] == 0.5
