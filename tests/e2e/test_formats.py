@@ -1,5 +1,6 @@
 """A new job continues from the files that each release has written (``tests/stored``)."""
 
+import json
 import os
 import random
 import subprocess
@@ -9,7 +10,7 @@ import pytest
 
 from tests.e2e.running import clean_end, running
 from tests.stored import kit
-from tests.stored.make import PROGRAMS, RANKS, STEP, settings
+from tests.stored.make import PROGRAMS, RANKS, STEP, managed, settings
 
 pytestmark = pytest.mark.e2e
 
@@ -65,3 +66,14 @@ def test_enable_continues_from_the_files_of_each_release(tmp_path):
     clean, *others = (line.split(" ", 1) for line in output.splitlines())
     assert clean[0] == "0"
     assert others == [["7", clean[1]]] * len(folders)
+
+
+def test_a_manager_continues_from_files_without_learning_rates(tmp_path):
+    files = kit.unpack("managed/format-4", tmp_path)
+    step = json.loads(kit.newest(files).read_bytes())["step"]
+    with managed(tmp_path, files) as run:
+        run.pid(0), run.pid(1)
+        assert min((run.notes(slot)[0]["step"], run.notes(slot)[0]["updates"]) for slot in (0, 1)) == (step + 1,) * 2
+        run.stop()
+        assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
+        assert run.notes(0)[-1]["digest"] == run.notes(1)[-1]["digest"]

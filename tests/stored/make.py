@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import tarfile
+from contextlib import AbstractContextManager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from lmres.drill.cluster import Cluster, ends_of_logs, wait_until
 from lmres.gemini.files import layout
+from tests.e2e.replicas import Run, training
 
 HERE = Path(__file__).resolve().parent
 PROGRAMS = HERE / "programs"
@@ -36,6 +39,22 @@ def write(source: Path, scratch: Path, files: Path) -> None:
         subprocess.run(command, env={**os.environ, **env}, check=True, timeout=60)
 
 
+def managed(folder: Path, files: Path, **env: str) -> AbstractContextManager[Run]:
+    """Return a training of two replicas with a ``Manager``, which keeps its states in ``files``."""
+    policy = f"quorum: {{world: dynamic}}\ncheckpoint: {{durable: {{directory: {files}}}}}\n"
+    env["WIDTH"] = "2"
+    return training(folder, "a", "b", program="quorum_managed.py", policy=policy, run_id=RUN_ID, env=env)
+
+
+def write_managed(source: Path, scratch: Path, files: Path) -> None:
+    with managed(scratch, files, PYTHONPATH=str(source)) as run:
+        run.pid(0), run.pid(1)
+        for node in run.agents.nodes.values():
+            node.signal(signal.SIGTERM)
+        for node in run.agents.nodes.values():
+            node.wait_exit()
+
+
 def main(name: str, revision: str = "") -> None:
     with TemporaryDirectory() as folder:
         scratch, source = Path(folder), HERE.parent.parent
@@ -47,7 +66,7 @@ def main(name: str, revision: str = "") -> None:
             source.mkdir()
             subprocess.run(["tar", "-x"], input=packed, cwd=source, check=True)
         os.chdir(scratch)  # ``python -m`` looks for lmres in the working directory first
-        write(source, scratch, files)
+        (write_managed if name.startswith("managed/") else write)(source, scratch, files)
         with tarfile.open(HERE / f"{name}.tar.xz", "w:xz") as archive:
             for path in sorted(path for path in files.rglob("*") if path.is_file() and not path.name.startswith(".")):
                 entry = tarfile.TarInfo(str(path.relative_to(files)))  # without an owner and a time
