@@ -39,6 +39,7 @@ def test_a_wrong_kernel_is_named_and_undone(tmp_path: Path, layout: str, nodes: 
     ) as run:
         run.cluster.form(*nodes, "s")
         run.reference = program
+        run.wait_generation(2)
         run.assert_bitwise()
         (fault,) = found(run)
         assert fault["verdict"] == "attributed" and fault["suspects"] == [{"node_id": "b", "rank": 1}], fault
