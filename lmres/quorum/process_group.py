@@ -6,6 +6,11 @@ Given to a ``Manager``, a group only says which backend joins the replicas. By i
 from __future__ import annotations
 
 import atexit
+import json
+import socket
+import uuid
+from collections.abc import Collection
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Protocol
 
@@ -22,17 +27,46 @@ from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
 from lmres.quorum.collectives.program_group import refuse_other_collectives
 from lmres.quorum.collectives.works import FutureWork, done
 from lmres.quorum.lighthouse.address import host_and_port
+from lmres.store.address import joined
 
 TIMEOUT = timedelta(seconds=60)
 _Calls = list[tuple[Any, ...]]
 
 
+@dataclass
+class ReconfigureOptions:
+    """``uuid``: a new number each time. ``handles``: those of all members, by rank. ``timeout``: for meeting them, if
+    not the group's own. The class of this name in torch 2.14 serves too."""
+
+    uuid: int = 0
+    handles: Collection[str] = ()
+    timeout: timedelta | None = None
+
+
+def create_store_client(store_addr: str, timeout: timedelta) -> dist.Store:
+    """Connect to ``host:port/prefix`` of a ``torch.distributed.TCPStore``."""
+    address, _, prefix = store_addr.partition("/")
+    if address.count(":") > 1 and "[" not in address:  # torchft writes an IPv6 host without brackets
+        address = "[{}]:{}".format(*address.rsplit(":", 1))
+    host, port = host_and_port(address, "store_addr", default_port=None)
+    return dist.PrefixStore(prefix, dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout))
+
+
+def reconfigure_with_store(
+    pg: ProcessGroup, store_addr: str, rank: int, world_size: int, timeout: timedelta | None = None
+) -> None:
+    """Call ``pg.configure``. ``timeout``: for meeting the others, if not the group's own."""
+    pg.configure(store_addr, str(rank), rank, world_size, **({} if timeout is None else {"timeout": timeout}))
+
+
 class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
     """The base of all groups here. A subclass defines ``configure``, and its collectives or ``run``."""
 
+    supports_reconfigure = True
+
     def __init__(self, rank: int = 0, size: int = 1) -> None:
         super().__init__(rank, size)
-        self._name = ""
+        self._name = self._handle = ""
 
     def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
         """Leave the present members, and connect to new ones. All must call this.
@@ -43,12 +77,28 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
             rank: The place of this member.
             world_size: The number of members.
             *place: torchft's labels for NCCL's flight recorder, which these groups do not feed.
-            **more: The same by name.
+            **more: The same by name, and ``timeout`` for meeting the others, if not the group's own.
 
         Raises:
             RuntimeError: A member has not come within the timeout.
         """
         raise NotImplementedError(f"{type(self).__name__} has no configure")
+
+    def get_reconfigure_handle(self) -> str:
+        """Return the text that names this member in ``reconfigure``. The first call starts a store on this host."""
+        if not self._handle:
+            self._store = dist.TCPStore(socket.gethostname(), 0, is_master=True, wait_for_workers=False)
+            self._handle = json.dumps({"id": uuid.uuid4().hex, "store": joined(self._store.host, self._store.port)})
+        return self._handle
+
+    def reconfigure(self, opts: ReconfigureOptions) -> Work:
+        """Like ``configure``, at the store of the first handle. Raises ValueError if this member's is missing."""
+        handles = sorted(opts.handles) if isinstance(opts.handles, set) else list(opts.handles)
+        if self._handle not in handles:
+            raise ValueError(f"found the handles {handles}, expected this group's get_reconfigure_handle() among them")
+        store_addr = f"{json.loads(handles[0])['store']}/{opts.uuid}"
+        reconfigure_with_store(self, store_addr, handles.index(self._handle), len(handles), opts.timeout)
+        return done(None, [])
 
     def run(self, collective: str, calls: _Calls, result: Any) -> Work:
         """Start a method of torch's ``Backend`` once for each of ``calls``, which are its arguments."""
@@ -170,11 +220,9 @@ class ProcessGroupGloo(ProcessGroup):
 
     def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
         self.shutdown()
-        address, _, prefix = store_addr.partition("/")
-        host, port = host_and_port(address, "store_addr", default_port=None)
+        limit = more.get("timeout", self.timeout)
         try:
-            store = dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=self.timeout)
-            group = self._connect(dist.PrefixStore(prefix, store), rank, world_size, 5 * self.timeout.total_seconds())
+            group = self._connect(create_store_client(store_addr, limit), rank, world_size, 5 * limit.total_seconds())
         except RuntimeError as error:
             raise ProgramError(f"replica {replica_id} cannot connect to the others at {store_addr}: {error}") from error
         self._background, self._place = Background(group), (rank, world_size)
@@ -231,10 +279,10 @@ class ProcessGroupDummy(ProcessGroup):
         if (rank, world) != (0, 1):
             raise ValueError(f"ProcessGroupDummy has only rank 0 of 1, found {rank} of {world}")
         super().__init__()
-        self.configure_count = 0
+        self.configure_count = self.reconfigure_count = 0
 
     def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
-        self.configure_count += 1
+        self.configure_count = self.reconfigure_count = self.configure_count + 1
 
     def run(self, collective: str, calls: _Calls, result: Any) -> Work:
         for arguments in calls:

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from lmres.quorum.checkpointing import HTTPTransport, PGTransport
-from lmres.quorum.process_group import ErrorSwallowingProcessGroupWrapper, ProcessGroupGloo
+from lmres.quorum.process_group import ErrorSwallowingProcessGroupWrapper, ProcessGroupGloo, ReconfigureOptions
 
 SHORT, LONG = timedelta(seconds=0.2), timedelta(seconds=60)
 
@@ -80,6 +80,19 @@ def test_a_group_reports_the_loss_of_a_member_and_is_configured_again(groups, ho
         made[2].abort()
     assert any(how in error for error in on(2, fails))
     assert on(2, lambda pg, rank: (total(pg, rank), pg.errored(), pg.size()), configure="next") == [(3.0, None, 2)] * 2
+
+
+def test_groups_meet_by_their_handles_in_the_given_order(groups, monkeypatch):
+    monkeypatch.setattr("socket.gethostname", lambda: "127.0.0.1")
+    made, on = groups
+    first, second, third = (pg.get_reconfigure_handle() for pg in made)
+    pair = ReconfigureOptions(uuid=1, handles=[second, first])
+    found = on(2, lambda pg, rank: (pg.reconfigure(pair).wait(), total(pg, rank), pg.rank(), pg.size()))
+    assert found == [(True, 3.0, 1, 2), (True, 3.0, 0, 2)]
+    with pytest.raises(ValueError, match="expected this group's"):
+        made[2].reconfigure(pair)
+    with pytest.raises(RuntimeError, match="cannot connect to the others"):
+        made[2].reconfigure(ReconfigureOptions(uuid=2, handles=[third, first], timeout=SHORT))
 
 
 def test_a_state_goes_through_a_group_into_the_receivers_tensors(groups):
