@@ -49,6 +49,11 @@ def test_only_what_the_restore_leaves_is_read(nursery: Nursery, tmp_path: Path, 
         ("forward", ALL),
         ("compiled", ALL),
         ("save", ALL),
+        ("thread", ALL),
+        ("old_thread", ALL),
+        ("old_pool", ALL),
+        ("old_view", 2),
+        ("extension", ALL),
     ],
 )
 def test_a_set_up_that_uses_the_weights_sees_those_of_the_checkpoint(

@@ -96,6 +96,7 @@ class Fence:
         self.excuses = 0
         """Rises with each refusal and each loop that is left out. An error after one ends only the call around it."""
         self.on_refused: Callable[[], None] = lambda: None
+        self.on_c_call: Callable[[Any], None] = lambda _: None
         self._engine, self._is_of_loop = engine, is_of_loop
         self._main = threading.get_ident()
         self._since_s = 0.0
@@ -290,6 +291,7 @@ class Fence:
     def _on_profile(self, frame: FrameType, event: str, called: Any) -> None:
         if event != "c_call" or not self._is_up or self._engine.inside:
             return
+        self.on_c_call(called)
         owner, name = getattr(called, "__self__", None), getattr(called, "__name__", "")
         if type(owner).__module__ == "sqlite3" and name.startswith("execute"):
             self._refuse("a statement of SQLite")

@@ -4,7 +4,7 @@ The reader of ``torch.distributed.checkpoint`` gets only the small items and the
 the memory that it belongs in. The program must not be able to tell, so that memory is read
 
 - before an operator of torch, or a method such as ``numpy``, uses it or changes it;
-- all of it before the program saves, or runs a module or a compiled function, whose kernels we would not see;
+- all of it before code runs that we would not see (``unseen.py``), and before the program saves;
 - at the end of the set-up, unless it belongs to a model or an optimizer of the captured state;
 - before the restore copies, unless a copy covers it;
 - when the program continues without a restore.
@@ -33,8 +33,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from lmres.adapters.capture.tensors import quiet
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
+from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.resume import unseen
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.variables import frames
 from lmres.adapters.variables.scopes import module_of
 from lmres.errors import ResumeError
 
@@ -68,7 +69,7 @@ class UnreadTensors:
     """``is_watched``: whether ``at_call`` sees the calls of the main thread. ``failing``: surrounds each late read, and
     ends the process if that raises."""
 
-    WATCHED = frozenset({"_call_impl", "compile_wrapper"})
+    WATCHED = unseen.FUNCTIONS
     """The names of the functions that ``at_call`` looks at."""
 
     def __init__(self, is_watched: Callable[[], bool], failing: Callable[[], AbstractContextManager[None]]) -> None:
@@ -80,6 +81,7 @@ class UnreadTensors:
         self._mode: _BeforeUse | None = None
         self._read_data: Any = None
         self._is_reading = self._is_over = False
+        untraced(UnreadTensors._on_profile.__code__, all_below=True)
 
     def __bool__(self) -> bool:
         return bool(self._reads)
@@ -119,7 +121,7 @@ class UnreadTensors:
         is_plain = getattr(planner.commit_tensor, "__func__", None) is DefaultLoadPlanner.commit_tensor
         has_other_modes = torch._C._len_torch_dispatch_stack() > (self._mode is not None)
         is_seen = threading.get_ident() == self._main and self._is_watched() and not has_other_modes
-        return is_plain and is_seen and not self._is_over
+        return is_plain and is_seen and not self._is_over and not unseen.has_program_thread()
 
     # -- noticing a use ------------------------------------------------------------------------------------------------
 
@@ -128,6 +130,8 @@ class UnreadTensors:
             self._mode = _BeforeUse(self._use)
             os.register_at_fork(after_in_child=self._in_child)
             torch._C._push_on_torch_dispatch_stack(self._mode)  # without a block, which would have to end in order
+            if sys.getprofile() is None:  # else it is the fence's, which calls ``at_c_call`` too
+                sys.setprofile(self._on_profile)
             for name in _EXPOSING:
                 patches.wrap(table.UNREAD_MEMORY, torch.Tensor, name, self._exposing)
 
@@ -145,11 +149,16 @@ class UnreadTensors:
                 self._read({_storage(part) for each in tensors for part in _plain(each)} & self._reads.keys())
 
     def at_call(self, frame: FrameType) -> None:
-        """Look at a call of a module or a compiled function. Transforms of data are modules without parameters."""
-        if self._mode is not None and module_of(frame).startswith("torch."):
-            is_module = frame.f_code.co_name == "_call_impl"
-            if not is_module or next(frames.variables(frame)["self"].parameters(), None) is not None:
-                self.read_all()
+        if self._mode is not None and unseen.begins_with(frame):
+            self.read_all()
+
+    def at_c_call(self, function: Any) -> None:
+        if self._mode is not None and unseen.is_extension(getattr(function, "__module__", None)):
+            self.read_all()
+
+    def _on_profile(self, _: FrameType, event: str, function: Any) -> None:
+        if event == "c_call":
+            self.at_c_call(function)
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -189,6 +198,8 @@ class UnreadTensors:
             if self._mode in modes:  # else the program has switched all modes off for a moment
                 self._mode = None
                 patches.remove(table.UNREAD_MEMORY)
+                if sys.getprofile() == self._on_profile:
+                    sys.setprofile(None)
 
     def keep_only(self, *groups: Callable[[], Iterable[Any]]) -> None:
         """Read all but the memory of these tensors. A group is asked only if the ones before it have left something."""
@@ -258,9 +269,10 @@ def _stamp(reader: Any) -> Any:
 
 
 def _is_worth_it(into: Any, item: Any) -> bool:
-    """An item that does not fit is left to the reader, which says so."""
+    """An item that does not fit is left to the reader, which says so. A storage that NumPy shares is not resizable."""
     is_plain = type(into) in (torch.Tensor, torch.nn.Parameter) and into.layout is torch.strided
-    return is_plain and (into.is_cpu or into.is_cuda) and into.shape == item.lengths and into.nbytes > SMALL_BYTES
+    is_plain = is_plain and (into.is_cpu or into.is_cuda) and into.untyped_storage().resizable()
+    return is_plain and into.shape == item.lengths and into.nbytes > SMALL_BYTES
 
 
 def _is_wrapper(tensor: Any) -> bool:

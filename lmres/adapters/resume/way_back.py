@@ -104,7 +104,7 @@ class WayBack:
         self._unread = UnreadTensors(lambda: self._seeker.sees_calls, self._failing)
         self._seeker = Seeker(route, self, self._fence, self._unread, is_loose=settings.failures > 0)
         if not settings.failures:  # else a late read may have been the failure
-            own.before_save = self._unread.read_all
+            own.before_save, self._fence.on_c_call = self._unread.read_all, self._unread.at_c_call
             self._unread.install()
         with self._part("the program's loop"):
             if captured.has_graph:  # older states have a tracer of their own

@@ -2,10 +2,16 @@
 does there. ``READ`` in its output is the number of large tensors that it has read until its first step."""
 
 import copy
+import importlib.util
 import os
+import queue
 import shutil
+import subprocess
 import sys
+import sysconfig
+import tempfile
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import torch
 import torch.distributed as dist
@@ -39,6 +45,25 @@ def state():
     return {"model": weights, "optimizer": moments, "done": done, "table": table}
 
 
+def extension():
+    """Build a module whose function reads a tensor's memory as a kernel does."""
+    source = """#include <Python.h>
+    int aoti_torch_get_data_ptr(void *tensor, void **data);
+    static PyObject *first(PyObject *module, PyObject *tensor) {
+        void *inner = PyLong_AsVoidPtr(PyObject_GetAttrString(tensor, "_cdata")), *data;
+        aoti_torch_get_data_ptr(&inner, &data);
+        return PyFloat_FromDouble(*(float *)data);
+    }
+    static PyMethodDef functions[] = {{"first", first, METH_O}, {0}};
+    static PyModuleDef module = {PyModuleDef_HEAD_INIT, "kernel", 0, -1, functions};
+    PyMODINIT_FUNC PyInit_kernel(void) { return PyModule_Create(&module); }"""
+    folders = [f"-I{sysconfig.get_path('include')}", f"-L{torch.__path__[0]}/lib"]
+    with tempfile.TemporaryDirectory() as folder:
+        command = ["gcc", "-shared", "-fPIC", "-xc", "-", *folders, "-ltorch_cpu", "-o", f"{folder}/kernel.so"]
+        subprocess.run(command, input=source, text=True, check=True)
+        return importlib.util.module_from_spec(importlib.util.spec_from_file_location("kernel", command[-1]))
+
+
 def digest(tensor):
     return sum(bits(tensor.to_local() if hasattr(tensor, "to_local") else tensor))
 
@@ -53,6 +78,12 @@ optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requi
 done, loads = 0, os.path.exists(f"{PLACE}/.metadata")
 table = torch.zeros(WIDTH, WIDTH) if loads else torch.randn(WIDTH, WIDTH)  # only the checkpoint brings it back
 found = state()
+asked, answered, pool = queue.Queue(), queue.Queue(), ThreadPoolExecutor(1)
+if case == "old_thread" and loads:
+    threading.Thread(target=lambda: answered.put(digest(asked.get() * 2))).start()
+elif case == "old_pool":
+    pool.submit(int).result()
+view = model[2].weight.detach().numpy() if case == "old_view" else None
 if loads:
     place = shutil.copytree(PLACE, "../download", copy_function=shutil.copy) if case == "replaced" else PLACE
     dcp.load(found, checkpoint_id=place)
@@ -82,11 +113,24 @@ if loads:
         saver.start()
         saver.join()
         print("SAW", digest(torch.load("again.pt")["weight"]))
+    elif case == "thread":
+        threading.Thread(target=lambda: answered.put(digest(asked.get() * 2))).start()
+    elif case == "old_pool":
+        print("SAW", digest(pool.submit(torch.mul, weight, 2).result()))
+    elif case == "old_view":
+        print("SAW", view.sum())
+    elif case == "extension":
+        print("SAW", extension().first(weight))
     elif case == "ddp":
         print("SAW", digest(nn.parallel.DistributedDataParallel(model).module[2].weight))
     elif case == "replaced":  # as a download of the next checkpoint does
         shutil.copytree(f"{PLACE}.other", "../download", dirs_exist_ok=True)
+    if case in ("thread", "old_thread"):
+        asked.put(weight)
+        print("SAW", answered.get())
     del weight
+pool.shutdown()
+asked = answered = pool = view = None
 del found
 for step in range(done + 1, 11):
     x = torch.randn(4, WIDTH, generator=torch.Generator().manual_seed(step)) @ table
