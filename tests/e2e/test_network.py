@@ -105,6 +105,24 @@ def test_the_replica_whose_data_link_is_cut_leaves_and_is_replaced(tmp_path: Pat
         assert len(first.events("generation_started")) == 1
 
 
+def test_replicas_that_can_not_connect_end_with_75_and_the_state_in_files(tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    policy = f"mode: quorum\nrecovery: {{no_progress_limit: 2}}\ncheckpoint: {{durable: {{directory: {files}}}}}\n"
+    with two_networks(tmp_path, 2, {"STEPS": "100000"}, policy=policy) as (run, net):
+        for name in net.names[:2]:
+            run.cluster.start(name, prefix=net.prefix(name), conf={"join_timeout": "20"}).wait_event("agent_joined")
+        first = run.cluster.nodes["h1"]
+        run.wait_step(4)
+        captured = first.wait_event("checkpoint_captured")["step"]
+        for name in net.names:
+            net.set_data_link(name, "down")
+        assert [node.wait_exit(300) for node in run.cluster.nodes.values()] == [75] * 2
+        _, last = first.events("plan_committed")
+        assert mentions(last["reason"], "network has failed", "can not connect") and not last["quarantined"]
+        listed = subprocess.check_output([*LMRES, "checkpoints", "list", str(files)], text=True, timeout=60)
+        assert last["recovery_step"] >= captured and f" {last['recovery_step']} " in listed, listed
+
+
 def test_the_host_whose_rdma_port_leaves_active_is_replaced(tmp_path: Path) -> None:
     ports = tmp_path / "class" / "infiniband" / "mlx5_0" / "ports"
     for number, state in (("1", "4: ACTIVE\n"), ("2", "1: DOWN\n")):  # the second has no cable

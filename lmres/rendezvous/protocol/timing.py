@@ -11,13 +11,14 @@ from dataclasses import dataclass, field
 
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.pausing import allowed_ms
+from lmres.rendezvous.protocol.plan import Outage
 from lmres.rendezvous.protocol.planner import growth, network
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Observed, Wait
 from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS, is_wanted, unseen
 from lmres.rendezvous.protocol.planner.preemption import Phase
 from lmres.rendezvous.protocol.planner.resume import TELL_MS, untold
 from lmres.rendezvous.protocol.planner.vacancies import candidates
-from lmres.rendezvous.protocol.records import Done, Ready
+from lmres.rendezvous.protocol.records import Done, Epoch, Ready
 from lmres.rendezvous.protocol.rounds import AgentSettings
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
@@ -29,6 +30,8 @@ HEALTHY_MS = 30_000
 """How long the first start waits for healthy nodes if there are enough nodes but some are unhealthy."""
 ABANDONED_MS = 60_000
 """The pause before a replacement is tried again that would have lost too many steps."""
+RECONNECT_MS = 120_000
+"""Replicas that can not connect commit their next epoch within this time."""
 STAGGER_MS = 150
 MAX_STAGGER = 10
 
@@ -44,6 +47,7 @@ class Timing:
     - ``_holdings_awaited_ms``: by node id and incarnation, since when the agent waits for the report of its vault.
     - ``_reports_awaited_ms``: by node id, since when the agent waits for a report on its workers.
     - ``_standbys_seen_ms``: by incarnation and last declined growth, since when a standby is healthy.
+    - ``_epoch_seen``: the replicas and the newest step, the number of their epoch, and when the agent first saw that.
     """
 
     settings: AgentSettings
@@ -63,6 +67,8 @@ class Timing:
     _holdings_awaited_ms: dict[tuple[str, str], int] = field(default_factory=dict)
     _reports_awaited_ms: dict[str, int] = field(default_factory=dict)
     _standbys_seen_ms: dict[tuple[str, int], int] = field(default_factory=dict)
+    _epoch_seen: tuple[object, int, int] = (None, 0, 0)
+    _reconnects: Outage | None = None
 
     @property
     def view(self) -> View:
@@ -132,7 +138,25 @@ class Timing:
             healthy_overdue=self._is_healthy_overdue(attended_ms),
             awaits_order=self._awaits_order(attended_ms),
             standby_ms=self._standby_ms(attended_ms),
+            reconnects=self._count_reconnects(attended_ms) if self.group is None else None,
         )
+
+    def _count_reconnects(self, attended_ms: int) -> Outage | None:
+        """Count the epochs of the same replicas that have followed each other closely, without a step."""
+        epoch, (before, number, since_ms) = self.view.get(Epoch), self._epoch_seen
+        if epoch is None:
+            return None
+        state = epoch.members, self._newest_step()
+        if state != before or attended_ms - since_ms > RECONNECT_MS:
+            self._reconnects = None
+        elif epoch.number == number:
+            return self._reconnects
+        elif (known := self._reconnects) is None:
+            self._reconnects = Outage(failures=1)
+        else:
+            self._reconnects = Outage(failures=known.failures + 1, lasted_ms=known.lasted_ms + attended_ms - since_ms)
+        self._epoch_seen = state, epoch.number, attended_ms
+        return self._reconnects
 
     def _standby_ms(self, attended_ms: int) -> dict[str, int]:
         """Return how long each standby of a group that has shrunk has waited. A declined growth starts that anew."""

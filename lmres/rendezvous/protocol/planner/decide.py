@@ -475,8 +475,7 @@ def _no_progress(
     if first is None:
         return None
     if outage is not None and network.is_hopeless(rules.view, outage, least=limit):
-        what = f"the network has failed {outage.failures} times in {outage.lasted_ms // 1000} s without a new step"
-        return f"{what}: {first.cause.headline()}", ExitCode.INFRASTRUCTURE_LOST
+        return f"{network.describe(outage)}: {first.cause.headline()}", ExitCode.INFRASTRUCTURE_LOST
     if streak is not None and fallback.has_no_progress(first.cause, streak, limit=limit):
         reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
         return reason, fallback.code_for(first.cause, ExitCode.NO_PROGRESS)

@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import pausing
-from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
+from lmres.rendezvous.protocol.plan import ActiveNode, Outage, Plan, some_names
 from lmres.rendezvous.protocol.planner import blame, preemption
 from lmres.rendezvous.protocol.planner.planning import Settle
 from lmres.rendezvous.protocol.planner.resume import (
@@ -54,6 +54,7 @@ class Observed:
     - ``healthy_overdue``: healthy nodes did not join in time for the first generation.
     - ``awaits_order``: the first generation may still wait for nodes that come first in the scheduler's order.
     - ``standby_ms``: in a group that has shrunk, how long each standby has been healthy.
+    - ``reconnects``: in ``mode: quorum``, how often and how long the same replicas have connected without a step.
     """
 
     unconfirmed: frozenset[str] = frozenset()
@@ -73,6 +74,7 @@ class Observed:
     healthy_overdue: bool = False
     awaits_order: bool = False
     standby_ms: Mapping[str, int] = field(default_factory=dict)
+    reconnects: Outage | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -59,6 +59,10 @@ def is_hopeless(view: View, outage: Outage, *, least: int) -> bool:
     return outage.failures >= least and outage.lasted_ms >= limit_s * 1000
 
 
+def describe(outage: Outage) -> str:
+    return f"the network has failed {outage.failures} times in {outage.lasted_ms // 1000} s without a new step"
+
+
 def needs_check(head: Plan, first: blame.FaultWitness | None, *, clear: bool) -> bool:
     """Return whether this failure and the one before it have named no host."""
     if first is None or first.cause.failure_class in ("collective_desync", "silent_corruption"):

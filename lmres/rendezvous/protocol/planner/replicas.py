@@ -23,7 +23,7 @@ from lmres.policy.schema import Quorum, Recovery
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, have_all, is_complete, training
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, some_names
-from lmres.rendezvous.protocol.planner import blame, fallback, preemption, rehearsal, signals
+from lmres.rendezvous.protocol.planner import blame, fallback, network, preemption, rehearsal, signals
 from lmres.rendezvous.protocol.planner.decide import (
     Commit,
     Decision,
@@ -76,7 +76,8 @@ def decide_run(
         return _start(run)
     if not all(own.head() for own in group_views(view)) or any(n.node_id in seen.unreadable for n in head.active):
         return {None: Wait(reason="a plan or a registration can not be read; waiting for an agent to repair it")}
-    return _shut_down(run, head) or _finish(run, head) or _deliver_signals(run, head) or _recover(run, head)
+    ending = _shut_down(run, head) or _finish(run, head) or _end_outage(run, head)
+    return ending or _deliver_signals(run, head) or _recover(run, head)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -374,13 +375,21 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
     return {None: succeeded(head, reason, plan)}
 
 
+def _end_outage(run: _Run, head: Plan) -> Decisions | None:
+    """End a run whose replicas have tried to connect for too long. The checks of its hosts have named none."""
+    outage = run.whole.observed.reconnects
+    if outage is None or not network.is_hopeless(run.view, outage, least=run.whole.policy.no_progress_limit):
+        return None
+    return _fail(run, head, f"{network.describe(outage)}: the replicas can not connect", ExitCode.INFRASTRUCTURE_LOST)
+
+
 def _has_work_left(cause: Cause) -> bool:
     """Return whether the end of the others may not be that of this replica's program. A signal may have ended all."""
     return cause.exit_status == 0 or not fallback.is_from_outside(cause)
 
 
 def _fail(run: _Run, head: Plan, reason: str, code: ExitCode) -> Decisions:
-    """End a run that is no success although its workers have ended with 0. Its state goes to files."""
+    """End a run that is no success although no worker has failed. Its state goes to files."""
     end = preemption.Shutdown(reason=reason, whole=True, exit_code=code, sets_aside=True)
     return _together(run, _last_parts(run, head, end))
 
