@@ -19,7 +19,7 @@ from lmres.policy.load import load_policy, unavailable
 from lmres.policy.paths import local_path
 from lmres.policy.schema import policy_digest
 from lmres.rendezvous.options import BACKEND, parse_endpoint
-from lmres.system.addresses import is_loopback
+from lmres.system.addresses import means_loopback
 from lmres.system.auth import MAKE_SECRET, NO_SECRET, read_secret
 
 MIN_TORCH = (2, 10)
@@ -137,7 +137,7 @@ def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
         return CheckResult("ok", f"{file} is private")
     with suppress(ConfigError):  # the endpoint check reports what is wrong
         hosts = [parse_endpoint(each.strip())[0] for each in (endpoint or "").split(";") if each.strip()]
-        if hosts and all(host == "localhost" or is_loopback(host) for host in hosts):
+        if hosts and all(means_loopback(host) for host in hosts):
             return CheckResult("ok", "no secret, but no other host can reach this endpoint")
     return CheckResult("warn", f"--rdzv-conf has no secret_file, so {NO_SECRET}", MAKE_SECRET)
 

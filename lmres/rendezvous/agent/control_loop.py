@@ -70,7 +70,7 @@ from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.warm_fit import Launch
 from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.store.client import StoreClient
-from lmres.system.addresses import is_loopback
+from lmres.system.addresses import means_loopback
 
 log = logging.getLogger("lmres")
 
@@ -243,7 +243,7 @@ class ControlLoop:
                 on_gone=self._guardian.unregister,
             )
             self._forks.expect(launch)
-            is_local = all(host == "localhost" or is_loopback(host) for host, _ in self._options.store.endpoints)
+            is_local = all(means_loopback(host) for host, _ in self._options.store.endpoints)
             if connection.secret is not None or is_local:
                 self._caches = CompilerCaches(context, connection.store.clone())
         self.workers = WorkerGroup(

@@ -65,11 +65,14 @@ def is_suspect(own: PairCheck) -> bool:
     return all(each.error or each.seconds > SLOW_FROM_S[each.devices > 0] for each in own.results.values())
 
 
-def fault_of(own: PairCheck, partners: Sequence[PairCheck]) -> str | None:
-    """Return what is wrong with this host, "" if it has passed, None if its links have shown neither."""
+def fault_of(own: PairCheck, partners: Sequence[PairCheck], *, is_alone: bool = False) -> str | None:
+    """Return what is wrong with this host, "" if it has passed, None if the check has shown neither."""
+    fault = own.product or ("" if is_alone else _fault_of_links(own, partners))
+    return fault or (None if own.unchecked else fault)
+
+
+def _fault_of_links(own: PairCheck, partners: Sequence[PairCheck]) -> str | None:
     names = " and ".join(own.results)
-    if own.product:
-        return own.product
     if own.has_rdma is False and len(partners) > 1 and all(each.has_rdma for each in partners):
         return f"none of its RDMA ports is active, unlike on {' and '.join(each.by for each in partners)}"
     if not is_suspect(own):

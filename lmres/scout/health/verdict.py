@@ -310,6 +310,8 @@ class HealthVerdict:
 
     fit: bool = True
     reason: str = ""
+    failed: frozenset[str] = field(default=frozenset(), compare=False)
+    """The names of the checks in ``reason``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -345,8 +347,8 @@ class Judge:
         return self.verdict(), tuple(messages)
 
     def verdict(self) -> HealthVerdict:
-        reasons = [f"{name}: {check.reason}" for name, check in sorted(self._checks.items()) if check.unfit]
-        return HealthVerdict(fit=not reasons, reason=one_line("; ".join(reasons)))
+        reasons = {name: f"{name}: {check.reason}" for name, check in sorted(self._checks.items()) if check.unfit}
+        return HealthVerdict(fit=not reasons, reason=one_line("; ".join(reasons.values())), failed=frozenset(reasons))
 
     def _take(self, reading: Reading, now_ms: int) -> list[HealthMessage]:
         check = self._checks.setdefault(reading.check, _CheckHistory())

@@ -61,7 +61,7 @@ class HealthMonitor:
     @property
     def port_fault(self) -> str:
         """Why this host is unfit, if an RDMA port is among the reasons; else ""."""
-        return self._verdict.reason if f"{rdma.CHECK}: " in self._verdict.reason else ""
+        return self._verdict.reason if rdma.CHECK in self._verdict.failed else ""
 
     def set_pair_fault(self, fault: str) -> None:
         """Add the verdict of a check with other hosts: what is wrong with this one, or ""."""

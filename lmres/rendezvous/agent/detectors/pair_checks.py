@@ -122,7 +122,7 @@ class PairChecks:
     def _before_start(self, plan: Plan) -> None:
         generation = plan.generation
         self._is_trusted = self._is_trusted or not plan.from_generation  # nothing is checked before the first start
-        if self._is_trusted and not plan.checks_hosts:
+        if self.state.allows(plan):
             self._clear(generation)
             return
         if self._holding[0] != generation:
