@@ -107,6 +107,16 @@ def _share(values: Sequence[bool | None]) -> str:
     return f"{sum(known)} of {len(known)}" if known else "-"
 
 
+def totals(result: DrillResult) -> str:
+    """Return what all faults have cost together. A right final state says nothing about that."""
+    bursts, lost = result.bursts, [burst.steps_lost for burst in result.bursts]
+    faults, pause_s = sum(len(burst.faults) for burst in bursts), sum(burst.pause_s or 0.0 for burst in bursts)
+    return (
+        f"faults: {faults}; time without a step: {pause_s:.0f} s; steps made again: {sum(lost)} of "
+        f"{max((step.number for step in result.steps), default=0)}, at most {max(lost)} at once"
+    )
+
+
 def render(result: DrillResult, effective: Effectiveness | None, *, width: int) -> str:
     """Format the result as text."""
     rows = summary(result.bursts, is_quorum=result.is_quorum)
@@ -126,6 +136,8 @@ def render(result: DrillResult, effective: Effectiveness | None, *, width: int) 
         if result.is_quorum:
             same = f"the replicas were equal at each of {result.steps[-1].number} steps"
         lines.append(f"{same} (digest {result.digest})")
+    if result.bursts and not result.is_quorum:
+        lines += wrap(totals(result), width=width)
     if effective is not None:
         lines += wrap(
             f"a fault costs {effective.lost_s_per_fault:.1f} s of training here; at the {effective.faults_per_day:.2f} "

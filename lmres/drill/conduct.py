@@ -61,11 +61,14 @@ class DrillResult:
 
 
 def policy_of(campaign: Campaign, folder: Path) -> Policy:
-    """Return the campaign's policy, with a health command that the drill can make fail, and without a webhook."""
-    detection = campaign.policy.detection
+    """Return the campaign's policy, with a health command that the drill can make fail, and without a webhook. A
+    relative directory for checkpoints lies in the drill's folder."""
+    detection, checkpoint = campaign.policy.detection, campaign.policy.checkpoint
+    if (directory := checkpoint.durable.directory) is not None and "://" not in directory and directory[0] != "~":
+        checkpoint = replace(checkpoint, durable=replace(checkpoint.durable, directory=str(folder / directory)))
     health = replace(detection.health, command=health_command(folder, detection.health.command))
     observe = replace(campaign.policy.observe, webhook=None)  # planted faults must not alarm a person on call
-    return replace(campaign.policy, detection=replace(detection, health=health), observe=observe)
+    return replace(campaign.policy, checkpoint=checkpoint, detection=replace(detection, health=health), observe=observe)
 
 
 def rules_of(campaign: Campaign) -> Rules:

@@ -10,17 +10,34 @@ from pathlib import Path
 
 import pytest
 
-from lmres.cli.drill import without_waiting
+from lmres.cli.drill import totals, without_waiting
 from lmres.cli.main import main
 from lmres.drill.campaign import SHIPPED, FaultLine, RandomFaults, load_campaign
+from lmres.drill.conduct import DrillResult, policy_of
 from lmres.drill.faults import KINDS
 from lmres.drill.schedule import LEAST_GAP_S, due_faults, random_faults, replayed
+from lmres.drill.score import Planted, Rules, StepSeen, score
 from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError
 from lmres.policy.schema import Policy, parse_policy
 from tests.messages import mentions
 
 HEAD = "schema_version: 1\n"
+
+
+def test_the_checkpoints_of_a_soak_lie_in_its_own_folder(tmp_path: Path) -> None:
+    assert policy_of(load_campaign("soak"), tmp_path).checkpoint.durable.directory == str(tmp_path / "checkpoints")
+
+
+def test_a_start_from_step_0_shows_in_the_totals() -> None:
+    steps = [StepSeen(at_s=n, number=n) for n in range(1, 41)] + [StepSeen(at_s=46 + n, number=n) for n in range(1, 51)]
+    events = [
+        {"event": "generation_started", "generation": 2, "time": 45},
+        {"event": "training_resumed", "generation": 2, "time": 47, "step": 1},
+    ]
+    bursts = score([Planted(kind="kill_node", node="a", rank=None, at_s=40.5, burst=1)], events, steps, Rules(ranks=2))
+    result = DrillResult(bursts=tuple(bursts), steps=tuple(steps), degraded=(), digest=None, problems=())
+    assert totals(result) == "faults: 1; time without a step: 7 s; steps made again: 40 of 50, at most 40 at once"
 
 
 def test_the_shipped_campaigns() -> None:
