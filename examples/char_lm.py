@@ -1,4 +1,4 @@
-"""A small character-level language model, trained with plain PyTorch DDP.
+"""A small character-level language model, trained with plain PyTorch: DDP, or FSDP2.
 
 This is an ordinary program. It does not import lmres and has no code for failures. It learns from the source code of
 Python's standard library, which every machine has.
@@ -14,6 +14,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
@@ -72,6 +73,7 @@ def main() -> None:
     parser.add_argument(
         "--step-s", type=float, default=0, help="shortest time of a step in seconds, to slow the training down"
     )
+    parser.add_argument("--fsdp", action="store_true", help="shard the model with FSDP2, instead of DDP")
     arguments = parser.parse_args()
 
     dist.init_process_group("gloo")
@@ -83,7 +85,13 @@ def main() -> None:
     loader = DataLoader(windows, batch_size=arguments.batch, sampler=sampler, drop_last=True)
     if len(loader) == 0:
         parser.error("--characters: too few to give every rank one batch")
-    model = DistributedDataParallel(CharModel(arguments.width))
+    model: nn.Module = CharModel(arguments.width)
+    if arguments.fsdp:
+        from torch.distributed.fsdp import fully_shard
+
+        fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+    else:
+        model = DistributedDataParallel(model)
     optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
 
     step = epoch = 0

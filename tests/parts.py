@@ -49,6 +49,8 @@ NEEDS = {
     "e2e/test_export.py::test_a_layout_of_a_framework_is_exported_whole_or_refused": "frameworks",
     "e2e/test_export.py::test_from_pretrained_loads_the_export_of_a_trainer": "frameworks",
     "e2e/test_frameworks.py": "frameworks",
+    "e2e/test_guides.py::test_a_framework": "frameworks",
+    "e2e/test_guides.py::test_slurm": "slurm",
     "e2e/test_hosts.py": "namespaces",
     "e2e/test_install.py": "install",
     "e2e/test_job_controller.py": "kubernetes",

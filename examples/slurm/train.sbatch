@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Trains on 4 of 5 nodes; the fifth is a standby, which takes over at once when a node is lost. README.md explains it.
+# The arguments of this script go to train.py.
 #
 #SBATCH --job-name=train --output=%x-%j.log --open-mode=append
 #SBATCH --nodes=5 --ntasks-per-node=1 --exclusive
@@ -27,7 +28,7 @@ agent() { # runs on every node
             --nproc-per-node="${SLURM_GPUS_ON_NODE:-1}" --max-restarts=10 \
             --rdzv-backend=lm_resiliency --rdzv-endpoint="$ENDPOINT" --rdzv-id="$SLURM_JOB_ID" \
             --rdzv-conf="store_type=$STORE,secret_file=$SECRET,lm_resiliency_worker_config=policy.yaml" \
-            train.py
+            train.py "$@"
         code=$?
         ((code > 128)) && [[ ! $ending ]] # it was killed: start it again, as a standby
     do sleep 5; done
@@ -68,7 +69,7 @@ mkdir -p "$ENDED"
 [[ -e $SECRET ]] || lmres secret "$SECRET" >/dev/null
 export STANDBYS FIRST SECRET STORE ENDPOINT ENDED
 export -f agent ended finish
-srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" bash -c agent &
+srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" bash -c 'agent "$@"' agent "$@" &
 step=$!
 trap 'warned=yes; kill -USR1 "$step"' USR1 # srun passes it on to the agents, which save the state and end
 while kill -0 "$step" 2>/dev/null; do wait "$step"; done

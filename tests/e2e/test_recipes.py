@@ -216,7 +216,7 @@ def test_three_jobs_with_a_time_limit_end_like_one(
     folder, (program, *options) = project(tmp_path / "project", "slurm"), command.split()
     shutil.copy(PROGRAMS / "state" / program, folder / "train.py")
     script = (folder / "train.sbatch").read_text().replace("torchrun --", f"{PYTHON} -m torch.distributed.run --")
-    (folder / "train.sbatch").write_text(script.replace("train.py\n", f"train.py {folder} {' '.join(options)}\n"))
+    (folder / "train.sbatch").write_text(script.replace('train.py "$@"', f"train.py {folder} {' '.join(options)}"))
     with (folder / "policy.yaml").open("a") as policy:
         policy.write(COLD)
     env |= {"STEP_S": "0.3", "FINAL_DIR": str(folder)}
