@@ -21,6 +21,30 @@ class ExitCode(IntEnum):
     NO_PROGRESS = 76
 
 
+AGENT_EXITS = {
+    ExitCode.SUCCEEDED: ("the training has reached its end (standbys too)", "nothing"),
+    ExitCode.TRAINING_FAILED: (
+        "training failed, or was ended by `lmres stop` or a signal, as with plain torchrun",
+        "read the last message of the agent",
+    ),
+    ExitCode.BAD_CONFIGURATION: (
+        "bad configuration, a version of torch that does not fit, or files under this id that the job cannot use",
+        "correct what the message names",
+    ),
+    ExitCode.QUARANTINED: (
+        "this node was quarantined, and the policy says `quarantined: exit`; or a worker cannot be killed",
+        "check the host; the run continues without it",
+    ),
+    ExitCode.INFRASTRUCTURE_LOST: (
+        "infrastructure is lost or about to end: the store, the network, the durable directory, a host that no other"
+        " replaced, in quorum mode rank 0 at the end; or `lmres` itself failed, also in a resume",
+        "start the same command again on all hosts (requeue the job)",
+    ),
+    ExitCode.NO_PROGRESS: ("no progress: the program itself fails", "correct the program first; do not requeue"),
+}
+"""What each code of an agent means, and what to do. ``lmres explain`` and the manual show it."""
+
+
 class LmresError(Exception):
     """Base class of every error that this package raises on purpose."""
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Repairs what can be repaired without a person: formatting and lint. tests/run.sh checks.
+# Repairs what can be repaired without a person: formatting, lint and the tables of docs/reference.
+# tests/run.sh checks.
 set -euo pipefail
 
 # shellcheck source=examples/setup_venv.sh
@@ -9,3 +10,4 @@ setup_venv dev
 
 "$VENV/bin/ruff" format .
 "$VENV/bin/ruff" check --fix .
+"$VENV/bin/python" -m tests.reference

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks and changes nothing: formatting, lint, types, import rules, then the tests. All of them run, also after one has
-# failed; the exit status is 0 only if all passed. Needs Python 3.10 or newer and pip.
+# Checks and changes nothing: formatting, lint, types, import rules, the site, then the tests. All of them run, also
+# after one has failed; the exit status is 0 only if all passed. Needs Python 3.10 or newer and pip.
 #
 #   bash tests/run.sh --quick                  the part quick: unit, golden and property tests, 100 seeds
 #   bash tests/run.sh                          the parts quick, contracts and guarantees
@@ -15,7 +15,7 @@
 # skipped and names the package; as root, .ci/run takes the same arguments and installs these first. Other training
 # frameworks get environments of their own inside the first one (tests/environments.py has those of the parts matrix and
 # current_frameworks). REPORTS names a folder that gets the results as JUnit files.
-# PYTHON and VENV: see examples/setup_venv.sh. tests/fix.sh repairs formatting and lint.
+# PYTHON and VENV: see examples/setup_venv.sh. tests/fix.sh repairs formatting, lint and generated tables.
 set -uo pipefail
 trap 'exit 130' INT
 
@@ -137,6 +137,7 @@ if [[ ${1:-} == --all ]]; then
 fi
 if has quick; then
     check_source
+    check "site" "$VENV/bin/mkdocs" build --strict --site-dir "$reports/site"
 fi
 if has guarantees || has frameworks || has modes || has corpus; then
     check "frameworks" install_on_top frameworks "$VENV"

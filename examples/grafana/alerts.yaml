@@ -1,4 +1,4 @@
-# Alerts for runs with lmres: what a person must do something about. The metrics are in docs/metrics.md.
+# Alerts for runs with lmres: what a person must do something about. The metrics are in docs/reference/metrics.md.
 #
 # page: wake a person, because the run stands or soon will. ticket: look at it in the morning.
 groups:

@@ -36,6 +36,7 @@ class Session:
 
     @property
     def generation(self) -> int:
+        """The number of the plan that has started this worker; 1 at first, and 0 without an agent."""
         return int(os.environ.get("LMRES_GENERATION", "0"))
 
     @property

@@ -16,6 +16,7 @@ from lmres.cli import (
     checkpoints,
     dashboard,
     drill,
+    explain,
     incidents,
     lighthouse,
     policy,
@@ -49,6 +50,7 @@ COMMANDS: Final[tuple[Command, ...]] = (
     simulate.COMMAND,
     lighthouse.COMMAND,
     policy.COMMAND,
+    explain.COMMAND,
     secret.COMMAND,
     version.COMMAND,
 )

@@ -96,7 +96,7 @@ class Workers(Section):
     )
     resume: Literal["auto", "exact", "framework", "hop", "env", "fast_forward", "none"] = setting(
         "auto",
-        "How a program gets back to its step; exact: or end the run; framework, hop and fast_forward mean auto.",
+        "How a program resumes; exact: or end the run; framework, hop and fast_forward mean auto.",
     )
 
 
@@ -225,7 +225,7 @@ class Recovery(Section):
         25.0, "Time from a signal to the end of the agent, state saved; less than the scheduler's grace period."
     )
     rehearse_at_step: Count | None = setting(
-        None, "Restart the workers once at this step, without a lost step, to prove the way back; null: never."
+        None, "Restart the workers once at this step, without a lost step, to prove the resume; null: never."
     )
 
 

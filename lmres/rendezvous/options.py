@@ -56,21 +56,56 @@ PATH_KEYS: Final = frozenset({*_ETCD_FILES, "secret_file"})
 """The keys about the store that are paths."""
 STORE_KEYS: Final = ETCD_KEYS | {"store_type", "secret_file"}
 POLL_KEY: Final = "lm_resiliency_poll_interval_ms"
-KEYS: Final = STORE_KEYS | {
-    "lm_resiliency_worker_config",
-    "policy",
-    "lm_resiliency_restart_context_path",
-    "state_dir",
-    "node_id",
-    "failure_domain",
-    "is_host",
-    "ports",
-    "timeout",
-    "read_timeout",
-    "join_timeout",
-    "lm_resiliency_join_timeout_ms",
-    "lm_resiliency_heartbeat_timeout_ms",
-    POLL_KEY,
+KEYS: Final = {
+    "lm_resiliency_worker_config": "path of the policy file",
+    "policy": "the same as `lm_resiliency_worker_config`",
+    "node_id": "name of this node; give each agent its own if several run on one host",
+    "failure_domain": "what fails together, such as a rack (by default the node); copies go to different ones",
+    "state_dir": "folder for events, logs and sockets; by default under `$XDG_RUNTIME_DIR` or the temporary folder",
+    "secret_file": "a secret that all agents share (mode 0600; on a read-only mount, the group may read it too)",
+    "ports": "a range such as `29400-29440` for this agent, its vault and its store of rank 0; by default any",
+    "store_type": "`tcp` (default), or `etcd` if any host may be lost; `file` is `tcp` for agents on one host, with a"
+    " path as the endpoint",
+    "is_host": "whether this agent hosts the store; by default the one that can bind the endpoint's port does. With"
+    " etcd, only `false` has an effect: this host runs no member",
+    "timeout": "how long an agent waits for the store to start (torchrun sets 900 s)",
+    "read_timeout": "how long a running agent may be without the store (60 s)",
+    "join_timeout": "how long an agent waits for enough nodes, or for a standby (600 s)",
+    "etcd_binary": "path of etcd, if the agents must start it and it is not in `PATH`",
+    "etcd_prefix": f"below which the run's keys are in etcd (`{DEFAULT_PREFIX}`)",
+    "etcd_ca_cert": "file with the certificate of the authority of an etcd cluster that exists",
+    "etcd_cert": "file with the client's certificate for it; needs `etcd_key`",
+    "etcd_key": "file with the client's private key",
+    "etcd_user": "the user for it; needs `etcd_password_file`",
+    "etcd_password_file": "file with that user's password",
+    "lm_resiliency_restart_context_path": "where the agent writes the plan as JSON; a missing folder is created",
+    "lm_resiliency_join_timeout_ms": "`join_timeout` in milliseconds",
+    "lm_resiliency_heartbeat_timeout_ms": "overrides the policy's `heartbeat.timeout_s`, so all agents need the same;"
+    " the interval is lowered to a third of it if necessary",
+    POLL_KEY: "has no effect, and the agent says so",
+}
+"""The keys of ``--rdzv-conf``. ``lmres explain`` and the manual show this table and the next two."""
+VARIABLES: Final = {
+    "LMRES_ATTACH": "below a wrapper script: `0` if this process does not train, `1` if it does; not for its children",
+    "LMRES_LEAVE_CODE": "exit code (1 to 255) instead of 1 for an agent that leaves a run which another agent can"
+    " continue: after a signal, or when only its own restarts are used up",
+    "LMRES_SET_ASIDE_IN": "where `lmres-set-aside/` is made; by default in the agent's working directory",
+    "LMRES_STORE_ENDS_WITH_AGENT": "`1` if the store's process cannot outlive its agent, as in a systemd unit or a pod"
+    " with `shareProcessNamespace`; `0` if it can. By default the agent finds out",
+    "LMRES_QUORUM_ENDPOINT": "`HOST:PORT` of the store for `lmres.quorum` without agents; before `TORCHFT_LIGHTHOUSE`",
+    "LMRES_QUORUM_CONF": "keys of `--rdzv-conf` for that store: for etcd or a secret",
+    "LMRES_QUORUM_LOCAL_ADDR": "takes the place of `--local-addr` there",
+    "LM_RESILIENCY_MACHINE_ID_PATH": "the file from which the default `node_id` is made",
+}
+WORKER_VARIABLES: Final = {
+    "LMRES_RUN_ID": "the run",
+    "LMRES_NODE_ID": "this node",
+    "LMRES_SLOT": "its place in the run",
+    "LMRES_GENERATION": "the number of the plan; 1 at first",
+    "LMRES_RESUME_STEP": "the step from which the run resumes; 0 at first",
+    "LMRES_STATE_DIR": "the agent's folder for events and logs",
+    "LMRES_RESTART_CONTEXT": "a JSON file with the plan",
+    "PYTHONHASHSEED": "with a policy file a fixed value, unless you set it, so that sets keep their order",
 }
 
 _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
@@ -320,7 +355,7 @@ class _OptionReader:
             raise ConfigError("\n".join(["bad launch options of the lm_resiliency backend:", *lines, *tail]))
 
     def refuse_unknown(self) -> None:
-        for key in sorted(self.config.keys() - KEYS, key=str):
+        for key in sorted(self.config.keys() - KEYS.keys(), key=str):
             name = key if isinstance(key, str) and key.isprintable() and len(key) <= 64 else shown(key)
             self.problems.append(
                 f"{name}: unknown key with value {shown(self.config[key])} in --rdzv-conf; "

@@ -1,14 +1,6 @@
 """Measure how long each phase of a recovery took on this node, for the event ``recovery_completed``.
 
-The phases follow each other, and each ends with an event:
-
-- detect: the agent notices the failure
-- decide: the plan is committed
-- stop: the old workers have ended
-- rendezvous: the new group is formed
-- start: the new workers have started, imported their modules and set the program up
-- restore: the loops seek their step and the state is restored (None if there was none to restore)
-- first_step: the workers complete their first optimizer step
+The phases follow each other, and each ends with an event (``PHASE_ENDS``).
 
 A phase that this node can not see is None, for example without the bootstrap in the workers. If the first step is not
 seen, the total ends with the start of the workers.
@@ -21,7 +13,29 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-PHASES = ("detect_s", "decide_s", "stop_s", "rendezvous_s", "start_s", "restore_s", "first_step_s", "total_s")
+PHASE_ENDS = {
+    "detect_s": "the failure is noticed",
+    "decide_s": "the plan is committed",
+    "stop_s": "the old workers have ended",
+    "rendezvous_s": "the new group is formed",
+    "start_s": "the new workers have started, imported their modules and reached their first forward",
+    "restore_s": "the loops have sought their step and the state is restored. The first moments, or without"
+    " `detection.enabled` all of the seeking, count as `start_s`",
+    "first_step_s": "the workers have completed their first optimizer step",
+    "total_s": "that step, counted from the failure",
+}
+PHASES = tuple(PHASE_ENDS)
+PART_PLACES = {
+    "imports": "the start of Python, or an import",
+    "process_group": "`init_process_group` or `new_group`",
+    "model": "torch's code that builds, initializes and shards modules and optimizers",
+    "own_checkpoint": "`torch.load`, `torch.distributed.checkpoint`, safetensors, or a `load_state_dict`",
+    "data": "a loader of torch or torchdata, or a data set of Hugging Face or Megatron",
+    "compilation": "`torch.compile`, Triton, or the build of an extension",
+    "restore": "the wait for the state, and the resume",
+    "computing": "a forward, a backward or an optimizer step",
+    "other": "anything else, such as the program's own code",
+}
 START_PARTS = {
     "imports": "keep workers.warm on; the agent's log says why a start was cold, and which packages are left out",
     "process_group": "create fewer groups, and check that the hosts' names resolve quickly",

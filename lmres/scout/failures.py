@@ -1,7 +1,7 @@
 """The classes of failures, and how each is treated.
 
 A new class needs its name, its row, and a detector in ``rendezvous/agent/detectors`` that reports it.
-The type check names a row or a field that is missing, and ``tests/unit/test_docs.py`` a page that lacks it.
+The type check names a row or a field that is missing.
 """
 
 from __future__ import annotations

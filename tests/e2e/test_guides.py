@@ -19,6 +19,7 @@ import pytest
 from safetensors import safe_open
 
 from lmres.drill.cluster import free_port
+from lmres.rendezvous.event_table import COMMON_FIELDS, EVENTS
 from tests.e2e.cluster import wait_until
 from tests.e2e.slurm import CONTROLLER, slurm
 from tests.e2e.test_frameworks import PYTHON
@@ -98,6 +99,10 @@ def reading(
             reader = Reader(guide, home, shell, changes)
             yield reader
             assert reader.blocks == []
+            for name, declared in EVENTS.items():
+                assert {key for event in reader.events(name) for key in event} <= {*COMMON_FIELDS, *declared.fields}, (
+                    name
+                )
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(shell.pid, signal.SIGKILL)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -16,8 +15,10 @@ from lmres.drill.campaign import Campaign
 from lmres.policy.schema import parse_policy
 from lmres.policy.strict_yaml import read_section
 from lmres.rendezvous.options import parse_options, split_conf
-from lmres.scout.failures import CLASSES
+from tests import reference
 
+MOST_WORDS = 25_000
+MOST_README_LINES = 150
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(
     path
@@ -90,47 +91,11 @@ def test_policies_are_valid(page: Path) -> None:
                 parse_policy(text, source=name(page))
 
 
-def texts(node: ast.expr, function: ast.AST) -> set[str]:
-    """Return the texts that an expression may be: a literal, a choice of literals, or a variable set to one."""
-    if isinstance(node, ast.Constant):
-        return {node.value}
-    if isinstance(node, ast.IfExp):
-        return texts(node.body, function) | texts(node.orelse, function)
-    assigned = (n for n in ast.walk(function) if isinstance(n, ast.Assign))
-    return {t for n in assigned if ast.unparse(n.targets[0]) == ast.unparse(node) for t in texts(n.value, function)}
+def count_words(pages: Iterable[Path]) -> int:
+    """Count as ``wc -w`` does, without the generated tables."""
+    return sum(len(reference.GENERATED.sub("", page.read_text(encoding="utf-8")).split()) for page in pages)
 
 
-def emitted() -> dict[str, set[str]]:
-    """Return the events that agents write, each with the fields that the code names at the call."""
-    found: dict[str, set[str]] = {}
-    for path in (path for package in ("rendezvous", "quorum") for path in (ROOT / "lmres" / package).rglob("*.py")):
-        functions = (n for n in ast.walk(ast.parse(path.read_text(encoding="utf-8"))) if isinstance(n, ast.FunctionDef))
-        for function, call in ((f, n) for f in functions for n in ast.walk(f) if isinstance(n, ast.Call)):
-            named = {keyword.arg: keyword.value for keyword in call.keywords if keyword.arg}
-            if re.search(r"\b_?emit$", ast.unparse(call.func)) and call.args:
-                event, fields = call.args[0], set(named)
-            elif "event" in named:
-                keys = getattr(named.get("fields"), "keys", [])
-                event, fields = named["event"], {key.value for key in keys if isinstance(key, ast.Constant)}
-            else:
-                continue
-            for text in texts(event, function):
-                found.setdefault(text, set()).update(fields - {"generation"})
-    return found
-
-
-def test_the_page_of_events_has_every_event_and_no_other() -> None:
-    page = (ROOT / "docs" / "events.md").read_text(encoding="utf-8")
-    tables = "".join(re.findall(r"^\| event \|.*?\n\n", page, re.MULTILINE | re.DOTALL))
-    rows = dict(re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", tables, re.MULTILINE))
-    events = emitted()
-    assert set(rows) == set(events)
-    for event, fields in events.items():
-        described = page if "(#" in rows[event] else rows[event]  # its fields have a table of their own
-        assert fields <= set(re.findall(r"`(\w+)`", described)), event
-
-
-@pytest.mark.parametrize("page", ["events.md", "metrics.md"])
-def test_each_failure_class_is_named(page: str) -> None:
-    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
-    assert [kind for kind in CLASSES if f"`{kind}`" not in text] == []
+def test_the_manual_is_short() -> None:
+    assert count_words((ROOT / "docs").rglob("*.md")) <= MOST_WORDS, "make room for new text: each fact stands once"
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= MOST_README_LINES

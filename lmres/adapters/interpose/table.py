@@ -1,6 +1,6 @@
 """Each object that lmres replaces in a worker: what for, why no hook serves, and when.
 
-``lmres doctor --patches`` and ``docs/patches.md`` show this table. A name is relative to the one before it if it
+``lmres doctor --patches`` and the manual show this table. A name is relative to the one before it if it
 begins with a dot.
 """
 

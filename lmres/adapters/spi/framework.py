@@ -15,24 +15,20 @@ a collective.
 imported from where your program imports, and asked before the built-in ones. ``examples/own_adapter`` has one for a
 small trainer. Most adapters only patch some functions, with these means:
 
-================================================ =====================================================================
-``self.after_import(engine, "module", patch)``   call ``patch(module)`` before the program can use the module. Import
-                                                 the framework only in this way: the program may not have done so yet,
-                                                 or may be about to
-``self.keep(engine, "name", object)``            capture and restore what lmres does not find itself, such as memory
-                                                 of a library in C. ``object`` has ``state_dict`` and
-                                                 ``load_state_dict``. Call it before the first training forward, with
-                                                 the same names in every run
-``engine.phase``                                 ``"setup"``, ``"seek"`` on the way back to the step, or ``"live"``
-``engine.outside()``                             whether the program makes this call, and not lmres or torch
-``with engine.ours:``                            run code of the framework whose forwards and steps do not count
-``engine.learned["key"]``                        a plain value from outside, such as a free name for a folder. It is
-                                                 there again after a restart, before the program begins
-``engine.is_lost(path)``                         whether a file was written in steps that are repeated now
-``with any_source():``                           mark broadcasts of tensors that are the same on every rank, so that
-                                                 quorum mode continues without the source (``adapters.any_source``)
-``engine.refuse("reason")``                      end protection, because something cannot be restored
-================================================ =====================================================================
+- ``self.after_import(engine, "module", patch)``: call ``patch(module)`` before the program can use the module. Import
+  the framework only in this way: the program may not have done so yet, or may be about to.
+- ``self.keep(engine, "name", object)``: capture and restore what lmres does not find itself, such as memory of a
+  library in C. ``object`` has ``state_dict`` and ``load_state_dict``. Call it before the first training forward, with
+  the same names in every run.
+- ``engine.phase``: ``"setup"``, ``"seek"`` while the worker resumes, or ``"live"``.
+- ``engine.outside()``: whether the program makes this call, and not lmres or torch.
+- ``with engine.ours:`` runs code of the framework whose forwards and steps do not count.
+- ``engine.learned["key"]``: a plain value from outside, such as a free name for a folder. It is there again after a
+  restart, before the program begins.
+- ``engine.is_lost(path)``: whether a file was written in steps that are repeated now.
+- ``with any_source():`` marks broadcasts of tensors that are the same on every rank, so that quorum mode continues
+  without the source (``adapters.any_source``).
+- ``engine.refuse("reason")``: end protection, because something cannot be restored.
 
 If a patch of your adapter fails, no state is captured or restored, and the program trains on. Give ``after_import`` a
 lower ``cost`` if less is lost without the patch (``spi.fit``).

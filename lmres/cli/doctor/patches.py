@@ -1,4 +1,4 @@
-"""Show the table of patches: as text for ``lmres doctor --patches``, and as the rows of ``docs/patches.md``."""
+"""Show the table of patches: as text for ``lmres doctor --patches``, and as the rows of the manual."""
 
 from __future__ import annotations
 

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 
 from lmres.adapters.interpose import patches, table
-from lmres.cli.doctor.patches import as_markdown
 from lmres.cli.main import main
 
 ROOT = Path(__file__).parents[3]
@@ -79,8 +78,7 @@ def test_a_patch_needs_its_row_and_leaves_the_programs_own_in_place():
     assert owner.showwarning == "the program's"
 
 
-def test_the_manual_and_the_doctor_show_the_table(capsys):
-    assert (ROOT / "docs" / "patches.md").read_text(encoding="utf-8").endswith(as_markdown())
+def test_the_doctor_shows_the_table(capsys):
     assert main(["doctor", "--patches"]) == 0
     assert {target for row in table.TABLE for target in row.targets} <= set(capsys.readouterr().out.splitlines())
 

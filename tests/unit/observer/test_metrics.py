@@ -6,13 +6,12 @@ from typing import Any
 
 import pytest
 
-from lmres.observer.metrics import CLASSES, METRICS, Figures, Metric
+from lmres.observer.metrics import METRICS, Figures
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.rendezvous.protocol.records import Lease, VaultSummary
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs" / "metrics.md"
 PLAN = Plan(
     plan_id="p",
     generation=2,
@@ -93,21 +92,9 @@ def test_standbys_spend_no_time_in_training() -> None:
     assert "lmres_step" not in figures.values(1_000)
 
 
-def row_of(metric: Metric) -> str:
-    """Return the row of a metric. The failure classes stand below the table, once for all."""
-    values = {name: "" if each == CLASSES else f": {', '.join(each)}" for name, each in metric.labels.items()}
-    labels = "; ".join(f"`{name}`{text}" for name, text in values.items())
-    return f"| `{metric.name}` | {metric.help} | {labels} |".replace("|  |", "| |")
-
-
-def test_the_page_lists_the_metrics() -> None:
-    text = PAGE.read_text(encoding="utf-8")
-    rows = [line for line in text.splitlines() if line.startswith("| `lmres_")]
-    assert rows == [row_of(metric) for metric in METRICS]
-    assert ", ".join(f"`{name}`" for name in CLASSES) in " ".join(text.split())
-
-
-@pytest.mark.parametrize("path", ["docs/metrics.md", "examples/grafana/lmres.json", "examples/grafana/alerts.yaml"])
+@pytest.mark.parametrize(
+    "path", ["docs/reference/metrics.md", "examples/grafana/lmres.json", "examples/grafana/alerts.yaml"]
+)
 def test_queries_use_metrics_that_exist(path: str) -> None:
     used = set(re.findall(r"\blmres_\w+", (ROOT / path).read_text(encoding="utf-8")))
     assert used and used <= {metric.name for metric in METRICS}

@@ -1,0 +1,87 @@
+# The manual as a site: mkdocs serve, or mkdocs build. It loads nothing from other hosts.
+site_name: lmres
+strict: true
+use_directory_urls: false
+exclude_docs: |
+  *.py
+  __pycache__/
+hooks: [docs/source_pages.py]
+validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
+not_in_nav: /source/
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.sections, navigation.footer, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+extra_css: [site.css]
+
+markdown_extensions:
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # the anchors of git hosts
+
+plugins:
+  - search:
+      separator: '[\s\-.,:;=()]+'  # a part of a dotted name is found, too
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            allow_inspection: false  # read the source, and import nothing
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            filters: ["!^_"]
+            docstring_section_style: list
+
+nav:
+  - README.md
+  - Guides:
+      - guides/loop.md
+      - guides/transformers.md
+      - guides/lightning.md
+      - guides/torchtitan.md
+      - guides/slurm.md
+  - Concepts:
+      - state.md
+      - resume.md
+      - failures.md
+      - detection.md
+      - ending.md
+      - resizing.md
+      - quorum.md
+  - Operation:
+      - launch.md
+      - doctor.md
+      - frameworks.md
+      - watching.md
+      - alerts.md
+      - checkpoints.md
+      - buckets.md
+      - drill.md
+      - sizing.md
+      - migrating.md
+      - torchft.md
+  - Reference:
+      - reference/policy.md
+      - reference/options.md
+      - reference/cli.md
+      - reference/exit-codes.md
+      - reference/events.md
+      - reference/metrics.md
+      - reference/patches.md
+      - reference/api.md
+  - Limits:
+      - limits.md
+      - numbers.md
+      - guarantees.md

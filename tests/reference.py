@@ -1,0 +1,163 @@
+"""Make the tables of ``docs/reference`` from the declarations in the code: ``python -m tests.reference``.
+
+A page has some text of its own. What stands between ``<!-- generated: NAME -->`` and ``<!-- end -->`` is replaced.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import fields
+from pathlib import Path
+from typing import Literal, get_args, get_origin, get_type_hints
+
+from lmres.cli.doctor.patches import as_markdown
+from lmres.cli.main import build_parser
+from lmres.cli.run_selection import add_run_options
+from lmres.errors import AGENT_EXITS
+from lmres.observer.metrics import METRICS
+from lmres.policy.schema import Policy
+from lmres.policy.strict_yaml import Section
+from lmres.rendezvous import event_table, options, phases
+
+PAGES = sorted((Path(__file__).parents[1] / "docs" / "reference").glob("*.md"))
+GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+OWN_TABLES = {"fault_detected": "a-fault", "plan_committed": "a-plan", "recovery_completed": "phases"}
+
+
+def table(head: str, rows: Iterable[Sequence[str]]) -> str:
+    titles = head.split(", ")
+    lines = (" | ".join(cell.replace("|", "\\|") for cell in row) for row in (titles, ["---"] * len(titles), *rows))
+    return "".join(f"| {line} |\n" for line in lines)
+
+
+def meanings(head: str, texts: Mapping[str, str]) -> str:
+    return table(f"{head}, meaning", ((f"`{name}`", text) for name, text in texts.items()))
+
+
+def shown(value: object) -> str:
+    if isinstance(value, tuple):
+        return ", ".join(map(shown, value))
+    text = "null" if value is None else f"{value:g}" if isinstance(value, float) else str(value)
+    return f"`{text.lower() if isinstance(value, bool) else text}`"
+
+
+def settings(section: Section, prefix: str = "") -> Iterator[tuple[str, str, str]]:
+    hints = get_type_hints(type(section))
+    for declared in fields(section):
+        name, value, hint = f"{prefix}{declared.name}", getattr(section, declared.name), hints[declared.name]
+        if not isinstance(value, Section):
+            others = [shown(v) for v in get_args(hint) if v != value] if get_origin(hint) is Literal else []
+            default = shown(value) + (f"; or {', '.join(others)}" if others else "")
+            yield f"`{name}`", default, declared.metadata["description"]
+        elif prefix:
+            yield from settings(value, f"{name}.")
+
+
+def policy() -> str:
+    head = "field, default, meaning"
+    parts = [f"## Top level\n\n{table(head, settings(Policy()))}"]
+    for declared in fields(Policy):
+        if isinstance(section := declared.default, Section):
+            parts.append(
+                f"## {declared.name}\n\n{section.__doc__}\n\n{table(head, settings(section, f'{declared.name}.'))}"
+            )
+    return "\n".join(parts)
+
+
+def events(group: Mapping[str, event_table.Event]) -> str:
+    def named(name: str) -> str:
+        if name in OWN_TABLES:
+            return f"[below](#{OWN_TABLES[name]})"
+        return ", ".join(f"`{field}` ({text})" if text else f"`{field}`" for field, text in group[name].fields.items())
+
+    return table("event, when, fields", ((f"`{name}`", event.when, named(name)) for name, event in group.items()))
+
+
+def metrics() -> str:
+    def labels(given: Mapping[str, Sequence[str]]) -> str:
+        return "; ".join(f"`{name}`: {', '.join(values)}" for name, values in given.items())
+
+    return table("metric, meaning, labels", ((f"`{m.name}`", m.help, labels(m.labels)) for m in METRICS))
+
+
+def commands(parser: argparse.ArgumentParser) -> Iterator[tuple[argparse.ArgumentParser, str]]:
+    """Yield the parser of each command below this one, with its help."""
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for choice in action._choices_actions:
+                yield action.choices[choice.dest], choice.help
+                yield from commands(action.choices[choice.dest])
+
+
+def arguments(parser: argparse.ArgumentParser, without: Iterable[str] = ()) -> str:
+    formatter, rows = argparse.HelpFormatter(parser.prog), []
+    for action in parser._actions:
+        if action.dest in ("help", *without) or isinstance(action, argparse._SubParsersAction):
+            continue
+        value = action.metavar or ("{" + ",".join(action.choices) + "}" if action.choices else action.dest.upper())
+        value = {0: "", "?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}.get(action.nargs, value)
+        name = f"{', '.join(action.option_strings)} {value}".strip()
+        rows.append((f"`{name}`", formatter._expand_help(action) if action.help else ""))
+    return table("argument, meaning", rows) if rows else ""
+
+
+def selection() -> argparse.ArgumentParser:
+    add_run_options(parser := argparse.ArgumentParser())
+    return parser
+
+
+def cli() -> str:
+    parts, selecting = [], [action.dest for action in selection()._actions]
+    for parser, text in commands(build_parser()):
+        takes = " Takes the options that [select a run](#select-a-run)." * (
+            "--rdzv-id" in parser._option_string_actions
+        )
+        title = f"{'#' * len(parser.prog.split())} {parser.prog}"
+        parts.append(f"{title}\n\n{text[0].upper()}{text[1:]}.{takes}\n\n{arguments(parser, ('json', *selecting))}")
+    return "\n\n".join(part.rstrip() for part in parts) + "\n"
+
+
+def exits_of_commands() -> Iterator[tuple[str, str]]:
+    for parser, text in commands(build_parser()):
+        helps = {parser.prog: text} | {
+            f"{parser.prog} {a.option_strings[0]}": a.help for a in parser._actions if a.option_strings
+        }
+        for name, help_text in helps.items():
+            if re.search(r"exit \d", help_text or ""):
+                yield f"`{name}`", help_text
+
+
+TABLES: dict[str, Callable[[], str]] = {
+    "policy": policy,
+    "keys": lambda: meanings("key", options.KEYS),
+    "variables": lambda: meanings("variable", options.VARIABLES),
+    "variables of a worker": lambda: meanings("variable", options.WORKER_VARIABLES),
+    "selection": lambda: arguments(selection()),
+    "commands": cli,
+    "common fields": lambda: meanings("field", event_table.COMMON_FIELDS),
+    "events of agents": lambda: events(event_table.OF_AGENTS),
+    "events of recoveries": lambda: events(event_table.OF_RECOVERIES),
+    "events of the state": lambda: events(event_table.OF_STATE),
+    **{name: lambda name=name: meanings("field", event_table.EVENTS[name].fields) for name in OWN_TABLES},
+    "parts": lambda: table(
+        "part, the worker is in, to shorten it",
+        ((f"`{name}`", phases.PART_PLACES[name], advice) for name, advice in phases.START_PARTS.items()),
+    ),
+    "metrics": metrics,
+    "patches": as_markdown,
+    "exits of agents": lambda: table(
+        "code, meaning, what to do", ((str(int(code)), *texts) for code, texts in AGENT_EXITS.items())
+    ),
+    "exits of commands": lambda: table("command, what it does", exits_of_commands()),
+}
+
+
+def renewed(text: str) -> str:
+    return GENERATED.sub(lambda found: f"{found[1]}\n{TABLES[found[2]]()}\n{found[3]}", text)
+
+
+if __name__ == "__main__":
+    for page in PAGES:
+        page.write_text(renewed(page.read_text(encoding="utf-8")), encoding="utf-8")
