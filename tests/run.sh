@@ -137,7 +137,7 @@ if [[ ${1:-} == --all ]]; then
 fi
 if has quick; then
     check_source
-    check "site" "$VENV/bin/mkdocs" build --strict --site-dir "$reports/site"
+    NO_MKDOCS_2_WARNING=1 check "site" "$VENV/bin/mkdocs" build --strict --site-dir "$reports/site"
 fi
 if has guarantees || has frameworks || has modes || has corpus; then
     check "frameworks" install_on_top frameworks "$VENV"
