@@ -77,7 +77,7 @@ _PLAN = {
     " `starts`, and as `from_generation` its last plan. If there is only one, these are fields of the event too",
 }
 _RECOVERY = {
-    "cause": "the class of the failure",
+    "cause": "one line for people",
     "level": f"{_one_of(*LEVELS)}; empty if no step can be seen: at once without a policy, else after 120 s",
     "exact": "whether the resume was exact",
     "reason": "why it was not",

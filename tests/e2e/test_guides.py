@@ -97,6 +97,7 @@ def reading(
     ) as shell:
         try:
             reader = Reader(guide, home, shell, changes)
+            reader.type("trap 'kill 0' EXIT")  # the runs have no end, and pytest may be killed
             yield reader
             assert reader.blocks == []
             for name, declared in EVENTS.items():
@@ -120,16 +121,16 @@ def follow(guide: str, home: Path, python: Path, changes: Mapping[str, str]) -> 
 
         reader.paste()
         (recovery,) = reader.wait_for("recovery_completed")
-        assert (recovery["cause"], recovery["level"]) == ("process_crash", "exact"), recovery
-        resumed = reader.events("plan_committed")[-1]["recovery_step"]
-        assert resumed >= safe
+        plan = reader.events("plan_committed")[-1]
+        assert (plan["failure_class"], recovery["level"]) == ("process_crash", "exact"), recovery
+        assert plan["recovery_step"] >= safe
         assert "exact" in reader.paste()
         assert reader.events("resume_degraded") == []
 
         reader.paste()
         assert reader.type("wait $! || echo $?") == "1\n", "the exit code of torchrun after lmres stop"
         (kept,) = reader.ask("checkpoints verify checkpoints")["steps"]
-        assert kept["step"] > resumed
+        assert kept["step"] > plan["recovery_step"]
         return reader.exported()
 
 
@@ -158,8 +159,9 @@ def test_slurm(tmp_path: Path) -> None:
 
             reader.paste()
             recoveries = reader.wait_for("recovery_completed", 4)[2:]
-            assert [(each["cause"], each["level"]) for each in recoveries] == [("node_lost", "exact")] * 2
-            assert reader.events("plan_committed")[-1]["action"] == "replace"
+            assert [each["level"] for each in recoveries] == ["exact"] * 2
+            plan = reader.events("plan_committed")[-1]
+            assert (plan["failure_class"], plan["action"]) == ("node_lost", "replace")
             assert "exact" in reader.paste()
 
             before = len(reader.events("training_resumed"))
