@@ -6,6 +6,7 @@
 Everything runs on one host with at least two cores, with gloo and one worker per agent. ``--rival`` gives the Python
 interpreter that has a product installed: ``ft_launcher`` (nvidia-resiliency-ext), ``lm-resiliency`` or ``torchft``.
 ``c10d`` and ``lmres`` use this interpreter by default. If a product is missing or does not start, the table says why.
+torchft's nightly of 2026-10-26 needs OpenTelemetry 1.39; it does not import with 1.46.
 
 The faults happen during training (``benchmarks/products.py`` says how each product is started):
 
