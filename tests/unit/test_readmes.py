@@ -16,7 +16,7 @@ from tests.unit.test_docs import PAGES, ROOT, name
 GUIDE = ROOT / "lmres" / "README.md"
 MOST_FUNCTIONS = 8
 FOLDERS = ("benchmarks", "docs", "examples", "lmres", "tests")
-FILE = re.compile(r"[\w./-]+\.(py|md|sh|yaml|toml|json|jsonl|txt|csv|pt|sbatch)|\w[\w.-]*/[\w./-]*")
+FILE = re.compile(r"[\w./-]+\.(py|md|sh|yaml|yml|toml|json|jsonl|txt|csv|pt|sbatch)|\w[\w.-]*/[\w./-]*")
 DOTTED = re.compile(r"[A-Za-z_]\w*(\.\w+)+")
 PATCHED = {target.rpartition(".")[0] for row in TABLE for target in row.targets}
 """Frameworks among these need not be installed."""
@@ -67,7 +67,7 @@ def quoted(page: Path) -> set[str]:
 
 def is_file(text: str, page: Path) -> bool:
     """A path begins at the root, at ``lmres`` or below the page's folder. The manual may give the end of any path."""
-    folder = ROOT if page.parent in (ROOT, ROOT / "docs") else page.parent
+    folder = ROOT if page.parent == ROOT or page.is_relative_to(ROOT / "docs") else page.parent
     if (ROOT / text).exists() or (ROOT / "lmres" / text).exists():
         return True
     return any(path.is_relative_to(folder) and str(path).endswith(f"/{text.rstrip('/')}") for path in tree())
