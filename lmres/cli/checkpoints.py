@@ -7,7 +7,7 @@ import os
 import signal
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from lmres.export.running_job import RunningJob
 from lmres.export.steps import Checkpoints, KeptStep, choose, defaults, first_few, select
 from lmres.export.target import Target
 from lmres.export.verify import verify
+from lmres.gemini.files.damage import REMEDIES, explain
 from lmres.policy.paths import local_path
 
 DAMAGED = 1
@@ -115,13 +116,23 @@ def _list(
     arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
 ) -> int:
     first = defaults(steps)
-    steps = select(steps, where=checkpoints.where, run_id=None, number=arguments.step)
+    every, steps = steps, select(steps, where=checkpoints.where, run_id=None, number=arguments.step)
     facts = [{**_facts(step), "default": any(step is each for each in first)} for step in steps]
     rows = [[*_cells(each), size_text(each["bytes"]), ", ".join(_remarks(each))] for each in facts]
     lines = table([["run", "step", "generation", "ranks", "size", "state"], *rows], width=columns(), shrink=(5,))
+    lines += [clean(explain(step.damaged, _instead(every, step.run_id, "complete"))) for step in steps if step.damaged]
     text = "\n".join(lines) if steps else f"{clean(checkpoints.where)} has no steps"
     output.emit({"where": checkpoints.where, "steps": facts}, text)
     return 0
+
+
+def _instead(steps: Sequence[KeptStep], run_id: str, good: str) -> str:
+    """Return which step of this run is left for a new job. ``good``: the word for a step that serves."""
+    own = [step for step in steps if step.run_id == run_id]
+    if any(damage.kind in ("newer", "forbidden") for step in own for damage in step.damaged):
+        return "A new job does not start"
+    first = defaults(own)
+    return f"The newest {good} step is {first[0].key.step}" if first else f"No step is {good}"
 
 
 def _facts(step: KeptStep) -> dict[str, Any]:
@@ -169,15 +180,22 @@ def _remarks(facts: dict[str, Any]) -> list[str]:
 # -- verify
 
 
-def _verify(_: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]) -> int:
+def _verify(
+    arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
+) -> int:
     found = [(step, verify(checkpoints, step)) for step in steps]
     if any(damaged for _, damaged in found):  # a job that runs removes its old steps
         still = {(step.run_id, step.key) for step in checkpoints.steps()}
         found = [(step, damaged) for step, damaged in found if not damaged or (step.run_id, step.key) in still]
     lines = []
+    checked = [replace(step, damaged=tuple(damaged), copies=() if damaged else step.copies) for step, damaged in found]
     for step, damaged in found:
         state = "DAMAGED" if damaged else "intact" if step.is_complete else f"incomplete: {step.lack}"
-        lines += [f"run {step.run_id}, {step.key}: {state}", *(f"  {each.file} {each.problem}" for each in damaged)]
+        lines += [f"run {step.run_id}, {step.key}: {state}", *(f"  {each}" for each in damaged)]
+        if damaged or (step.folder and not step.is_complete):
+            is_all = arguments.step is None
+            instead = _instead(checked, step.run_id, "intact") if is_all else "Without --step, all steps are verified"
+            lines.append(f"  {instead}. {damaged[0].remedy if damaged else REMEDIES['missing']}")
     has_complete = any(step.is_complete for step, _ in found)
     is_good = has_complete and not any(damaged for _, damaged in found)
     lines += [] if has_complete else [f"{checkpoints.where} has no complete step"]
@@ -207,7 +225,8 @@ def _export(
             done = export(source, target, wanted)
     except StateError as error:
         hint = "Nothing is exported; 'lmres checkpoints verify' shows which steps are intact, and --step takes one"
-        raise StateError(f"{error}. {hint}") from error
+        damaged = verify(checkpoints, step) if step.folder else []
+        raise StateError(explain(damaged, hint) if damaged else f"{error}. {hint}") from error
     finally:
         signal.signal(signal.SIGTERM, before)
     notes += done.notes

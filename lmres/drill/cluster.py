@@ -212,7 +212,7 @@ class Node:
         """Return the store's process if this agent has started one. Its log names it."""
         for line in self.log_lines():
             if "hosts the store at" in line:
-                return int(line.rsplit("pid ", 1)[1].rstrip(")"))
+                return int(line.rsplit("(pid ", 1)[1].partition(")")[0])
         return None
 
     def kill(self) -> None:

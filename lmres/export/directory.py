@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from lmres.errors import ConfigError, DurableError, RecordError
-from lmres.export.steps import Damage, KeptStep
+from lmres.export.steps import KeptStep
 from lmres.gemini.files import layout
+from lmres.gemini.files.damage import Damage
 from lmres.gemini.files.place import Place, place_of
 from lmres.gemini.files.storage import Storage, storage_of
 from lmres.gemini.protocol.inventory import Copy, Key
@@ -110,28 +111,33 @@ def _read_step(storage: Storage[Any], folder: Place) -> KeptStep | None:
     run_id, key = "", layout.key_of(folder)
     copies: list[Copy] = []
     damaged: list[Damage] = []
+    read: list[tuple[Place, str, Copy]] = []
     for path in manifests:
         try:
-            its_run, copy = layout.open_manifest(storage, path)
+            read.append((path, *layout.open_manifest(storage, path)))
         except FileNotFoundError:
             continue
         except (RecordError, PermissionError) as error:
             if path.name not in drafted:  # else its writer has not finished
-                damaged.append(Damage(file=str(path), problem=f"cannot be read: {error}"))
-            continue
+                damaged.append(Damage.of(path, error))
+    # If manifests disagree, the run after which the parent folder is named is right.
+    for path, its_run, copy in sorted(
+        read, key=lambda each: layout.run_folder("/", each[1]).name != folder.parent.name
+    ):
         run_id, key = run_id or its_run, key or copy.key
         if (its_run, copy.key, layout.manifest_name(copy.rank)) != (run_id, key, path.name):
             problem = f"belongs to rank {copy.rank} in {copy.key} of the run {its_run!r}"
-            damaged.append(Damage(file=str(path), problem=problem))
+            damaged.append(Damage(file=str(path), problem=problem, kind="foreign"))
         elif wrong := list(_wrong_sizes(storage, folder, copy)):
             damaged += wrong
         else:
             copies.append(layout.with_marks(copy, names))
     if key is None and damaged:
-        raise DurableError(f"{damaged[0].file} {damaged[0].problem}")
+        raise DurableError(f"{damaged[0]}. {damaged[0].remedy}")
     if key is None or not entries:
         return None
-    return KeptStep(run_id=run_id, key=key, copies=tuple(copies), damaged=tuple(damaged))
+    damaged = [replace(damage, step=key.step) for damage in damaged]
+    return KeptStep(run_id=run_id, key=key, copies=tuple(copies), damaged=tuple(damaged), folder=str(folder))
 
 
 def _wrong_sizes(storage: Storage[Any], folder: Place, copy: Copy) -> Iterator[Damage]:
@@ -140,7 +146,6 @@ def _wrong_sizes(storage: Storage[Any], folder: Place, copy: Copy) -> Iterator[D
         try:
             if (size := storage.size(folder / name)) != wanted:
                 yield Damage(file=str(folder / name), problem=f"has {size} bytes, but should have {wanted}")
-        except FileNotFoundError:
-            yield Damage(file=str(folder / name), problem="is missing")
-        except RecordError as error:
-            yield Damage(file=str(folder / name), problem=f"cannot be read: {error}")
+            storage.check_readable(folder / name)
+        except (FileNotFoundError, PermissionError, RecordError) as error:
+            yield Damage.of(folder / name, error)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from lmres.errors import ConfigError
+from lmres.gemini.files.damage import Damage
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart, newest_first
 from lmres.gemini.reading import StepSource
 
@@ -19,21 +20,15 @@ _MAX_SHOWN = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Damage:
-    """A file, or a part in a vault, that cannot be used."""
-
-    file: str
-    problem: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class KeptStep:
-    """The snapshots of one key. ``damaged``: what a listing has shown, without reading the snapshots."""
+    """The snapshots of one key. ``damaged``: what a listing has shown, without reading the snapshots.
+    ``folder``: empty for a step in memory."""
 
     run_id: str
     key: Key
     copies: tuple[Copy, ...]
     damaged: tuple[Damage, ...] = ()
+    folder: str = ""
 
     @property
     def ranks(self) -> int:
@@ -61,8 +56,9 @@ class KeptStep:
         if self.is_complete:
             return ""
         if self.damaged:
-            return f"{self.damaged[0].file} {self.damaged[0].problem}"
-        return f"the state of rank {first_few(self.missing)} is missing" if self.ranks else "no rank has written it"
+            return str(self.damaged[0])
+        lack = f"the state of rank {first_few(self.missing)} is missing" if self.ranks else "no rank has written it"
+        return f"{lack} in {self.folder}" if self.folder else lack
 
 
 class Checkpoints(Protocol):
@@ -143,7 +139,10 @@ def choose(steps: Sequence[KeptStep], *, where: str, is_named: bool) -> tuple[Ke
             f"{several}, or give --rdzv-id {shlex.quote(_job_of(runs[0]))} if they are replicas of one job"
         )
     before = [step for step in steps[: steps.index(chosen)] if step.run_id == chosen.run_id]
-    notes = [f"step {step.key.step} is skipped: {_unfit(step)}" for step in before[:_MAX_SHOWN]]
+    notes = [
+        f"step {step.key.step} is skipped: {_unfit(step)}" + (f". {step.damaged[0].remedy}" if step.damaged else "")
+        for step in before[:_MAX_SHOWN]
+    ]
     if not chosen.is_finite:
         notes.append(f"step {chosen.key.step} has values that are not finite")
     if len(runs) > 1:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import xxhash
 
 from lmres.errors import TransferError, VaultError
-from lmres.export.steps import Checkpoints, Damage, KeptStep
+from lmres.export.steps import Checkpoints, KeptStep
 from lmres.gemini.files.bucket import is_outage
+from lmres.gemini.files.damage import Damage
 from lmres.gemini.protocol.inventory import Copy
 from lmres.gemini.reading import StepSource
 
@@ -23,12 +24,12 @@ def verify(checkpoints: Checkpoints, step: KeptStep) -> list[Damage]:
         for copy in step.copies:
             for part in copy.has:
                 name = checkpoints.name_of(step, copy, part)
-                if name not in found and (problem := _problem(source, copy, part)):
-                    found[name] = Damage(file=name, problem=problem)
+                if name not in found and (damage := _damage(source, copy, part, name)):
+                    found[name] = damage
     return sorted(found.values(), key=lambda damage: damage.file)
 
 
-def _problem(source: StepSource, copy: Copy, part: str) -> str:
+def _damage(source: StepSource, copy: Copy, part: str, name: str) -> Damage | None:
     wanted, state = copy.part(part), xxhash.xxh3_128()
     buffer = memoryview(bytearray(min(wanted.length, _READ_BYTES)))
     try:
@@ -39,7 +40,8 @@ def _problem(source: StepSource, copy: Copy, part: str) -> str:
     except VaultError as error:
         if is_outage(error) or isinstance(error, TransferError):
             raise
-        return f"cannot be read: {error.__cause__ or error}"
+        return Damage.of(name, error.__cause__ or error, copy.step)
     if state.hexdigest() != wanted.digest:
-        return f"has changed: its {part} part has the digest {state.hexdigest()}, but should have {wanted.digest}"
-    return ""
+        problem = f"has changed: its {part} part has the digest {state.hexdigest()}, but should have {wanted.digest}"
+        return Damage(file=name, problem=problem, step=copy.step)
+    return None

@@ -122,7 +122,8 @@ class AgentMetrics:
         threading.Thread(target=self._server.serve_forever, name="lmres-prometheus", daemon=True).start()
         port = listener.getsockname()[1]
         why = f" ({self._port} is taken)" if port != self._port else ""
-        log.info("metrics for Prometheus: http://%s/metrics%s", joined(self._address, port), why)
+        level = logging.INFO if why else logging.DEBUG
+        log.log(level, "metrics for Prometheus: http://%s/metrics%s", joined(self._address, port), why)
 
     def collect(self) -> Iterator[Any]:
         """Return the metrics as the library of Prometheus wants them."""
@@ -159,7 +160,7 @@ class AgentMetrics:
         for metric in METRICS:
             create = meter.create_observable_counter if metric.kind == "counter" else meter.create_observable_gauge
             create(metric.name, [partial(self._observe, metric)], description=metric.help)
-        log.info("the metrics are sent to the OTLP endpoint")
+        log.debug("the metrics are sent to the OTLP endpoint")
 
     def _observe(self, metric: Metric, _options: object) -> Iterable[Any]:
         from opentelemetry.metrics import Observation

@@ -30,6 +30,7 @@ from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.context import Extensions
 from lmres.rendezvous.agent.node import AgentNode
 from lmres.rendezvous.agent.reporting.log_output import report_dropped, when_dropped
+from lmres.rendezvous.agent.reporting.protection import warn_if_off
 from lmres.rendezvous.options import BACKEND, AgentOptions
 from lmres.rendezvous.protocol.rounds import End
 from lmres.system.container import leave_code
@@ -126,9 +127,8 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         local_world_size, role, event_handler = torch_agent.worker_settings(self._agent)
         if torch_agent.restarts_left(self._agent) == 0:
             log.warning("--max-restarts is 0, so the first crash of a worker here ends this agent; give it more")
-        if self._policy is None:
-            log.info("no policy file: after a failure, the program starts from its own checkpoint")
-        else:
+        warn_if_off(self._policy)
+        if self._policy is not None:
             # Sets of texts then have the same order at every start, so the program's set-up makes the same data.
             os.environ.setdefault("PYTHONHASHSEED", str(zlib.crc32(self._options.run_id.encode()) or 1))
         try:

@@ -1,5 +1,7 @@
 """Write a line of lmres inside a worker, which must not stop because nobody reads its output.
 
+If an agent listens, it writes the line, once for all its workers. Otherwise the line goes to the standard error.
+
 The descriptor is shared with the program and with other processes, so it must not be made non-blocking. A pipe is
 therefore opened a second time. Anything else is asked whether it has room.
 
@@ -13,11 +15,36 @@ import select
 import stat
 from os import open as _open  # bound now: a program may replace it
 
+TYPE_CHECKING = False  # defined here because importing typing is slow
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 _SLOW_READER_MS = 50
+_OURS = "lmres: "
+_MAX_CHARS = 4000
+_tell: Callable[[str, str], bool] | None = None
 
 
-def say(line: str, descriptor: int = 2) -> None:
+def speak_through(send: Callable[[bytes], bool]) -> None:
+    """Give the lines of lmres to the agent from now on. ``send`` returns whether it has taken a report."""
+    from json import dumps
+
+    def tell(text: str, level: str) -> bool:
+        return send(dumps({"kind": "log", "level": level, "text": text[:_MAX_CHARS]}).encode())
+
+    global _tell
+    _tell = tell
+
+
+def tell_agent(text: str, level: str) -> bool:
+    """Return whether an agent has taken this text for its log. ``level``: as in ``observe.log_level``."""
+    return _tell is not None and _tell(text, level)
+
+
+def say(line: str, descriptor: int = 2, *, level: str = "warning") -> None:
     """Write the line and a line break. It is dropped if the descriptor is closed or stays full. Never raises."""
+    if line.startswith(_OURS) and tell_agent(line.removeprefix(_OURS), level):
+        return
     rest = line.encode(errors="backslashreplace") + b"\n"
     own = _opened_again(descriptor)
     target = descriptor if own is None else own

@@ -472,7 +472,7 @@ def test_a_file_that_changes_after_the_scan(tmp_path: Path) -> None:
     into = memoryview(bytearray(100_000))
     os.truncate(done / "rank-000000.safetensors", 10)
     (done / "rank-000000.log").unlink()
-    for name, why in (("own", "has 10 bytes"), ("shared", "has 10 bytes"), ("log", "No such file")):
+    for name, why in (("own", "has 10 bytes"), ("shared", "has 10 bytes"), ("log", "log is missing")):
         with pytest.raises(DurableError, match=why):
             read_part(tmp_path, RUN, found, name, into)
     os.mkfifo(done / "rank-000000.log")

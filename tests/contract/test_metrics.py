@@ -28,7 +28,7 @@ Start = Callable[..., tuple[AgentMetrics, str]]
 def start(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Start the metrics of an agent, and return them with what they log first."""
     monkeypatch.setattr(logging.getLogger("lmres"), "propagate", True)
-    caplog.set_level(logging.INFO, "lmres")
+    caplog.set_level(logging.DEBUG, "lmres")
 
     def logged() -> list[str]:
         """Return the lines of the metrics. Threads of earlier tests may still log, too."""

@@ -22,9 +22,11 @@ from lmres.drill import cluster as drill
 from lmres.drill.cluster import AgentProcess, Node, free_port, wait_until
 from tests.e2e.forked import AGENT, IN_NETWORK, start_torchrun
 
-__all__ = ["PROGRAM", "Cluster", "Node", "cluster", "free_port", "starts", "wait_until", "without_numpy"]
+__all__ = ["DEBUG", "PROGRAM", "Cluster", "Node", "cluster", "free_port", "starts", "wait_until", "without_numpy"]
 
 PROGRAM = Path(__file__).parent / "programs" / "ddp.py"
+DEBUG = "observe: {log_level: debug}\n"
+"""For the policy of a test that reads details in the log."""
 STORE_S = 45
 """The store waits 30 s for a host that was cut off, and then 5 s for its agent to come back."""
 

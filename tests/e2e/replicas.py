@@ -17,7 +17,7 @@ MORE_STEPS = 20
 
 def received_at_entry(log: str) -> float:
     """Return for how many MiB the others have waited when the last newcomer entered. Each of the four weights in
-    ``quorum_large.py`` has one."""
+    ``quorum_large.py`` has one. The log must be at ``DEBUG``."""
     return int(re.findall(r"received (\d+) bytes", log)[-1]) / (1 << 20)
 
 

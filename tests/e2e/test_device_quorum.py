@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.device import kit
+from tests.e2e.cluster import DEBUG
 from tests.e2e.replicas import PROGRAMS, Notes, Run, received_at_entry, training
 
 pytestmark = pytest.mark.e2e
@@ -93,7 +94,7 @@ def test_gradients_are_reduced_with_nccl_within_and_between_replicas(tmp_path: P
 @TWO
 def test_a_large_state_is_sent_beside_the_training(tmp_path: Path) -> None:
     large = {"WIDTH": "512", "LAYERS": "12"}
-    with on_gpus(tmp_path, "ddp", "backend: nccl", **large) as run:
+    with on_gpus(tmp_path, "ddp", "backend: nccl", policy=DEBUG, **large) as run:
         kill_worker(run, 1)
         run.end()
         assert received_at_entry(run.holder(run.pid(1)).log) < 1, "the digests of all weights were equal"

@@ -14,7 +14,7 @@ import psutil
 from lmres.store.api import Range, Txn
 from lmres.system.auth import make_secret
 from tests.contract.etcd_members import client_of, etcd_binary, running_etcd
-from tests.e2e.cluster import PROGRAM, Cluster, cluster, wait_until
+from tests.e2e.cluster import DEBUG, PROGRAM, Cluster, cluster, wait_until
 from tests.e2e.hosts import hosts
 from tests.e2e.test_hosts import GLOO, WITHOUT_TORCH, printed_at
 from tests.e2e.test_nodes_die import gone
@@ -31,7 +31,9 @@ print(member.getresponse().read())
 def test_an_existing_cluster_goes_away_and_comes_back(tmp_path: Path) -> None:
     with (
         running_etcd(tmp_path) as (member,),
-        cluster(tmp_path / "run", endpoint=f"127.0.0.1:{member.port}", nnodes="2:2", env={"STEPS": "3000"}) as c,
+        cluster(
+            tmp_path / "run", endpoint=f"127.0.0.1:{member.port}", nnodes="2:2", env={"STEPS": "3000"}, policy=DEBUG
+        ) as c,
     ):
         a, b = (c.start(name, conf=ETCD) for name in "ab")
         for node in (a, b):
@@ -78,7 +80,9 @@ def test_any_host_may_be_lost_and_then_another(tmp_path: Path) -> None:
     names = ("h1", "h2", "h3", "h4")
     with hosts(*names) as net:
         endpoint = ";".join(f"{net.address(name)}:29400" for name in names[:3])
-        with cluster(tmp_path / "run", endpoint=endpoint, nnodes="2:4", env={"STEPS": "3000", **GLOO}) as c:
+        with cluster(
+            tmp_path / "run", endpoint=endpoint, nnodes="2:4", env={"STEPS": "3000", **GLOO}, policy=DEBUG
+        ) as c:
             for name in names:
                 c.start(name, prefix=net.prefix(name), conf={**ETCD, "secret_file": str(secret)})
                 if name == "h2":  # so the first two are active

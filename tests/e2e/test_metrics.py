@@ -118,7 +118,7 @@ def shown_role(node: Node) -> str:
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is missing: apt-get install prometheus")
 def test_the_dashboard_shows_a_recovery(tmp_path: Path) -> None:
     policy = f"""
-observe: {{prometheus_port: {free_port()}}}
+observe: {{prometheus_port: {free_port()}, log_level: debug}}
 checkpoint: {{interval_steps: 1, durable: {{directory: {tmp_path}/files, interval_steps: 5}}}}
 """
     with (

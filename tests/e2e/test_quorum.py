@@ -17,7 +17,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from lmres.cli.doctor.run import check_run
 from lmres.cli.main import main
 from lmres.observer.client import RunAddress
-from tests.e2e.cluster import free_port, wait_until, without_numpy
+from tests.e2e.cluster import DEBUG, free_port, wait_until, without_numpy
 from tests.e2e.hosts import hosts
 from tests.e2e.replicas import MORE_STEPS, received_at_entry, training
 from tests.e2e.test_health import Clinic
@@ -35,7 +35,7 @@ def has_ended(pid: int) -> bool:
 
 
 def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Path) -> None:
-    with training(tmp_path) as run:
+    with training(tmp_path, policy=DEBUG) as run:
         for name in "ab":
             run.agents.start(name, args={"--local-addr": "127.0.0.2"})
         first, victim = run.pid(0), run.pid(1)
@@ -197,7 +197,7 @@ def test_all_workers_of_a_node_come_back(tmp_path: Path, program: str, shards: i
 
 @pytest.mark.parametrize(("kind", "nproc"), [("plain", 1), ("hsdp", 2)])
 def test_a_large_state_is_sent_beside_the_training(tmp_path: Path, kind: str, nproc: int) -> None:
-    more = {"nproc": nproc, "env": {"KIND": kind}, "policy": "checkpoint: {interval_steps: 5}\n"}
+    more = {"nproc": nproc, "env": {"KIND": kind}, "policy": "checkpoint: {interval_steps: 5}\n" + DEBUG}
     with training(tmp_path, "a", "b", program="quorum_large.py", **more) as run:
         first, victim = run.pid(0), run.pid(nproc)
         os.kill(victim, signal.SIGKILL)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import DEBUG, wait_until
 from tests.e2e.replicas import Run, received_at_entry, training
 from tests.e2e.test_frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
 from tests.messages import mentions
@@ -80,7 +80,7 @@ def test_torchtitan_goes_on_without_a_replica(tmp_path: Path, tensor: int) -> No
     folder = tmp_path / "notes"
     imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED["with_torchtitan.py"])
     more = {"python": str(PYTHON), "imported": imported, "env": env}
-    policy = "checkpoint: {interval_steps: 16}\n"
+    policy = "checkpoint: {interval_steps: 16}\n" + DEBUG
     with training(tmp_path, "a", "b", nproc=2, program="state/quorum_torchtitan.py", policy=policy, **more) as run:
         pids = [run.pid(rank) for rank in range(4)]
         if saves:

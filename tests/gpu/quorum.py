@@ -7,7 +7,7 @@ import os
 import signal
 import statistics
 
-from tests.e2e.cluster import Cluster, wait_until
+from tests.e2e.cluster import DEBUG, Cluster, wait_until
 from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Run, received_at_entry
 from tests.gpu.part import Options, options, row
 
@@ -50,7 +50,9 @@ def heal(given: Options) -> None:
     notes = given.folder / "precopy" / "notes"
     notes.mkdir(parents=True)
     program, env = (str(PROGRAMS / "quorum_large.py"), str(notes), "0"), {"DEVICE": given.device}
-    made = Cluster(notes.parent / "run", nnodes="2:2", program=program, env=env, policy="mode: quorum\n", preload=False)
+    made = Cluster(
+        notes.parent / "run", nnodes="2:2", program=program, env=env, policy=f"mode: quorum\n{DEBUG}", preload=False
+    )
     with made:
         for name in "ab":
             made.start(name)

@@ -26,7 +26,7 @@ from lmres.adapters.runtime.agent_link import (
     connect,
     report_unwatched,
 )
-from lmres.system.log_output import say
+from lmres.system.log_output import say, speak_through
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -157,6 +157,8 @@ def _install(
 ) -> None:
     from lmres.adapters.runtime import compiled, gloo_threads, signals, start_parts
 
+    if "LMRES_NODE_ID" in session.environment:  # the agent of a node has a log
+        speak_through(session.send)
     after_steps: list[Callable[[], None]] = []
     if session.environment.get("LMRES_GENERATION", "1") != "1":
         after_steps.append(start_parts.StartParts(session).at_step)

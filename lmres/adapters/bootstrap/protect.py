@@ -96,7 +96,8 @@ def _stop_protection(counter: StepCounter, reporter: Reporter) -> None:
 
 def end_worker(session: WorkerSession, type_name: str, message: str) -> NoReturn:
     """End this process like a crashed worker: report the error, wait for the plan, exit with code 1."""
-    say(f"lmres: {message}")
+    # Of a state that is damaged or lost, the agent knows more: the files, and the step that is used instead.
+    say(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
     session.crashing = True
     session.send(crash.report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, ""))
     crash.hold(session)

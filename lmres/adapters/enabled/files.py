@@ -41,6 +41,7 @@ from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.enabled.sharing import SharedParts
 from lmres.errors import CaptureError, ConfigError, DurableError, LmresError, ReshardRefused, StateError
 from lmres.gemini.files import layout, mount
+from lmres.gemini.files.damage import Damage, DamagedFile, explain, skipped
 from lmres.gemini.files.place import Place, Url
 from lmres.gemini.files.storage import storage_of
 from lmres.gemini.files.write import write_image
@@ -58,7 +59,7 @@ ANSWER_S = 300.0
 """How long the directory may take to answer. The other ranks wait meanwhile, by default for 600 s at least."""
 _SLOW_S = 5.0
 _AGAIN_S = 1.0
-_WAYS_OUT = "Make it readable, use the lmres that wrote it, or give another directory to begin again"
+_ANEW = "or give another directory to begin again"
 KEPT_STEPS = 2
 MOST_INCOMPLETE = 16
 """Newer steps that some ranks have saved and others have not."""
@@ -335,7 +336,7 @@ class StateFiles:
         if listed.unlisted:
             raise ConfigError(f"{listed.unlisted}. It may hold a state: start the program again when it can be read")
         if listed.unreadable:
-            raise ConfigError(f"{listed.unreadable}. {_WAYS_OUT}")
+            raise ConfigError(f"{listed.unreadable}, {_ANEW}")
         copies = self._listed = listed.images
         other = next((copy.topology for copy in copies if copy.topology != _topology(copy.world_size)), None)
         if other is not None:
@@ -346,40 +347,55 @@ class StateFiles:
         self.starts = max((copy.origin for copy in copies), default=0)
         self._history = self.starts + 1
         donors = {copy.key: copy for copy in copies if copy.rank == donor_of(ranks.rank, copy.world_size)}
-        problem = ""
+        failed: list[Damage] = []
         for key in complete(copies):
             damage = self._restore(donors[key], put)
-            if not damage:
+            if damage is None:
+                self._say_skipped([*failed, *listed.damage], key.step)
                 self._history = donors[key].root
                 if ranks.rank == 0:
                     layout.discard_after(self._directory, RUN, donors[key])
                 ranks.gather(None)  # no rank writes before that
                 return key.step
-            problem = problem or damage
-            if ranks.rank == 0:
-                say(damage)
-        if problem := problem or listed.damaged:
-            raise ConfigError(f"{problem}. No older step can be restored: give another directory to begin again")
+            failed.append(damage)
+        if failed or listed.damaged:
+            problem = (
+                explain(failed, "No older step can be restored")
+                if failed
+                else f"No step can be restored: {listed.damaged}"
+            )
+            raise ConfigError(f"{problem}, {_ANEW}")
+        self._say_skipped(listed.damage, 0)
         return 0
 
-    def _restore(self, copy: Copy, put: Callable[[Found], None]) -> str:
+    def _say_skipped(self, found: Sequence[Damage], restored: int) -> None:
+        for line in skipped(found, restored) if self.ranks.rank == 0 else ():
+            say(line)
+
+    def _restore(self, copy: Copy, put: Callable[[Found], None]) -> Damage | None:
         """Return the damage that any rank has found. Raises ConfigError if the step fails but may be intact."""
         found: list[Found] = []
         stages: list[Callable[[], None]] = [lambda: found.append(self._read(copy)), lambda: put(found[0])]
         for work in stages:  # no rank changes its model before all have read
-            mine = refusal = ""
+            mine, refusal = None, ""
             try:
                 work()
             except ReshardRefused as error:
                 refusal = str(error)
             except LmresError as error:
-                mine = f"step {copy.step} of rank {copy.rank} cannot be restored: {error}"
+                folder = layout.step_folder(self._folder, copy.key)
+                problem = f"(step {copy.step} of rank {copy.rank}) cannot be restored: {error}"
+                mine = Damage(file=str(folder), problem=problem, step=copy.step)
+                if isinstance(error, DamagedFile):
+                    mine = error.damage
                 if not _is_damage(error):
-                    refusal = mine if found and isinstance(error, CaptureError) else f"{mine}. {_WAYS_OUT}"
+                    is_other = found and isinstance(error, CaptureError)
+                    remedy = "Start the program" if is_other else "Make it readable, use the lmres"
+                    refusal = f"{mine}. No other step is tried. {remedy} that wrote it, {_ANEW}"
             self.ranks.agree(refusal)
-            if damage := next(filter(None, self.ranks.gather(mine)), ""):
+            if damage := next(filter(None, self.ranks.gather(mine)), None):
                 return damage
-        return ""
+        return None
 
     def _list(self) -> layout.Scanned:
         """Read the directory, again and again if that fails, for ``ANSWER_S`` at most."""

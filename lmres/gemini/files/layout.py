@@ -52,6 +52,7 @@ import msgspec
 import xxhash
 
 from lmres.errors import DurableError, RecordError
+from lmres.gemini.files.damage import Damage, DamagedFile, Misplaced, UnknownFormat
 from lmres.gemini.files.place import Place as Place  # noqa: PLC0414
 from lmres.gemini.files.place import Url, place_of
 from lmres.gemini.files.storage import Storage, storage_of
@@ -67,6 +68,7 @@ DRAFT = ".draft-"
 _VERSIONS = (1, 2, 3, 4)
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 """Errors which prove that there is no such file."""
+_STRAY = "was not written by lmres"
 _MAX_MANIFEST_BYTES = 64 << 10
 _STEP = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
 _RANK = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
@@ -77,7 +79,8 @@ class Scanned:
     """The result of a scan. ``images``: newest key first, then by rank. ``problems``: a line for each skipped file.
 
     ``unlisted``, ``unreadable``: see ``inventory.Holdings``. ``damaged``: names a snapshot that was complete once.
-    ``writers``: the ranks that these manifests name as having their shared parts.
+    ``writers``: the ranks that these manifests name as having their shared parts. ``damage``: the files to tell
+    the user of, newest step first. A rank that has written nothing is among them, a directory that fails is not.
     """
 
     images: tuple[Copy, ...] = ()
@@ -86,6 +89,7 @@ class Scanned:
     unreadable: str = ""
     damaged: str = ""
     writers: frozenset[int] = frozenset()
+    damage: tuple[Damage, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,10 +172,6 @@ class _Manifest4(_Manifest3):
     shared_by: Annotated[int, msgspec.Meta(ge=0)]
 
 
-class _UnknownFormat(RecordError):
-    """Another version of lmres may be able to read it."""
-
-
 def encode_manifest(run_id: str, image: Copy, shared_by: int | None = None) -> bytes:
     """Return the manifest, in the lowest version that will do. ``shared_by``: the rank that writes the shared part."""
     manifest = _Manifest(
@@ -200,10 +200,10 @@ def _decode_manifest(data: bytes) -> tuple[str, Copy, int | None]:
         fields = json.loads(data)
         version = fields["version"]
     except (KeyError, TypeError, ValueError, RecursionError) as error:
-        raise RecordError(f"its manifest is not valid: {error!s:.200}") from None
+        raise RecordError(f"the manifest is not valid: {error if data else 'it is empty'!s:.200}") from None
     if version not in _VERSIONS:  # before the check sum, which another version may compute differently
-        raise _UnknownFormat(
-            f"its manifest has version {version!r:.40}, and this lmres reads versions up to {_VERSIONS[-1]}"
+        raise UnknownFormat(
+            f"the manifest has version {version!r:.40}, and this lmres reads versions up to {_VERSIONS[-1]}"
         )
     try:
         if fields.pop("check", None) != _check(fields):
@@ -229,7 +229,7 @@ def _decode_manifest(data: bytes) -> tuple[str, Copy, int | None]:
             history=history,
         )
     except (KeyError, ValueError, RecursionError) as error:
-        raise RecordError(f"its manifest of version {version} is not valid: {error!s:.200}") from None
+        raise RecordError(f"the manifest of version {version} is not valid: {error!s:.200}") from None
     return manifest.run_id, image, manifest.shared_by if isinstance(manifest, _Manifest4) else None
 
 
@@ -251,6 +251,7 @@ class _Reader:
     unreadable: str = ""
     damaged: str = ""
     writers: set[int] = field(default_factory=set)
+    damage: list[Damage] = field(default_factory=list)
     _unfinished: set[Place] = field(default_factory=set)
 
     def steps(self, run: Place) -> dict[Key, Place]:
@@ -258,7 +259,7 @@ class _Reader:
         for folder in self.entries(run):
             key = key_of(folder)
             if key is None:
-                self.problems.append(f"{folder} was not written by lmres: skipped")
+                self._skip(Damage(file=str(folder), problem=_STRAY, kind="foreign"))
             else:
                 found[key] = folder
         return found
@@ -275,7 +276,7 @@ class _Reader:
         except FileNotFoundError:
             pass  # no file was written yet, or another host has removed the folder
         except OSError as error:
-            self._note(str(folder), error)
+            self._note(folder, error)
         return []
 
     def entries_of(self, folder: Place, ranks: Collection[int]) -> list[Place]:
@@ -287,7 +288,7 @@ class _Reader:
                 found.append(path)
             except OSError as error:
                 if error.errno not in _ABSENT:
-                    self._note(str(path), error)
+                    self._note(path, error)
         return found
 
     def read_ahead(self, entries: Iterable[Place]) -> None:
@@ -306,7 +307,7 @@ class _Reader:
             if key is not None and name is not None:
                 _read_manifest(self.storage, manifest.parent, self.run_id, key, int(name[1]))
         except (OSError, RecordError) as error:  # ``image`` reports what says nothing about the file's content
-            return isinstance(error, (FileNotFoundError, RecordError)) and not isinstance(error, _UnknownFormat)
+            return isinstance(error, (FileNotFoundError, RecordError)) and not isinstance(error, UnknownFormat)
         return False
 
     def ranks(self, entries: list[Place]) -> dict[int, bool]:
@@ -317,31 +318,38 @@ class _Reader:
             if name is not None:
                 found[int(name[1])] = found.get(int(name[1]), False) or name[2] == "json"
             elif path.name not in _MARKS:
-                self.problems.append(f"{path} was not written by lmres: skipped")
+                self._skip(Damage(file=str(path), problem=_STRAY, kind="foreign"))
         return found
 
     def image(self, folder: Place, key: Key, rank: int) -> Copy | None:
-        if folder / manifest_name(rank) in self._unfinished:
-            self.problems.append(f"rank {rank} in {folder} is not completely written: skipped")
+        files = [folder / manifest_name(rank)]
+        if files[0] in self._unfinished:
+            self._skip(Damage(file=str(files[0]), problem="is not completely written", kind="missing", step=key.step))
             return None
         try:
-            image, shared_by = _read_manifest(self.storage, folder, self.run_id, key, rank)
+            image, shared_by = _read_manifest(self.storage, folder, self.run_id, key, rank, checking=files.append)
         except (OSError, RecordError) as error:
-            self._note(f"rank {rank} in {folder}", error)
+            self._note(files[-1], error, key.step)
             return None
         if shared_by is not None:
             self.writers.add(shared_by)
         return image
 
-    def _note(self, what: str, error: OSError | RecordError) -> None:
-        text = f"{what} cannot be read: {error}"
-        self.problems.append(text)
-        if isinstance(error, (_UnknownFormat, PermissionError)):
-            self.unreadable = text
+    def _skip(self, damage: Damage) -> None:
+        self.problems.append(str(damage))
+        self.damage.append(damage)
+
+    def _note(self, path: Place, error: OSError | RecordError, step: int = 0) -> None:
+        damage = Damage.of(path, error, step)
+        if isinstance(error, (UnknownFormat, PermissionError)):
+            self.unreadable = f"{damage}. {damage.remedy}"
         elif isinstance(error, RecordError):
-            self.damaged = text
+            self.damaged = f"{damage}. {damage.remedy}"
         elif error.errno not in _ABSENT:
-            self.unlisted = text
+            self.unlisted = str(damage)
+            self.problems.append(self.unlisted)
+            return
+        self._skip(damage)
 
 
 def _reader(directory: str | Place, run_id: str) -> tuple[_Reader, Place]:
@@ -383,8 +391,12 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
     for key, entries in listed.items():
         folder = steps[key]
         names = {path.name for path in entries}
-        found = (reader.image(folder, key, rank) for rank in reader.ranks(entries))
-        images += [with_marks(image, names) for image in found if image is not None]
+        there = reader.ranks(entries)
+        found = [image for rank in there if (image := reader.image(folder, key, rank)) is not None]
+        images += [with_marks(image, names) for image in found]
+        wanted = range(found[0].world_size if found and ranks is None else 0)
+        if (absent := next((rank for rank in wanted if rank not in there), None)) is not None:
+            reader.damage.append(Damage.of(folder / manifest_name(absent), FileNotFoundError(), key.step))
     return Scanned(
         images=tuple(sorted(images, key=lambda found: (-found.step, -found.origin, found.rank))),
         problems=tuple(reader.problems[:MAX_PROBLEMS]),
@@ -392,6 +404,7 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
         unreadable=reader.unreadable,
         damaged=reader.damaged,
         writers=frozenset(reader.writers),
+        damage=tuple(sorted(reader.damage, key=lambda damage: -damage.step)[:MAX_PROBLEMS]),
     )
 
 
@@ -432,10 +445,8 @@ def read_part(
         _check_size(storage, path, image)
         storage.read(path, start, view, reached)
     if state.hexdigest() != wanted.digest:
-        raise DurableError(
-            f"the {part} part in {path} has the digest {state.hexdigest()} but should have {wanted.digest}: "
-            "it is not used"
-        )
+        problem = f"has changed: the digest of its {part} part is not that in the manifest"
+        raise DamagedFile(Damage(file=str(path), problem=problem, step=image.step))
 
 
 def read_range(folder: Place, image: Copy, part: str, offset: int, into: memoryview) -> None:
@@ -453,7 +464,7 @@ def _opened(folder: Place, image: Copy, part: str) -> Iterator[tuple[Storage[Any
     try:
         yield storage_of(path), path, image.own.length if part == "shared" else 0
     except (OSError, RecordError) as error:
-        raise DurableError(f"{path} cannot be read: {error}") from error
+        raise DamagedFile(Damage.of(path, error, image.step)) from error
 
 
 def open_manifest(storage: Storage[Any], path: Place) -> tuple[str, Copy]:
@@ -463,18 +474,28 @@ def open_manifest(storage: Storage[Any], path: Place) -> tuple[str, Copy]:
 
 def _load_manifest(storage: Storage[Any], path: Place) -> tuple[str, Copy, int | None]:
     if storage.size(path) > _MAX_MANIFEST_BYTES:
-        raise RecordError(f"its manifest has more than {_MAX_MANIFEST_BYTES} bytes")
+        raise RecordError(f"the manifest has more than {_MAX_MANIFEST_BYTES} bytes")
     return _decode_manifest(storage.read_small(path))
 
 
-def _read_manifest(storage: Storage[Any], folder: Place, run_id: str, key: Key, rank: int) -> tuple[Copy, int | None]:
-    """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError if it is not complete."""
+def _read_manifest(
+    storage: Storage[Any],
+    folder: Place,
+    run_id: str,
+    key: Key,
+    rank: int,
+    *,
+    checking: Callable[[Place], None] = lambda _: None,
+) -> tuple[Copy, int | None]:
+    """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError if it is not complete.
+    ``checking`` gets each file beside the manifest before it is looked at."""
     its_run, image, shared_by = _load_manifest(storage, folder / manifest_name(rank))
     if its_run != run_id:
-        raise RecordError(f"it belongs to the run {its_run!r:.100}")
+        raise Misplaced(f"it belongs to the run {its_run!r:.100}")
     if (image.key, image.rank) != (key, rank):
-        raise RecordError(f"it says {image.key}, rank {image.rank}, but it is stored as {key}, rank {rank}")
+        raise Misplaced(f"it says {image.key}, rank {image.rank}, but it is stored as {key}, rank {rank}")
     for name in data_files(image):
+        checking(folder / name)
         _check_size(storage, folder / name, image)
         storage.check_readable(folder / name)
     return image, shared_by
@@ -483,7 +504,7 @@ def _read_manifest(storage: Storage[Any], folder: Place, run_id: str, key: Key, 
 def _check_size(storage: Storage[Any], path: Place, image: Copy) -> None:
     wanted = sum(image.part(part).length for part in data_files(image)[path.name])
     if (size := storage.size(path)) != wanted:
-        raise RecordError(f"{path.name} has {size} bytes but should have {wanted}")
+        raise RecordError(f"it has {size} bytes but should have {wanted}")
 
 
 # -- removing

@@ -18,12 +18,14 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
+from functools import partial
 from itertools import islice
 
 from lmres.errors import DigestMismatch, PartMissing, StateError, TransferError, VaultError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket import is_outage
+from lmres.gemini.files.damage import DamagedFile
 from lmres.gemini.memory import Segment, copy_with_digest, digest_of
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.vault.ranks import LocalRank
@@ -264,6 +266,8 @@ class Fetch:
                 layout.read_part(options.durable_directory, options.run_id, copy, name, view, self._on_progress)
             except VaultError as error:
                 self._source_failed = self._source_failed or is_outage(error)
+                if isinstance(error, DamagedFile) and not is_outage(error):
+                    self._services.loop.call(partial(self._services.emit, "damaged", asdict(error.damage)))
                 self._tried.append(str(error))
                 continue
             return True

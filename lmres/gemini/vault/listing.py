@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 
 from lmres.gemini.files import layout
@@ -83,7 +83,7 @@ class Listing:
         before, self.found = self.found, found
         self._on_found(found)
         if found != before:
-            self._services.emit("listed", {})
+            self._services.emit("listed", {"damage": list(map(asdict, found.damage))})
         for answer in list(self._waiting):
             self._answer(answer)
         if found.unlisted:

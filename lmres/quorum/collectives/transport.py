@@ -269,7 +269,7 @@ def receive(
     began_s = time.monotonic()
     incoming.wait()
     if what:
-        log.info(
+        log.debug(
             "received %d bytes from another replica in %.2f s: %s", incoming.size, time.monotonic() - began_s, what
         )
     return incoming.content(copied_below=SMALL_BYTES)  # programs keep small ones, but not all the memory

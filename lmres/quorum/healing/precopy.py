@@ -260,7 +260,7 @@ class PreCopyReceiver:
                 if isinstance(message, StepOver):
                     return message
                 if isinstance(message, Meets) and after is not None and message.epoch > after:
-                    log.info("received the state beside the training, in %d steps", self._steps)
+                    log.debug("received the state beside the training, in %d steps", self._steps)
                     return None
         except Exception as error:
             pass_on(error)

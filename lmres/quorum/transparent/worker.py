@@ -52,7 +52,7 @@ from lmres.rendezvous.protocol.records import Keys
 from lmres.scout.evidence import DESYNC_TYPE
 from lmres.store.address import StoreAddress
 from lmres.store.open import open_store
-from lmres.system.log_output import say
+from lmres.system.log_output import say, tell_agent
 
 WITHOUT_VAULT = ResumeSettings(
     vault="",
@@ -263,7 +263,8 @@ class _SayingHandler(logging.Handler):
     """Writes with ``say``, because the program may replace the standard error."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        say(self.format(record))
+        if record.exc_info or not tell_agent(record.getMessage(), record.levelname.lower()):
+            say(self.format(record))
 
 
 def set_up_log(level: str) -> None:

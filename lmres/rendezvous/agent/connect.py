@@ -12,6 +12,7 @@ without losing its records, and the run then does not depend on the name service
 from __future__ import annotations
 
 import logging
+import math
 import subprocess
 import time
 from collections.abc import Callable
@@ -32,7 +33,6 @@ from lmres.store.signed import is_signed
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
 from lmres.system.addresses import (
-    SAY_AFTER_TRIES,
     advertised_address,
     current_addresses,
     is_local_endpoint,
@@ -48,10 +48,9 @@ log = logging.getLogger("lmres")
 FIRST_TRY_MS = 5_000
 RETRY_MAX_S = 0.5
 
-SINGLE_HOST = (
-    "the run ends if this host is lost, because the store is here; three hosts can share it: "
-    '--rdzv-conf=store_type=etcd --rdzv-endpoint="HOST0;HOST1;HOST2"'
-)
+SAY_AFTER_S = 10.0
+"""So long a wait for the store is not logged, because its host may start a moment later."""
+SINGLE_HOST = ", so the run ends if this host is lost (with store_type=etcd, three hosts share the store)"
 
 NO_MEMBER = (
     ". Most of these members must run: start an agent on each of their hosts, which then starts its member, or name an "
@@ -150,6 +149,14 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
     return StoreConnection(store=store, address=address, secret=secret, server=server, ends_store=ends_store)
 
 
+def hosting(options: AgentOptions, connection: StoreConnection) -> str:
+    """Return for the log that this agent hosts the store, and what that means; "" if it does not."""
+    if connection.server is None:
+        return ""
+    is_shared = options.max_nodes > 1 and not means_loopback(options.host)
+    return f"it hosts the store at {options.endpoint} (pid {connection.server.pid}){SINGLE_HOST * is_shared}"
+
+
 def _host_store(options: AgentOptions, addresses: tuple[str, ...], state_dir: Path) -> subprocess.Popen[bytes] | None:
     """Start the store process. Return None if another process has its port."""
     is_public = not means_loopback(options.host)
@@ -157,11 +164,8 @@ def _host_store(options: AgentOptions, addresses: tuple[str, ...], state_dir: Pa
     if listener is None:
         return None
     server = start_server(listener, log_path=state_dir / "store.log", secret_file=options.store.secret_file)
-    log.info("this agent hosts the store at %s (pid %d)", options.endpoint, server.pid)
-    if options.max_nodes > 1 and is_public:
-        log.info(SINGLE_HOST)
     if store_ends_with_agent():
-        log.info("the store ends with this agent: if it is told to end, the whole run saves its state and ends")
+        log.debug("the store ends with this agent: if it is told to end, the whole run saves its state and ends")
     return server
 
 
@@ -175,7 +179,7 @@ def _first_answer(
 ) -> None:
     """Wait until the store answers, at most ``timeout_s``. ``prepare`` is called before each attempt. ``hint``: what
     may be wrong if it does not answer."""
-    end = time.monotonic() + timeout_s
+    end, say_at = time.monotonic() + timeout_s, time.monotonic() + min(SAY_AFTER_S, timeout_s / 3)
 
     def attempt() -> None:
         if prepare is not None:
@@ -184,7 +188,9 @@ def _first_answer(
         store.connect_probe(timeout_ms=min(FIRST_TRY_MS, left_ms))
 
     def log_once(state: tenacity.RetryCallState) -> None:
-        if state.attempt_number == SAY_AFTER_TRIES:
+        nonlocal say_at
+        if time.monotonic() >= say_at:
+            say_at = math.inf
             error = state.outcome.exception() if state.outcome is not None else None
             log.info("waiting for the store at %s, for up to %.0f s (%s)", options.endpoint, timeout_s, error)
 

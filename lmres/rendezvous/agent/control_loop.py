@@ -31,7 +31,7 @@ from lmres.errors import ExitCode, LmresError, StoreError, StoreLost
 from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.compiler_caches import CompilerCaches
-from lmres.rendezvous.agent.connect import connect
+from lmres.rendezvous.agent.connect import connect, hosting
 from lmres.rendezvous.agent.context import AgentContext, Extensions
 from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.agent.driver import LEAVE_S, Driver
@@ -172,6 +172,8 @@ class ControlLoop:
         )
         self._store = connection.store
         self._watch_store = connection.store.clone()
+        events, role = self._state_dir / "events.jsonl", hosting(self._options, connection)
+        log.info("this agent is %s; its events are in %s%s", self._node_id, events, role and f"; {role}")
         return connection.address
 
     def start(self, *, local_world_size: int, role: str, launch: Launch | None, at_exit: Callable[[], None]) -> None:

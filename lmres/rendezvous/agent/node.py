@@ -94,10 +94,9 @@ class AgentNode:
         os.environ["LMRES_RUN_ID"] = self.options.run_id  # also marks the store process and the guardian
         self._local_world_size = local_world_size
         address = self._loop.connect()
-        log.info("this agent is %s; its events are in %s", self.node_id, self.state_dir / "events.jsonl")
         self._start_metrics(address)
         if self.options.max_nodes > 1 and not os.environ.get(_GLOO) and (interface := gloo_interface(address)):
-            log.info("the name of this host does not lead to its network, so workers get %s=%s", _GLOO, interface)
+            log.debug("the name of this host does not lead to its network, so workers get %s=%s", _GLOO, interface)
             os.environ[_GLOO] = interface
             launch = launch and replace(launch, env={**launch.env, _GLOO: interface})
         self._loop.start(

@@ -177,7 +177,7 @@ class VaultController:
         if self._thaw_since_s is None:
             self._thaw_since_s = now_s
         elif now_s - self._thaw_since_s >= THAW_S:
-            log.info(
+            log.debug(
                 "no new plan was needed: the vault keeps new states again in generation %d", vault_plan.plan.generation
             )
             self._frozen, self._reported, self._thaw_since_s = -1, None, None
@@ -283,6 +283,8 @@ class VaultController:
             self._report_set_aside(fields)
         elif kind == "listed":
             self._orders.put(self._report_listed)
+        elif kind == "safe":  # the first one, for which the log waits
+            self._orders.put(self._check)
         self._on_event(kind, fields)
 
     def _is_ordered(self, saved: Mapping[str, Any]) -> bool:

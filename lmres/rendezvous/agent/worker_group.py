@@ -30,6 +30,7 @@ from lmres.errors import ExitCode
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.own_checkpoints import OwnCheckpoints
 from lmres.rendezvous.agent.pause import PauseCoordinator
+from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
 from lmres.rendezvous.protocol.planner.corruption import Difference, charge_of_replica
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused, Signalled
@@ -427,7 +428,8 @@ class WorkerGroup:
                 try:
                     reported.last_words = LastWords(worker.training_pid, fd)
                 except OSError as error:
-                    log.info("if rank %d aborts, its message will not be known: %s", worker.place.rank, error)
+                    text = "if rank %d aborts, its message will not be known: %s"
+                    log.info(text, worker.place.rank, error, extra=of_rank(worker.place.generation, worker.place.rank))
             case "watch":
                 _note_watch(worker, message)
             case "seeks":
@@ -465,7 +467,8 @@ class WorkerGroup:
         if self._stopping or worker.place.generation != self.generation:
             return
         if name != worker.reported.signal and name.startswith("SIG"):
-            log.info("rank %d has received %s", worker.place.rank, name)
+            rank = worker.place.rank
+            log.info("rank %d has received %s", rank, name, extra=of_rank(self.generation, rank))
         worker.reported.signal = name
         if is_held:
             me, number = self._context.me, self.signalled.number + 1 if self.signalled is not None else 1
@@ -495,7 +498,8 @@ class WorkerGroup:
     def _ban_unreadable(self, message: dict[str, Any]) -> None:
         restored = self._restored
         if restored is not None and not self._stopping and message.get("type") == "lmres.errors.StateError":
-            self._ban([restored], f"it could not be restored completely: {str(message.get('message', ''))[:500]}")
+            reason = f"it could not be restored completely: {str(message.get('message', ''))[:500]}"
+            self._ban([restored], reason, logging.DEBUG)  # the fault and the next plan say so
 
     def _ban_nonfinite(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
         """Ban the restored state, which is the likely cause, and the states captured since, which derive from it."""
@@ -505,13 +509,14 @@ class WorkerGroup:
             reason = f"parameters of rank {worker.place.rank} were not finite at step {step}, soon after a restore"
             self._ban([restored, *since], reason)
 
-    def _ban(self, keys: list[tuple[int, int]], reason: str) -> None:
+    def _ban(self, keys: list[tuple[int, int]], reason: str, level: int = logging.WARNING) -> None:
         with self._lock:
             known = {(b.step, b.origin) for b in self.banned}
             new = tuple(Banned(step=s, origin=o, reason=reason) for s, o in keys if (s, o) not in known)
             self.banned = (*self.banned, *new)
         if new:
-            log.warning(
+            log.log(
+                level,
                 "the state of step %d and later states derived from it will not be restored again: %s",
                 keys[0][0],
                 reason,

@@ -130,7 +130,7 @@ class Admission:
         if refusal := self._refusal(request, pid):
             reason, attached = f"`{command_of(pid)}` is not attached: {refusal}", worker.attached
             if self._is_itself or (attached is not None and attached.has_trained and not attached.has_ended):
-                log.info("rank %s: %s", worker.place.rank, reason)
+                log.debug("rank %s: %s", worker.place.rank, reason)
             else:
                 self._report_off(reason)
             if attached is not None and not attached.has_trained:

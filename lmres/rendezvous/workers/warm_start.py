@@ -356,7 +356,7 @@ class ForkServer:
         """Skip a module that made a server useless. If it is unknown, or too many were skipped, import only the first
         guess from now on, and if that fails too, stop."""
         if name is not None and len(self._excluded) < _MAX_EXCLUDED:
-            self._log_change(f"exclude {name}", f"warm workers do not import {name}: {reason}")
+            self._log_change(f"exclude {name}", f"warm workers do not import {name}: {reason}", logging.DEBUG)
             self._excluded[name] = reason
             self._tries_left += 1  # something was learned, so this try does not count as a failure
         elif not self._keeps_first_guess:
@@ -388,11 +388,11 @@ class ForkServer:
         server.kill()
         self._on_gone(server.child.pid)
 
-    def _log_change(self, topic: str, text: str) -> None:
+    def _log_change(self, topic: str, text: str, level: int = logging.INFO) -> None:
         """Log a text unless it is the last one logged about this topic."""
         if self._logged.get(topic) != text:
             self._logged[topic] = text
-            log.info("%s", text)
+            log.log(level, "%s", text)
 
 
 def _descriptor(stream: IO[Any] | int | None, inherited: int) -> int:

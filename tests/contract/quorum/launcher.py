@@ -60,7 +60,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     report.alive = report.saves = report.loads = lambda *_, **__: None
     attachment = build(WITHOUT_VAULT, NoVault(), None, report, lambda step: None, on_failure=fail)
     engine, attachment.end.has_vault = attachment.engine, False
-    set_up_log(os.environ.get("LOG_LEVEL", "info"))
+    set_up_log(os.environ.get("LOG_LEVEL", "debug"))
     trouble.install(out, slot)
     shared = RunStore(store.clone(), "/lmres/test/program/")
     replicas.first_results = FirstResults(shared, slot, 1, is_new=is_new)

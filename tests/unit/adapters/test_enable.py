@@ -159,7 +159,7 @@ def test_a_damaged_state_is_passed_over(tmp_path: Path, capsys: pytest.CaptureFi
     data[-1] ^= 1
     damaged.write_bytes(data)
     assert again(tmp_path).session.resume_step == 2
-    assert mentions(capsys.readouterr().err, "step 3", "rank 0", "cannot be restored")
+    assert mentions(capsys.readouterr().err, str(damaged), "has changed", "Step 2 is used instead of step 3")
     assert saved(tmp_path) == [2]
 
 

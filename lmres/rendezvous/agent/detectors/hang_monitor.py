@@ -32,6 +32,7 @@ from typing import Any
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.frozen import FrozenWorkers
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
+from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Cause, Plan
@@ -221,7 +222,9 @@ class HangMonitor:
             return
         self._reported_off.add(key)
         rank = seen.worker.place.rank
-        log.warning("rank %s is not watched for hangs: %s", rank, reason)
+        log.warning(
+            "rank %s is not watched for hangs: %s", rank, reason, extra=of_rank(seen.worker.place.generation, rank)
+        )
         self._emit("protection_off", parts=list(PARTS), reason=reason, rank=rank)
 
     def _emit(self, event: str, **fields: Any) -> None:

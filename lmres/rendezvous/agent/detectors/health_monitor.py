@@ -145,7 +145,7 @@ class HealthMonitor:
         without = [f"without {r.check} ({r.found})" for r in readings if r.status == "skipped"]
         reason = ", ".join([f"every {self._settings.interval_s:g} s", *(["; ".join(without)] if without else [])])
         self._emit("protection_armed", adapter="health", parts=checks, reason=reason)
-        log.info("health of this host: checking %s %s", ", ".join(checks), reason)
+        log.debug("health of this host: checking %s %s", ", ".join(checks), reason)
 
     def _report(self, message: HealthMessage) -> None:
         if message.kind == "warning":

@@ -14,12 +14,14 @@ from typing import Any
 from lmres.adapters.resume.pace import FIRST_OF_REPLICA
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.hang_monitor import UNARMED_MS
+from lmres.rendezvous.agent.reporting.protection import ProtectionLine
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.exposure import Change, Exposure
 from lmres.rendezvous.protocol.levels import MAX_REASON
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Unprotected, VaultSummary
+from lmres.rendezvous.protocol.planner.vacancies import candidates
+from lmres.rendezvous.protocol.records import Epoch, Unprotected, VaultSummary
 from lmres.scout.consensus import ranks
 
 log = logging.getLogger("lmres")
@@ -48,6 +50,8 @@ class Coverage:
         self._has_stepped = False
         self._captured: dict[int, int] = {}  # the newest step of each rank
         self._no_vault = ""
+        self._line = ProtectionLine(context.policy)
+        self._seen: VaultSummary | None = None
         self.record: Unprotected | None = None
         """For the store; None while this generation has always been protected."""
 
@@ -59,7 +63,7 @@ class Coverage:
         interval = fixed if isinstance(fixed, int) else FIRST_OF_REPLICA if self._context.is_replica else 1
         with self._lock:
             self._plan, self._has_stepped, self.record = plan, False, None
-            self._captured = {}
+            self._captured, self._seen = {}, keeping
             self._exposure = Exposure(restored_step=plan.recovery_step, interval_steps=interval, keeping=keeping)
 
     def worker_note(self, generation: int, rank: int, message: Mapping[str, Any]) -> None:
@@ -117,6 +121,16 @@ class Coverage:
             step = worker_group.step if self._has_stepped else None
             self._report(exposure.look(now_ms, step, keeping, own, is_explained=is_explained))
             self._publish()
+            if keeping is not None and keeping is not self._seen and step is not None and not exposure.reason:
+                self._describe(keeping, range(plan.recovery_step + 1, step + 1))
+
+    def _describe(self, keeping: VaultSummary, made: range) -> None:
+        """Pass on a new status of the vault, if its safe step is among those that these workers have ``made``."""
+        if keeping.safe_step is not None and keeping.safe_step in made:
+            self._seen, view = keeping, self._context.agent.view
+            epoch = view.get(Epoch) if self._context.is_replica else None
+            standbys = None if view.keys.is_large else len(candidates(view))
+            self._line.safe(keeping.safe_step, keeping, standbys=standbys, replicas=len(epoch.slots) if epoch else 1)
 
     def _absent(self, worker_group: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:
         """Return the ranks whose steps can not be seen: the process has not attached, or it does not import torch."""

@@ -205,7 +205,8 @@ class Recoveries:
         elif phases["total_s"] is not None:
             done = LEVELS[now.level].done if now.level else "restarted in"
             what = "this replica trains again after" if self._context.is_replica else done
-            log.info("%s %.2f s (generation %d)", what, phases["total_s"], generation)
+            how = f": from step {now.step}, level {now.level}, steps lost: {now.steps_lost}" if now.level else ""
+            log.info("%s %.2f s%s (generation %d)", what, phases["total_s"], how, generation)
 
 
 def _are_in_loop(worker_group: WorkerGroup) -> bool:

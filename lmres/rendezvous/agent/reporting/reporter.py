@@ -3,6 +3,9 @@
 The control thread calls it after each round, the monitor of the workers with each of their reports. Nothing is decided
 here. ``recoveries.py`` reports how each recovery went, ``coverage.py`` when training goes on without protection, and
 ``unsought.py`` what the workers could not restore after a failure.
+
+The log says whether the run is protected (``protection.py``), what happened, and what a person must do. A healthy start
+has at most four lines, and a recovery five, however many workers there are. All else is at ``debug``.
 """
 
 from __future__ import annotations
@@ -13,15 +16,23 @@ from typing import Any
 
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.reporting.coverage import Coverage
+from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
+from lmres.rendezvous.agent.reporting.skipped_files import SkippedFiles
 from lmres.rendezvous.agent.reporting.unsought import UnsoughtReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
+from lmres.rendezvous.protocol.plan import Plan, plain_text
 from lmres.rendezvous.protocol.records import Participation, VaultSummary
 from lmres.rendezvous.protocol.rounds import End, Note, Outcome
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.consensus import ranks
+from lmres.scout.failures import traits_of
 
 log = logging.getLogger("lmres")
+
+LONG_WAIT_MS = 30_000
+"""A start says what it waits for after this long, and what has changed after twice the time so far."""
+_LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
 
 
 class AgentReporter:
@@ -33,8 +44,13 @@ class AgentReporter:
         self._recoveries = Recoveries(context)
         self._coverage = Coverage(context)
         self._unsought = UnsoughtReporter(context)
+        self._skipped = SkippedFiles()
         self._followed = 0
-        self._shown = ""
+        self._shown = self._told_wait = ""
+        self._began_ms, self._wait_ms = now_ms(), LONG_WAIT_MS
+        self._has_seen_plan = False
+        self._faults: dict[tuple[int | None, str], tuple[int, str]] = {}
+        """By replica and class, the generation and the words of the last fault in the log."""
         self._standing = ""
         self._end_reported = False
         self._started_reported = 0
@@ -58,6 +74,7 @@ class AgentReporter:
             self._first_rank = self._context.first_rank(outcome.plan) if outcome.plan is not None else 0
         for note in outcome.notes:
             self._report_note(note)
+        self._has_seen_plan |= any(note.event == "plan_committed" for note in outcome.notes)
         self._report_standing(outcome)
         self._report_started(outcome, worker_group)
         self._recoveries.look(worker_group)
@@ -67,6 +84,9 @@ class AgentReporter:
             self._recoveries.follow(plan)
             self._recoveries.look(worker_group)
             self._coverage.follow(plan, keeping)
+            self._skipped.follow(plan)
+        elif plan is not None and plan.action == "stop":
+            self._skipped.follow(plan)
         self._coverage.look(worker_group, keeping, now_ms())
         if outcome.end is not None:
             self._report_end(outcome.end)
@@ -92,22 +112,37 @@ class AgentReporter:
         if note.event == "fault_detected":
             for suspect in (*fields["suspects"], {"node_id": ""}):
                 self._recoveries.noticed(generation, suspect["node_id"], fields["failure_class"], fields.get("replica"))
-            # A replica runs by a plan of its own, which may be older than the last one in the log.
-            where = f"generation {generation}" if fields.get("replica") is None else f"replica {fields['replica']}"
-            log.warning("fault in %s (%s): %s", where, fields["failure_class"], fields["detail"])
+            self._log_fault(generation, fields)
         elif note.event == "agent_refused":
             log.warning("node %s on host %s can not join: %s", fields["refused"], fields["host"], fields["reason"])
         elif note.event == "growth_declined":
             log.warning("the group does not grow now, training continues: %s", fields["reason"])
         elif note.event == "plan_committed":
-            log.info(
-                "plan %s: %s, active %s, standby %s: %s",
-                fields["plan_id"],
-                fields["action"],
-                fields["active"],
-                fields["standby"],
-                fields["reason"],
-            )
+            self._log_plan(generation, fields)
+
+    def _log_fault(self, generation: int, fields: Mapping[str, Any]) -> None:
+        """Log the first fault of its class, but no echo of another one. The plan names the cause in any case."""
+        replica, kind = fields.get("replica"), fields["failure_class"]
+        is_primary = all(each.get("weight", "primary") == "primary" for each in fields["evidence"])
+        is_first = generation > self._faults.get((replica, kind), (-1, ""))[0]
+        is_news = (is_primary and is_first) or traits_of(kind).workers == "running"  # no plan may follow those
+        if is_news:
+            self._faults[replica, kind] = generation, fields["detail"]
+        # A replica runs by a plan of its own, which may be older than the last one in the log.
+        where = f"generation {generation}" if replica is None else f"replica {replica}"
+        log.log(logging.WARNING if is_news else logging.DEBUG, "fault in %s (%s): %s", where, kind, fields["detail"])
+
+    def _log_plan(self, generation: int, fields: Mapping[str, Any]) -> None:
+        """Log what a plan does, and its cause unless that is in the log."""
+        view, reason = self._agent.view, fields["reason"]
+        plan = view.get(Plan, generation)
+        cause = plan.cause if plan is not None else None
+        if cause is not None and (fields["from_generation"], cause.headline()) in self._faults.values():
+            reason = reason.replace(f"{cause.headline()}; ", "", 1).replace(f" ({cause.detail})", "")
+        is_past = not self._has_seen_plan and generation < view.generation  # before this agent joined
+        is_plain = is_past or (generation == 1 and not fields["recovery_step"])
+        level = logging.DEBUG if is_plain else logging.INFO
+        log.log(level, "plan %s: %s: %s", fields["plan_id"], fields["action"], reason)
 
     def _report_standing(self, outcome: Outcome) -> None:
         # Before the first plan every node that waits may still become active.
@@ -120,10 +155,13 @@ class AgentReporter:
                 self._events.emit("agent_parked", view.generation, address=me.address, reason=held or standing)
                 log.info("this node is now %s", f"out of use until it is readmitted: {held}" if held else "a standby")
         shown = f"{standing}: {outcome.waiting_for}"
-        if shown != self._shown and outcome.standing != "ended":
+        waited_ms = now_ms() - self._began_ms
+        is_long = standing == "joining" and waited_ms > self._wait_ms and shown != self._told_wait and not outcome.alert
+        if is_long:
+            self._told_wait, self._wait_ms = shown, 2 * waited_ms
+        if (is_long or shown != self._shown) and outcome.standing != "ended":
             self._shown = shown
-            early = self._agent.view.generation == 0
-            log.log(logging.WARNING if outcome.alert else logging.INFO if early else logging.DEBUG, "%s", shown)
+            log.log(logging.WARNING if outcome.alert else logging.INFO if is_long else logging.DEBUG, "%s", shown)
 
     def _report_started(self, outcome: Outcome, worker_group: WorkerGroup) -> None:
         plan, slot = outcome.plan, outcome.slot
@@ -177,6 +215,11 @@ class AgentReporter:
             self._state_note(worker, message, generation)
         elif kind == "first_step" and isinstance(message.get("step"), int):
             self._events.emit("training_resumed", generation, rank=worker.place.rank, step=message["step"])
+            self._skipped.stepped()
+        elif kind == "log":
+            level, text = _LOG_LEVELS.get(str(message.get("level")), logging.ERROR), str(message.get("text"))
+            rank = worker.place.rank
+            log.log(level, "rank %d: %s", rank, plain_text(text), extra=of_rank(generation, rank))
 
     def _state_note(self, worker: WorkerProcess, message: dict[str, Any], generation: int) -> None:
         rank = worker.place.rank
@@ -191,15 +234,17 @@ class AgentReporter:
             parts = {"adapter": "pytorch", "parts": ["checkpoint"], "reason": "unknown"}
             self._events.emit("protection_off", generation, **{**parts, **fields, "rank": rank})
             what = "its results are not compared" if "parts" in fields else "its training state is not protected"
-            log.warning("rank %s: %s: %s", rank, what, fields.get("reason"))
+            log.warning("rank %s: %s: %s", rank, what, fields.get("reason"), extra=of_rank(generation, rank))
 
     def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Report an event of the vault. Runs in the thread of the vault."""
         generation = self._agent.generation
         self._coverage.vault_event(kind, fields)
+        self._skipped.vault_event(kind, fields)
         if kind in ("problem", "gone", "refused"):
             reason = str(fields.get("reason", fields))
-            log.warning("vault: %s", reason)
+            level = logging.DEBUG if self._skipped.explains(reason) else logging.WARNING
+            log.log(level, "vault: %s", reason, extra=of_rank(generation, fields.get("rank", -1)))
             self._events.emit("protection_off", generation, adapter="vault", parts=["checkpoint"], reason=reason)
         elif kind in ("back", "files_back"):
             log.info("vault: %s", fields["reason"])
@@ -210,7 +255,7 @@ class AgentReporter:
             log.warning("vault: %s", fields["reason"])
         elif kind == "copies":
             reason = f": {fields['reason']}" if fields.get("reason") else ""
-            log.info("vault: the state has %s of %s copies%s", fields.get("held"), fields.get("wanted"), reason)
+            log.debug("vault: the state has %s of %s copies%s", fields.get("held"), fields.get("wanted"), reason)
         elif kind == "verified":
             values = {name: fields.get(name) for name in ("step", "origin", "checks")}
             self._events.emit("checkpoint_verified", generation, **values)
@@ -234,5 +279,5 @@ class AgentReporter:
         if alone:
             why = fields["reason"] or "no other rank holds the same"
             reason = f"{what} not compared on {ranks(alone)}: {why}"
-            log.info("vault: %s", reason)
+            log.debug("vault: %s", reason)
             self._events.emit("protection_off", generation, adapter="vault", parts=["corruption"], reason=reason)

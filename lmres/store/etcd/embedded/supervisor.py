@@ -290,7 +290,8 @@ class MemberSupervisor:
         self._sidecar = self._start(step, members, binary, claim, founds=founds)
         self._retry.started(_now_ms())  # where no member can live, the pauses grow, and another host takes over
         instead = f" instead of {self._removed}" if self._removed not in ("", step.address.name) else ""
-        log.info("this agent runs a member of the store at %s%s", step.address.client_url, instead)
+        level = logging.INFO if instead else logging.DEBUG
+        log.log(level, "this agent runs a member of the store at %s%s", step.address.client_url, instead)
 
     def _start(
         self, step: Step, members: Sequence[KnownMember], binary: tuple[str, ...], claim: socket.socket, *, founds: bool

@@ -1,0 +1,92 @@
+"""Files of a run that cannot be used, and the words for them: the path, what is wrong, which step is used instead, and
+what to do. Agents, ``lmres.enable`` and ``lmres checkpoints`` all use these.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from lmres.errors import DurableError, RecordError
+
+Kind = Literal["damaged", "foreign", "newer", "forbidden", "missing"]
+REMEDIES: dict[Kind, str] = {
+    "damaged": "Check the storage for faults, and that no other program writes there",
+    "foreign": "Move it out of the run's folder",
+    "newer": "Use the release of lmres that wrote it",
+    "forbidden": "Make it readable for this user",
+    "missing": "Unless a job ended while it wrote this step, check that all hosts share the directory",
+}
+_MAX_LINES = 3
+
+
+class UnknownFormat(RecordError):
+    """Another version of lmres may be able to read it."""
+
+
+class Misplaced(RecordError):
+    """A valid manifest of another run, step or rank."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Damage:
+    """A file, or a part in a vault, that cannot be used. ``step``: 0 if it belongs to none, or that is not known."""
+
+    file: str
+    problem: str
+    kind: Kind = "damaged"
+    step: int = 0
+
+    @staticmethod
+    def of(file: object, error: BaseException, step: int = 0) -> Damage:
+        """Return what an error of reading says about a file."""
+        if isinstance(error, FileNotFoundError):
+            return Damage(file=str(file), problem="is missing", kind="missing", step=step)
+        kinds: dict[type, Kind] = {UnknownFormat: "newer", Misplaced: "foreign", PermissionError: "forbidden"}
+        kind = next((kind for of, kind in kinds.items() if isinstance(error, of)), "damaged")
+        return Damage(file=str(file), problem=f"cannot be read: {error}", kind=kind, step=step)
+
+    @property
+    def remedy(self) -> str:
+        return REMEDIES[self.kind]
+
+    def __str__(self) -> str:
+        return f"{self.file} {self.problem}"
+
+
+class DamagedFile(DurableError):
+    """The bytes of a file could not be read, or are not those that were written."""
+
+    def __init__(self, damage: Damage) -> None:
+        super().__init__(damage)
+        self.damage = damage
+
+
+def explain(found: Sequence[Damage], instead: str) -> str:
+    """Return one message for the files of a step. ``instead``: a sentence that says what is used."""
+    more = f" (and {len(found) - 1} more)" if len(found) > 1 else ""
+    return f"{found[0]}{more}. {instead}. {found[0].remedy}"
+
+
+def skipped(found: Iterable[Damage], restored: int) -> list[str]:
+    """Return a message for each of the newest steps with such files. ``restored``: the step that is used, 0 for none.
+
+    A missing file counts only in a newer step, because older ones may just be written or removed.
+    """
+    steps: dict[int, list[Damage]] = {}
+    for damage in sorted(dict.fromkeys(found), key=lambda damage: (-damage.step, damage.kind == "missing")):
+        if damage.kind != "missing" or damage.step > restored:
+            steps.setdefault(damage.step, []).append(damage)
+    lines = [explain(files, _instead(step, restored)) for step, files in list(steps.items())[:_MAX_LINES]]
+    if len(steps) > _MAX_LINES:
+        lines[-1] += ". 'lmres checkpoints verify' names the files of more such steps"
+    return lines
+
+
+def _instead(step: int, restored: int) -> str:
+    if not restored:
+        return "No saved step is used"
+    if step > restored:
+        return f"Step {restored} is used instead of step {step}"
+    return f"Step {restored} is used, which does not need it"

@@ -1,0 +1,85 @@
+"""Word the line that says how the run is protected, and decide when it is due.
+
+It comes with the first safe step that this node has captured. It comes again if the number of copies changes or the
+last standby is gone, but only once a later step is safe: copies and standbys also vanish while a run fails or ends.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from lmres.adapters.resume.pace import MAX_LOSS_S
+from lmres.gemini.protocol.limits import size_text
+from lmres.policy.schema import Policy
+from lmres.rendezvous.protocol.plan import plain_text
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.records import VaultSummary
+
+log = logging.getLogger("lmres")
+
+
+def warn_if_off(policy: Policy | None) -> None:
+    """Warn if the settings say that no state is kept."""
+    if Checkpointing.of(policy).enabled:
+        return
+    after = "after a failure, the program starts from its own checkpoint"
+    if policy is None:
+        remedy = "add policy=FILE to --rdzv-conf; the line 'schema_version: 1' is a complete policy"
+    else:
+        remedy = "set workers.resume: auto" if policy.checkpoint.enabled else "set checkpoint.enabled: true"
+        after = "if all replicas fail, the program starts from its own checkpoint" if policy.mode == "quorum" else after
+    log.warning("no training state is kept: %s. To keep it, %s", after, remedy)
+
+
+class ProtectionLine:
+    def __init__(self, policy: Policy) -> None:
+        self._policy = policy
+        self._told: tuple[int, bool] | None = None  # the copies, and whether there was a standby
+        self._changed_at: int | None = None
+
+    def safe(self, step: int, keeping: VaultSummary, *, standbys: int | None, replicas: int) -> None:
+        """Note a safe step. ``standbys``: None if not known. ``replicas``: those that train, 1 in ``mode: restart``."""
+        now = keeping.copies, bool(standbys)
+        if self._told is not None and self._told[0] == now[0] and self._told[1] <= now[1]:
+            self._told, self._changed_at = now, None
+            return
+        self._changed_at = step if self._changed_at is None else self._changed_at
+        if self._told is not None and step == self._changed_at:
+            return
+        self._told, self._changed_at = now, None
+        is_alone = keeping.copies < 2 and replicas < 2
+        parts = [
+            f"the run is protected{', but with one copy only' * is_alone}: model, optimizer and loop state of step"
+            f" {step} are {self._memory(keeping, is_alone=is_alone)}",
+            self._files(),
+            self._cost(keeping, replicas),
+            *([] if standbys is None else [f"standbys: {standbys or 'none'}"]),
+        ]
+        is_short = is_alone or keeping.copies < keeping.copies_wanted
+        log.log(logging.WARNING if is_short else logging.INFO, "%s", "; ".join(parts))
+
+    def _memory(self, keeping: VaultSummary, *, is_alone: bool) -> str:
+        nodes = "this node" if keeping.copies < 2 else f"{keeping.copies} nodes"
+        words = f"in memory on {nodes} ({size_text(keeping.memory_bytes)} in use here)"
+        if keeping.copies < keeping.copies_wanted:
+            return f"{words}, not on {keeping.copies_wanted}: {plain_text(keeping.problem) or 'see lmres status'}"
+        if is_alone:
+            remedy = "add a node" if self._policy.checkpoint.replicas > 1 else "set checkpoint.replicas: 2"
+            return f"{words}, and are lost with it ({remedy})"
+        return words
+
+    def _files(self) -> str:
+        durable = self._policy.checkpoint.durable
+        if durable.directory is None:
+            return "no files (set checkpoint.durable.directory)"
+        intervals = ((durable.interval_steps, "steps"), (durable.interval_s, "s"))
+        every = " or ".join(f"{count:.10g} {unit}" for count, unit in intervals if count)
+        return f"files go to {durable.directory} {f'every {every}' if every else 'when the job ends'}"
+
+    def _cost(self, keeping: VaultSummary, replicas: int) -> str:
+        if replicas > 1:
+            return f"if one of the {replicas} replicas fails, the others lose no step"
+        interval = self._policy.checkpoint.interval_steps
+        if isinstance(interval, int):
+            return f"a failure costs the current step and up to about {max(interval, keeping.lag_steps or 0)} more"
+        return f"a failure costs the current step and up to about {MAX_LOSS_S + (keeping.safe_after_s or 0):.0f} s more"
