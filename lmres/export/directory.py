@@ -44,7 +44,7 @@ class Directory:
         try:
             for folders in _runs(storage, self._place):
                 storage.ahead(storage.list, folders)
-                read = [(folder, step) for folder in folders if (step := _read_step(storage, folder)) is not None]
+                read = _read_run(storage, folders)
                 for folder, step in read:
                     run_id = step.run_id or next((other.run_id for _, other in read if other.run_id), None)
                     steps.append(replace(step, run_id=run_id or folder.parent.name))
@@ -101,29 +101,33 @@ def _runs(storage: Storage[Any], place: Place) -> Iterator[list[Place]]:
         yield [path for path in _entries(storage, run) if layout.key_of(path) is not None]
 
 
-def _read_step(storage: Storage[Any], folder: Place) -> KeptStep | None:
-    """Return the step in a folder, with an empty run id if no manifest tells it. None if the folder is gone."""
+def _read_run(storage: Storage[Any], folders: Sequence[Place], run_id: str = "") -> list[tuple[Place, KeptStep]]:
+    """Return the steps in these folders. If their parent is named after the run of one, other runs are foreign."""
+    read = [(folder, step) for folder in folders if (step := _read_step(storage, folder, run_id)) is not None]
+    runs = {step.run_id for _, step in read if step.run_id}
+    named = [run for run in runs if layout.run_folder("/", run).name == folders[0].parent.name]
+    return _read_run(storage, folders, named[0]) if named and len(runs) > 1 else read
+
+
+def _read_step(storage: Storage[Any], folder: Place, run_id: str) -> KeptStep | None:
+    """Return the step in a folder, None if that is gone. An empty ``run_id`` is taken from the first manifest."""
     entries = _entries(storage, folder)
     names = {path.name for path in entries}
     manifests = [path for path in entries if _MANIFEST.fullmatch(path.name)]
     drafted = {name.removeprefix(layout.DRAFT).rpartition(".")[0] for name in names if name.startswith(layout.DRAFT)}
     storage.ahead(lambda path: layout.open_manifest(storage, path), manifests)
-    run_id, key = "", layout.key_of(folder)
+    key = layout.key_of(folder)
     copies: list[Copy] = []
     damaged: list[Damage] = []
-    read: list[tuple[Place, str, Copy]] = []
     for path in manifests:
         try:
-            read.append((path, *layout.open_manifest(storage, path)))
+            its_run, copy = layout.open_manifest(storage, path)
         except FileNotFoundError:
             continue
         except (RecordError, PermissionError) as error:
             if path.name not in drafted:  # else its writer has not finished
                 damaged.append(Damage.of(path, error))
-    # If manifests disagree, the run after which the parent folder is named is right.
-    for path, its_run, copy in sorted(
-        read, key=lambda each: layout.run_folder("/", each[1]).name != folder.parent.name
-    ):
+            continue
         run_id, key = run_id or its_run, key or copy.key
         if (its_run, copy.key, layout.manifest_name(copy.rank)) != (run_id, key, path.name):
             problem = f"belongs to rank {copy.rank} in {copy.key} of the run {its_run!r}"
