@@ -44,7 +44,7 @@ class Damage:
         if isinstance(error, FileNotFoundError):
             return Damage(file=str(file), problem="is missing", kind="missing", step=step)
         kinds: dict[type, Kind] = {UnknownFormat: "newer", Misplaced: "foreign", PermissionError: "forbidden"}
-        kind = next((kind for of, kind in kinds.items() if isinstance(error, of)), "damaged")
+        kind: Kind = next((kind for of, kind in kinds.items() if isinstance(error, of)), "damaged")
         return Damage(file=str(file), problem=f"cannot be read: {error}", kind=kind, step=step)
 
     @property

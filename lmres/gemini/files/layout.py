@@ -68,7 +68,6 @@ DRAFT = ".draft-"
 _VERSIONS = (1, 2, 3, 4)
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 """Errors which prove that there is no such file."""
-_STRAY = "was not written by lmres"
 _MAX_MANIFEST_BYTES = 64 << 10
 _STEP = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
 _RANK = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
@@ -259,7 +258,7 @@ class _Reader:
         for folder in self.entries(run):
             key = key_of(folder)
             if key is None:
-                self._skip(Damage(file=str(folder), problem=_STRAY, kind="foreign"))
+                self._skip_stray(folder)
             else:
                 found[key] = folder
         return found
@@ -318,7 +317,7 @@ class _Reader:
             if name is not None:
                 found[int(name[1])] = found.get(int(name[1]), False) or name[2] == "json"
             elif path.name not in _MARKS:
-                self._skip(Damage(file=str(path), problem=_STRAY, kind="foreign"))
+                self._skip_stray(path)
         return found
 
     def image(self, folder: Place, key: Key, rank: int) -> Copy | None:
@@ -334,6 +333,10 @@ class _Reader:
         if shared_by is not None:
             self.writers.add(shared_by)
         return image
+
+    def _skip_stray(self, path: Place) -> None:
+        name = str(path).encode(errors="backslashreplace").decode()  # messages are UTF-8, and a name need not be
+        self._skip(Damage(file=name, problem="was not written by lmres", kind="foreign"))
 
     def _skip(self, damage: Damage) -> None:
         self.problems.append(str(damage))

@@ -30,7 +30,7 @@ from lmres.errors import ExitCode
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.own_checkpoints import OwnCheckpoints
 from lmres.rendezvous.agent.pause import PauseCoordinator
-from lmres.rendezvous.agent.reporting.log_output import of_rank
+from lmres.rendezvous.agent.rank_lines import of_rank
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
 from lmres.rendezvous.protocol.planner.corruption import Difference, charge_of_replica
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused, Signalled

@@ -32,7 +32,7 @@ from typing import Any
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.frozen import FrozenWorkers
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
-from lmres.rendezvous.agent.reporting.log_output import of_rank
+from lmres.rendezvous.agent.rank_lines import of_rank
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Cause, Plan

@@ -5,8 +5,6 @@ not answer. So a thread writes each stream. This holds for all that Python print
 the lines of ``--tee``. Lines that find no room in the queue, or that can not be written, are dropped and counted.
 
 The descriptors stay as they are, because the workers inherit them.
-
-What several ranks say alike is logged for the first of them only (``of_rank``), unless the level is ``debug``.
 """
 
 from __future__ import annotations
@@ -15,20 +13,18 @@ import atexit
 import io
 import logging
 import os
-import re
 import select
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any, TextIO
 
+from lmres.rendezvous.agent.rank_lines import OneRankForAll
+
 MAX_QUEUED_BYTES = 4 << 20
 STALLED_S = 2.0
 """The agent's exit waits for queued lines, until nothing was written for this long."""
-ALIKE_S = 30.0
-"""For so long, a line about one rank stands for the other ranks too."""
 
 log = logging.getLogger("lmres")
 
@@ -116,33 +112,6 @@ class QueuedOutput(io.RawIOBase):
             except OSError:  # the reader is gone, or the disk is full
                 break
         return rest
-
-
-def of_rank(generation: int, rank: int) -> dict[str, tuple[int, int]]:
-    """Return the ``extra`` of a log line that each rank may cause."""
-    return {"worker": (generation, rank)}
-
-
-class OneRankForAll(logging.Filter):
-    """Drops a line that differs only in numbers from a recent one about another rank of the same generation."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._lock = threading.RLock()
-        self._first: dict[tuple[int, str], tuple[int, float]] = {}  # the rank, and when it last said so
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        worker = getattr(record, "worker", None)
-        if worker is None or log.isEnabledFor(logging.DEBUG):
-            return True
-        (generation, rank), now_s = worker, time.monotonic()
-        key = generation, re.sub(r"\b[a-f]*\d[\da-f]*", "", record.getMessage())
-        with self._lock:
-            self._first = {each: first for each, first in self._first.items() if now_s - first[1] < ALIKE_S}
-            if key in self._first and self._first[key][0] != rank:
-                return False
-            self._first[key] = rank, now_s
-        return True
 
 
 _outputs: list[QueuedOutput] = []

@@ -15,8 +15,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.rank_lines import of_rank
 from lmres.rendezvous.agent.reporting.coverage import Coverage
-from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
 from lmres.rendezvous.agent.reporting.skipped_files import SkippedFiles
 from lmres.rendezvous.agent.reporting.unsought import UnsoughtReporter
