@@ -380,7 +380,7 @@ def test_a_flipped_byte_is_found_by_the_digest(tmp_path: Path, name: str) -> Non
     for each in ("shared", "own", "log"):
         into = memoryview(bytearray(found.part(each).length))
         if each == name:
-            with pytest.raises(DurableError, match="has the digest"):
+            with pytest.raises(DurableError, match=f"has changed: the digest of its {name} part"):
                 read_part(tmp_path, RUN, found, each, into)
         else:
             read_part(tmp_path, RUN, found, each, into)
