@@ -47,26 +47,21 @@ class ProtectionLine:
         if self._told is not None and step == self._changed_at:
             return
         self._told, self._changed_at = now, None
-        is_alone = keeping.copies < 2 and replicas < 2
+        is_alone, is_short = keeping.copies < 2 and replicas < 2, keeping.copies < keeping.copies_wanted
+        but = ""
+        if is_alone or is_short:
+            copies = "one copy only" if is_alone else f"{keeping.copies} of {keeping.copies_wanted} copies"
+            remedy = "add a node" if self._policy.checkpoint.replicas > 1 else "set checkpoint.replicas: 2"
+            but = f", but with {copies} ({(plain_text(keeping.problem) or 'see lmres status') if is_short else remedy})"
+        nodes = "this node" if keeping.copies < 2 else f"{keeping.copies} nodes"
         parts = [
-            f"the run is protected{', but with one copy only' * is_alone}: model, optimizer and loop state of step"
-            f" {step} are {self._memory(keeping, is_alone=is_alone)}",
+            f"the run is protected{but}: model, optimizer and loop state of step {step} are in memory on {nodes}"
+            f" ({size_text(keeping.memory_bytes)} in use here)",
             self._files(),
             self._cost(keeping, replicas),
             *([] if standbys is None else [f"standbys: {standbys or 'none'}"]),
         ]
-        is_short = is_alone or keeping.copies < keeping.copies_wanted
-        log.log(logging.WARNING if is_short else logging.INFO, "%s", "; ".join(parts))
-
-    def _memory(self, keeping: VaultSummary, *, is_alone: bool) -> str:
-        nodes = "this node" if keeping.copies < 2 else f"{keeping.copies} nodes"
-        words = f"in memory on {nodes} ({size_text(keeping.memory_bytes)} in use here)"
-        if keeping.copies < keeping.copies_wanted:
-            return f"{words}, not on {keeping.copies_wanted}: {plain_text(keeping.problem) or 'see lmres status'}"
-        if is_alone:
-            remedy = "add a node" if self._policy.checkpoint.replicas > 1 else "set checkpoint.replicas: 2"
-            return f"{words}, and are lost with it ({remedy})"
-        return words
+        log.log(logging.WARNING if but else logging.INFO, "%s", "; ".join(parts))
 
     def _files(self) -> str:
         durable = self._policy.checkpoint.durable
