@@ -41,8 +41,8 @@ def test_an_existing_cluster_goes_away_and_comes_back(tmp_path: Path) -> None:
         first = c.active(1)[0]  # the program prints the steps of rank 0
         member.kill()
         wait_until("the agents notice", lambda: all("does not answer" in node.log for node in (a, b)))
-        before = len(first.log_lines())
-        wait_until("training goes on", lambda: len(first.log_lines()) > before + 5)
+        before = first.log.count("\nstep ")
+        wait_until("training goes on", lambda: first.log.count("\nstep ") > before + 5)
         member.start()
         wait_until("the store is back", lambda: all("answers again" in node.log for node in (a, b)))
         os.kill(b.worker_pids(1)[0], signal.SIGKILL)
