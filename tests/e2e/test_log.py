@@ -99,7 +99,7 @@ def test_damaged_files_are_named_in_a_recovery_and_at_a_start(tmp_path: Path) ->
         (node,) = run.cluster.form("a")
         run.wait_held()
         wait_until("three steps in files", lambda: len(steps()) >= 3)
-        (vault,) = [p for p in psutil.Process(node.process.pid).children() if "vault" in " ".join(p.cmdline())]
+        (vault,) = [p for p in psutil.Process(node.process.pid).children() if "vault.main" in " ".join(p.cmdline())]
         vault.suspend()
         (cut_step, cut), (flipped_step, flipped), (good, _) = steps()[:3]
         os.truncate(cut, 10)
