@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from lmres.errors import ConfigError, DurableError, RecordError
-from lmres.export.steps import Damage, KeptStep
+from lmres.export.steps import KeptStep
 from lmres.gemini.files import layout
+from lmres.gemini.files.damage import Damage
 from lmres.gemini.files.place import Place, place_of
 from lmres.gemini.files.storage import Storage, storage_of
 from lmres.gemini.protocol.inventory import Copy, Key
@@ -43,7 +44,7 @@ class Directory:
         try:
             for folders in _runs(storage, self._place):
                 storage.ahead(storage.list, folders)
-                read = [(folder, step) for folder in folders if (step := _read_step(storage, folder)) is not None]
+                read = _read_run(storage, folders)
                 for folder, step in read:
                     run_id = step.run_id or next((other.run_id for _, other in read if other.run_id), None)
                     steps.append(replace(step, run_id=run_id or folder.parent.name))
@@ -100,14 +101,22 @@ def _runs(storage: Storage[Any], place: Place) -> Iterator[list[Place]]:
         yield [path for path in _entries(storage, run) if layout.key_of(path) is not None]
 
 
-def _read_step(storage: Storage[Any], folder: Place) -> KeptStep | None:
-    """Return the step in a folder, with an empty run id if no manifest tells it. None if the folder is gone."""
+def _read_run(storage: Storage[Any], folders: Sequence[Place], run_id: str = "") -> list[tuple[Place, KeptStep]]:
+    """Return the steps in these folders. If their parent is named after the run of one, other runs are foreign."""
+    read = [(folder, step) for folder in folders if (step := _read_step(storage, folder, run_id)) is not None]
+    runs = {step.run_id for _, step in read if step.run_id}
+    named = [run for run in runs if layout.run_folder("/", run).name == folders[0].parent.name]
+    return _read_run(storage, folders, named[0]) if named and len(runs) > 1 else read
+
+
+def _read_step(storage: Storage[Any], folder: Place, run_id: str) -> KeptStep | None:
+    """Return the step in a folder, None if that is gone. An empty ``run_id`` is taken from the first manifest."""
     entries = _entries(storage, folder)
     names = {path.name for path in entries}
     manifests = [path for path in entries if _MANIFEST.fullmatch(path.name)]
     drafted = {name.removeprefix(layout.DRAFT).rpartition(".")[0] for name in names if name.startswith(layout.DRAFT)}
     storage.ahead(lambda path: layout.open_manifest(storage, path), manifests)
-    run_id, key = "", layout.key_of(folder)
+    key = layout.key_of(folder)
     copies: list[Copy] = []
     damaged: list[Damage] = []
     for path in manifests:
@@ -117,21 +126,22 @@ def _read_step(storage: Storage[Any], folder: Place) -> KeptStep | None:
             continue
         except (RecordError, PermissionError) as error:
             if path.name not in drafted:  # else its writer has not finished
-                damaged.append(Damage(file=str(path), problem=f"cannot be read: {error}"))
+                damaged.append(Damage.of(path, error))
             continue
         run_id, key = run_id or its_run, key or copy.key
         if (its_run, copy.key, layout.manifest_name(copy.rank)) != (run_id, key, path.name):
             problem = f"belongs to rank {copy.rank} in {copy.key} of the run {its_run!r}"
-            damaged.append(Damage(file=str(path), problem=problem))
+            damaged.append(Damage(file=str(path), problem=problem, kind="foreign"))
         elif wrong := list(_wrong_sizes(storage, folder, copy)):
             damaged += wrong
         else:
             copies.append(layout.with_marks(copy, names))
     if key is None and damaged:
-        raise DurableError(f"{damaged[0].file} {damaged[0].problem}")
+        raise DurableError(f"{damaged[0]}. {damaged[0].remedy}")
     if key is None or not entries:
         return None
-    return KeptStep(run_id=run_id, key=key, copies=tuple(copies), damaged=tuple(damaged))
+    damaged = [replace(damage, step=key.step) for damage in damaged]
+    return KeptStep(run_id=run_id, key=key, copies=tuple(copies), damaged=tuple(damaged), folder=str(folder))
 
 
 def _wrong_sizes(storage: Storage[Any], folder: Place, copy: Copy) -> Iterator[Damage]:
@@ -140,7 +150,6 @@ def _wrong_sizes(storage: Storage[Any], folder: Place, copy: Copy) -> Iterator[D
         try:
             if (size := storage.size(folder / name)) != wanted:
                 yield Damage(file=str(folder / name), problem=f"has {size} bytes, but should have {wanted}")
-        except FileNotFoundError:
-            yield Damage(file=str(folder / name), problem="is missing")
-        except RecordError as error:
-            yield Damage(file=str(folder / name), problem=f"cannot be read: {error}")
+            storage.check_readable(folder / name)
+        except (FileNotFoundError, PermissionError, RecordError) as error:
+            yield Damage.of(folder / name, error)

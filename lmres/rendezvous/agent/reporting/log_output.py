@@ -20,6 +20,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, TextIO
 
+from lmres.rendezvous.agent.rank_lines import OneRankForAll
+
 MAX_QUEUED_BYTES = 4 << 20
 STALLED_S = 2.0
 """The agent's exit waits for queued lines, until nothing was written for this long."""
@@ -118,6 +120,7 @@ _outputs: list[QueuedOutput] = []
 def setup_logging(level: str) -> None:
     """Queue this process's output. Send the log of this package to standard error, unless the site has handlers."""
     if not _outputs:
+        log.addFilter(OneRankForAll())
         _queue(sys.__stderr__, "stderr")
         if sys.stdout is sys.__stdout__:  # else other code has taken it over, and may move its descriptor
             _queue(sys.__stdout__, "stdout")
