@@ -50,10 +50,11 @@ def between(kind: type[int] | type[float], least: float, most: float, unit: str 
     """Return a type of argument: a number in these limits. With a ``unit`` of time, also a duration such as 2m."""
 
     def parse(text: str) -> float:
-        found = whole_number(text) if kind is int else number(text, unit)
+        found = whole_number(text, unit) if kind is int else number(text, unit)
         if found is not None and least <= found <= most:
             return found
-        also = " without a fraction" if kind is int else f" ({unit}), or a time such as 90s or 2h" if unit else ""
+        also = " without a fraction" if kind is int else ""
+        also += f" ({unit}), or a time such as 90s or 2h" if unit else ""
         raise argparse.ArgumentTypeError(f"found {shown(text)}; allowed: a number from {least:g} to {most:g}{also}")
 
     return parse

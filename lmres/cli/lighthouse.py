@@ -23,7 +23,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
     add("min_replicas", type=between(int, 1, 100_000), default=1, metavar="N", help="with fewer, training waits (1)")
     for name, least, default, meaning in _TIMES:
-        add(name, type=between(int, least, MOST_MS), default=default, metavar="MS", help=f"{meaning} ({default})")
+        add(name, type=between(int, least, MOST_MS, "ms"), default=default, metavar="MS", help=f"{meaning} ({default})")
     add("bind", default=f"[::]:{DEFAULT_PORT}", metavar="HOST:PORT", help="where to listen (%(default)s)")
     add("secret_file", type=file_to_read, metavar="FILE", help="serve only those that have it (see lmres secret)")
 

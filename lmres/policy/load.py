@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import codecs
 import os
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError
 from lmres.policy import webhook_url, worker_config
-from lmres.policy.paths import escaped, local_path, path_or_url
+from lmres.policy.paths import escaped, left_behind, local_path, path_or_url
 from lmres.policy.schema import Policy, Quorum, parse_policy
 from lmres.policy.strict_yaml import MAX_CHARS
 from lmres.system import storage_url
 
 MAX_BYTES = 4 * MAX_CHARS
 DIRECTORY = "checkpoint.durable.directory"
+_NO_DIRECTORY = re.compile(r"""^[^#\n]*\bdirectory["']? *:\s*["']?(none)\b""", re.IGNORECASE | re.MULTILINE)
 
 
 def load_policy(path: str | Path | None, note: Callable[[str], None] | None = None) -> Policy:
@@ -35,7 +37,11 @@ def read_policy(path: str | Path | None, note: Callable[[str], None] | None = No
         return Policy()
     text = read_text(path, what="policy")
     if not worker_config.is_worker_config(text, str(path)):
-        return parse_policy(text, source=str(path))
+        policy = parse_policy(text, source=str(path))
+        word = _NO_DIRECTORY.search(text) if policy.checkpoint.durable.directory is None else None
+        if word and (left := left_behind(word[1])):  # up to version 0.6, this word named a folder
+            raise ConfigError(f"policy {path}: {DIRECTORY}: found {word[1]}; write null for no folder{left}")
+        return policy
     policy, notes = worker_config.translate(text, source=str(path))
     if note is not None:
         for each in notes:

@@ -59,8 +59,8 @@ def _read(text: str, what: str, meaning: Callable[[str], str]) -> str:
     try:
         path = meaning(_home(_DOLLAR.sub(_variable, text)))
     except ValueError as error:
-        raise ConfigError(f"{what}: found {found}; {error}{_left_behind(text)}") from None
-    if (path != text or storage_url.is_url(path)) and (left := _left_behind(text)):
+        raise ConfigError(f"{what}: found {found}; {error}{left_behind(text)}") from None
+    if (path != text or storage_url.is_url(path)) and (left := left_behind(text)):
         raise ConfigError(f"{what}: found {found}, which means {path}{left}")
     return path
 
@@ -106,7 +106,7 @@ def _anywhere(text: str) -> str:
     return _local(text) if _FILE_URL.fullmatch(text) else storage_url.cleaned(text) or text
 
 
-def _left_behind(text: str) -> str:
+def left_behind(text: str) -> str:
     """Return the end of a message if a folder with files has exactly this name."""
     with contextlib.suppress(OSError, ValueError):
         if any(Path(text).iterdir()):

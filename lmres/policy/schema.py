@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Annotated, Any, Final, Literal, TypeAlias, get_args
@@ -25,7 +26,7 @@ from msgspec import Meta
 
 from lmres.policy import webhook_url
 from lmres.policy.messages import shown
-from lmres.policy.strict_yaml import Section, StrictDumper, read_section
+from lmres.policy.strict_yaml import Section, StrictDumper, dotted_fields, read_section
 from lmres.policy.values import with_spellings
 
 SCHEMA_VERSION: Final = 1
@@ -325,9 +326,13 @@ def policy_schema() -> dict[str, Any]:
 
 
 def _describe(section: Section, definitions: dict[str, Any]) -> None:
-    """Complete the definition of a section: descriptions and spellings of its fields, and no other fields."""
+    """Complete the definition of a section: its fields, also by dotted names, with descriptions and spellings."""
     definition = definitions[type(section).__name__]
     definition["additionalProperties"] = False
+    for name, owner in dotted_fields(type(section)):
+        if "." in name:
+            same = {"$ref": f"#/$defs/{owner.__name__}/properties/{name.rpartition('.')[2]}"}
+            definition.setdefault("patternProperties", {})[f"^{re.escape(name)}$"] = same
     for declared in fields(section):
         plain = definition["properties"][declared.name]
         notes = {**declared.metadata, **({"default": plain.pop("default")} if "default" in plain else {})}

@@ -8,6 +8,8 @@ here:
 * Anchors, aliases, explicit tags and merge keys are refused, because they make a policy hard to read.
 * Unquoted values mean what they mean in YAML 1.2: JSON's numbers, ``true``, ``false``, ``null``. All others are text.
   A text that does not fit its field is read by the field's type (``values``): ``no`` is false only for a switch.
+  ``None``, ``none`` and an empty text are ``null`` for a field that may be null.
+* A key may have dots: ``a.b: 1`` is ``a: {b: 1}``. Both forms may give fields of one section, but each field only once.
 * Editors and web pages put in spaces and quotes that YAML does not know. The spaces are mended, the quotes are named.
 * One message lists all mistakes in the order of their lines, each with line, field, value and remedy.
 
@@ -17,16 +19,16 @@ msgspec checks each value against the type of its field.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
-from typing import Any, TypeVar, get_args, get_type_hints
+from typing import Any, TypeGuard, TypeVar, get_args, get_type_hints
 
 import msgspec
 import yaml
 
 from lmres.errors import ConfigError
 from lmres.policy.messages import allowed, nearest_name, shown
-from lmres.policy.values import meant
+from lmres.policy.values import is_nothing, meant
 from lmres.policy.webhook_url import without_urls
 
 MAX_CHARS = 256 * 1024
@@ -80,6 +82,26 @@ class Section:
 AnySection = TypeVar("AnySection", bound=Section)
 
 
+def _is_section(kind: object) -> TypeGuard[type[Section]]:
+    return isinstance(kind, type) and issubclass(kind, Section)
+
+
+def dotted_fields(section: type[Section]) -> Iterator[tuple[str, type[Section]]]:
+    """Yield the dotted name of each field at any depth, and the section that declares it."""
+    for name, kind in get_type_hints(section).items():
+        yield name, section
+        if _is_section(kind):
+            yield from ((f"{name}.{inner}", owner) for inner, owner in dotted_fields(kind))
+
+
+def _hint(name: str, section: type[Section]) -> str:
+    """Return the nearest valid name. A field that stands too high is named with its sections."""
+    valid = [each for each, _ in dotted_fields(section)]
+    if deeper := [f"'{each}'" for each in valid if each.endswith(f".{name}")]:
+        return f"did you mean {' or '.join(deeper)}?"
+    return nearest_name(name, (each for each in valid if "." in name or "." not in each))
+
+
 def read_section(text: str, section: type[AnySection], *, source: str, version: str) -> AnySection:
     """Read the section from a text with one YAML document. Raises ConfigError with every problem found.
 
@@ -93,7 +115,7 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
     try:
         root = reader.compose(text)
         if root is not None and reader.is_version(root, section, version):
-            built = reader.section(root, section, "")
+            built = reader.section([root], section, "")
     except yaml.MarkedYAMLError as error:
         problem = str(error.problem or error.context)
         remedy = "; write spaces instead of tabs" if "'\\t'" in problem else ""
@@ -113,9 +135,10 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
 
 @dataclass(slots=True)
 class _Reader:
-    """Builds sections from nodes, and collects the problems with their lines."""
+    """Builds sections from nodes, and collects the problems with their lines. ``marks``: where each field is first."""
 
     problems: list[tuple[int, str]] = field(default_factory=list)
+    marks: dict[str, Any] = field(default_factory=dict)
 
     def add(self, mark: Any, text: str) -> None:
         self.problems.append((mark.line + 1 if mark is not None else 1, without_urls(text)))
@@ -174,53 +197,78 @@ class _Reader:
             self._value(node, kind, name)
         return not self.problems
 
-    def section(self, node: yaml.MappingNode, section: type[AnySection], prefix: str) -> AnySection | None:
-        """Build the section, or return None after adding problems."""
+    def section(self, nodes: Sequence[yaml.MappingNode], section: type[AnySection], prefix: str) -> AnySection | None:
+        """Build the section from all mappings that give fields of it, or return None after adding problems."""
         kinds = get_type_hints(section, include_extras=True)
         values: dict[str, object] = {}
-        marks: dict[str, Any] = {}
+        parts: dict[str, list[yaml.MappingNode]] = {}
         before = len(self.problems)
-        for key, value in node.value:
-            if not isinstance(key, yaml.ScalarNode):
-                where = prefix or "the document"
-                self.add(
-                    key.start_mark, f"{where}: found {_node_shown(key)} as a field name; allowed: {', '.join(kinds)}"
-                )
-                continue
-            name: str = key.value
-            path = f"{prefix}{name if name.isidentifier() and len(name) <= 64 else shown(name)}"
-            if name in marks:
-                self.add(key.start_mark, f"{path}: given twice, first in line {marks[name].line + 1}; remove one")
-            elif name not in kinds:
-                hint = nearest_name(name, kinds)
-                self.add(key.start_mark, f"{path}: unknown field with value {_node_shown(value)}; {hint}")
+        for key, name, value in (entry for node in nodes for entry in self._entries(node, section, prefix)):
+            path = f"{prefix}{name}"
+            if _is_section(kinds[name]) and isinstance(value, yaml.MappingNode):
+                parts.setdefault(name, []).append(value)
+            elif name in values:
+                self._twice(path, self.marks[path], key.start_mark)
             else:
                 values[name] = self._field(value, kinds[name], path)
-            marks.setdefault(name, key.start_mark)
+            self.marks.setdefault(path, key.start_mark)
+        for name, mappings in parts.items():
+            values[name] = self.section(mappings, kinds[name], f"{prefix}{name}.")
         for each in fields(section):
-            if each.default is MISSING and each.name not in marks:
+            if each.default is MISSING and each.name not in values:
                 wanted = allowed(msgspec.json.schema(kinds[each.name]))
-                self.add(node.start_mark, f"{prefix}{each.name}: missing; allowed: {wanted}")
+                self.add(nodes[0].start_mark, f"{prefix}{each.name}: missing; allowed: {wanted}")
         if len(self.problems) > before:
             return None
         built = section(**{**section.implied(values), **values})
         for name, problem in built.problems():
-            self.add(marks.get(name.split(".")[0], node.start_mark), f"{prefix}{name}: {problem}")
+            near = self.marks.get(f"{prefix}{name.partition('.')[0]}", nodes[0].start_mark)
+            self.add(self.marks.get(f"{prefix}{name}", near), f"{prefix}{name}: {problem}")
         return built
+
+    def _entries(
+        self, node: yaml.MappingNode, section: type[Section], prefix: str
+    ) -> Iterator[tuple[yaml.Node, str, yaml.Node]]:
+        """Yield key, field and value for each valid key. ``a.b: 1`` gives the field ``a`` the value ``{b: 1}``."""
+        kinds = get_type_hints(section)
+        seen: dict[str, Any] = {}
+        for key, value in node.value:
+            if not isinstance(key, yaml.ScalarNode):
+                found = f"found {_node_shown(key)} as a field name; allowed: {', '.join(kinds)}"
+                self.add(key.start_mark, f"{prefix or 'the document'}: {found}")
+                continue
+            text: str = key.value
+            path = f"{prefix}{text if text.replace('.', '_').isidentifier() and len(text) <= 64 else shown(text)}"
+            name, _, rest = text.partition(".")
+            if text in seen:
+                self._twice(path, seen[text], key.start_mark)
+            elif text in kinds:
+                yield key, text, value
+            elif rest and _is_section(kinds.get(name)):
+                inner = yaml.ScalarNode(key.tag, rest, key.start_mark)
+                yield key, name, yaml.MappingNode(node.tag, [(inner, value)], key.start_mark)
+            else:
+                self.add(
+                    key.start_mark, f"{path}: unknown field with value {_node_shown(value)}; {_hint(text, section)}"
+                )
+            seen.setdefault(text, key.start_mark)
+
+    def _twice(self, path: str, first: Any, second: Any) -> None:
+        self.add(second, f"{path}: given twice, first in line {first.line + 1}; remove one")
 
     def _field(self, node: yaml.Node, kind: Any, path: str) -> object:
         """Return the value of one field, or None after adding a problem."""
         item = next(iter(get_args(kind)), None)
-        if isinstance(item, type) and issubclass(item, Section):  # tuple[item, ...]
+        if _is_section(item):  # tuple[item, ...]
             if isinstance(node, yaml.SequenceNode):
                 return tuple(self._field(each, item, f"{path}[{n}]") for n, each in enumerate(node.value, 1))
             wanted = f"a list of mappings of {', '.join(get_type_hints(item))}"
             self.add(node.start_mark, f"{path}: found {_node_shown(node)}; allowed: {wanted}")
             return None
-        if not (isinstance(kind, type) and issubclass(kind, Section)):
+        if not _is_section(kind):
             return self._value(node, kind, path)
         if isinstance(node, yaml.MappingNode):
-            return self.section(node, kind, f"{path}.")
+            return self.section([node], kind, f"{path}.")
         names = ", ".join(get_type_hints(kind))
         wanted = f"a mapping of {names}; remove the line for the defaults"
         self.add(node.start_mark, f"{path}: found {_node_shown(node)}; allowed: {wanted}")
@@ -228,6 +276,8 @@ class _Reader:
 
     def _value(self, node: yaml.Node, kind: Any, path: str) -> object:
         found, schema = _node_shown(node), msgspec.json.schema(kind)
+        if isinstance(node, yaml.ScalarNode) and is_nothing(node.value) and {"type": "null"} in schema.get("anyOf", ()):
+            return None
         try:
             if not isinstance(node, yaml.MappingNode):
                 value = _Loader("").construct_object(node, deep=True)

@@ -25,6 +25,7 @@ _SECONDS: Final = {
     for name in names.split()
 }
 _SWITCH: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+_NOTHING: Final = ("none", "")
 
 _DIGITS = "[0-9]+(?:_[0-9]+)*"
 _AMOUNT = rf"(?:{_DIGITS}(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]{{1,2}})?"
@@ -55,8 +56,10 @@ def number(text: str, unit: str | None = None) -> float | None:
     return None
 
 
-def whole_number(text: str) -> int | None:
-    """Return the whole number. In many countries ``1.000`` is a thousand, so it is not read."""
+def whole_number(text: str, unit: str | None = None) -> int | None:
+    """Like ``number``, for a whole one. In many countries ``1.000`` is a thousand, so it is not read."""
+    if _is(_DURATION, text) and (found := number(text, unit)) is not None:
+        return int(found) if found.is_integer() else None
     if not _is(_NUMBER, text) or _is(r"[1-9][0-9]{0,2}\.000", text):
         return None
     exact = _exact(text)
@@ -65,6 +68,11 @@ def whole_number(text: str) -> int | None:
 
 def switch(text: str) -> bool | None:
     return _SWITCH.get(text.strip().lower())
+
+
+def is_nothing(text: str) -> bool:
+    """Return whether the text stands for no value, as Python and templates print that."""
+    return text.strip().lower() in _NOTHING
 
 
 def unit_of(name: str, schema: Mapping[str, Any]) -> str | None:
@@ -100,7 +108,7 @@ def _names(schema: Mapping[str, Any]) -> dict[str, object]:
 
 
 def with_spellings(name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the JSON Schema of a field that also accepts the texts that ``meant`` reads."""
+    """Return the JSON Schema of a field that also accepts the texts that ``meant`` and ``is_nothing`` read."""
     choices = []
     for each in schema.get("anyOf", [schema]):
         choices.append({**each, "items": with_spellings(name, each["items"])} if "items" in each else each)
@@ -114,6 +122,8 @@ def _pattern(name: str, schema: Mapping[str, Any]) -> str:
         return _any_case(_names(schema))
     if schema.get("type") == "boolean":
         return _any_case(_SWITCH)
+    if schema.get("type") == "null":
+        return _any_case(_NOTHING)
     if unit := unit_of(name, schema):
         return f"{_NUMBER}|{_PERCENT if unit == '%' else _DURATION}"
     return _NUMBER if schema.get("type") in ("integer", "number") else ""

@@ -21,9 +21,20 @@ from lmres.policy.schema import (
     policy_to_yaml,
 )
 from lmres.policy.strict_yaml import Section
+from lmres.policy.values import is_nothing
 from lmres.rendezvous.options import KEYS, encode_run_id, parse_endpoint, parse_options
 
-NAMES = [*(f.name for f in fields(Policy)), "interval_s", "timeout_s", "durable", "<<", "=", "~"]
+NAMES = [
+    *(f.name for f in fields(Policy)),
+    "interval_s",
+    "timeout_s",
+    "durable",
+    "checkpoint.durable",
+    ".",
+    "<<",
+    "=",
+    "~",
+]
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=20) | st.dates()
 TREES = st.recursive(
     SCALARS,
@@ -105,7 +116,7 @@ def values(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
         case "string" if "examples" in schema:
             return st.sampled_from([*schema["examples"], "module:Outer.Class", "_ähnlich.b1:C"])
         case "string":
-            return st.text(min_size=1, max_size=30).filter(str.isprintable)
+            return st.text(min_size=1, max_size=30).filter(lambda text: text.isprintable() and not is_nothing(text))
         case "integer":
             return st.integers(schema["minimum"], schema["maximum"])
     low, high = (schema.get(f"exclusive{end}", schema.get(end.lower())) for end in ("Minimum", "Maximum"))

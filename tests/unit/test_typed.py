@@ -109,6 +109,12 @@ def test_agents_compare_the_values_of_variables(monkeypatch: pytest.MonkeyPatch)
         ("detection.hang_timeout_s", "2m", 120.0),
         ("detection.hang_timeout_s", "AUTO", "auto"),
         ("recovery.strikes_window_s", "1h30m", 5400.0),
+        ("checkpoint.durable.interval_s", "10 min", 600.0),
+        ("checkpoint.durable.interval_s", "none", None),
+        *(("checkpoint.durable.directory", text, None) for text in ("None", "none", "", None)),
+        ("checkpoint.durable.directory", "./none", "./none"),
+        ("adapter", "None", None),
+        ("workers.resume", "None", "none"),
         ("workers.warm", "No", False),
         ("workers.preload", "on", True),
         ("observe.log_level", "DEBUG", "debug"),
@@ -122,17 +128,46 @@ def test_agents_compare_the_values_of_variables(monkeypatch: pytest.MonkeyPatch)
     ],
 )
 def test_a_value_is_read_and_the_schema_accepts_it(name: str, text: object, value: object) -> None:
-    tree = text
-    for part in reversed(name.split(".")):
-        tree = {part: tree}
-    tree.setdefault("schema_version", 1)
-    jsonschema.validate(tree, policy_schema())
-    for written in (json.dumps(tree), json.dumps(tree).replace('"', "")):
-        Path("p.yaml").write_text(written)
-        found = policy_to_dict(load_policy("p.yaml"))
-        for part in name.split("."):
-            found = found[part]
-        assert (found, type(found)) == (value, type(value))
+    for tree in spellings(name, text):
+        tree.setdefault("schema_version", 1)
+        jsonschema.Draft202012Validator(policy_schema()).validate(tree)
+        for written in (json.dumps(tree), json.dumps(tree).replace('"', "")):
+            Path("p.yaml").write_text(written)
+            found = policy_to_dict(load_policy("p.yaml"))
+            for part in name.split("."):
+                found = found[part]
+            assert (found, type(found)) == (value, type(value))
+
+
+def spellings(name: str, value: object) -> list[dict[str, object]]:
+    """Return the field with dots, nested, and in each mix of both."""
+    cuts = [(name[:at], name[at + 1 :]) for at, letter in enumerate(name) if letter == "."]
+    return [{name: value}, *({head: inner} for head, rest in cuts for inner in spellings(rest, value))]
+
+
+def test_agents_with_other_spellings_have_the_same_policy() -> None:
+    nested = "checkpoint: {replicas: 3, durable: {directory: d, interval_steps: 50, interval_s: 5400}}"
+    mixed = """
+checkpoint.durable.interval_s: 1h 30 min
+checkpoint:
+  durable.directory: d
+  replicas: 3
+  durable: {keep_every: None}
+observe.webhook:
+checkpoint.durable: {interval_steps: 50}
+"""
+    one, other = (parse_policy(f"schema_version: 1\n{text}", source="p") for text in (nested, mixed))
+    assert one == other and policy_digest(one) == policy_digest(other)
+
+
+@pytest.mark.parametrize("word", ["None", "none"])
+def test_files_in_a_folder_named_none_are_not_passed_over(word: str) -> None:
+    assert with_directory(word) == Policy()
+    Path(word, "run").mkdir(parents=True)
+    with pytest.raises(ConfigError, match="write null") as caught:
+        with_directory(word)
+    advised = str(caught.value).split()[-1]
+    assert with_directory(advised).checkpoint.durable.directory == str(Path(word).absolute())
 
 
 @pytest.mark.parametrize(
@@ -142,6 +177,9 @@ def test_a_value_is_read_and_the_schema_accepts_it(name: str, text: object, valu
         {"checkpoint": {"interval_steps": "1,000"}},
         {"checkpoint": {"interval_steps": 1.5}},
         {"checkpoint": {"overhead_budget": "5s"}},
+        {"checkpoint.durable.keep": "none"},
+        {"checkpoint.durable.kept": 2},
+        {"checkpoint": {"durable.interval_s": "soon"}},
         {"heartbeat": {"timeout_s": "5%"}},
         {"heartbeat": {"timeout_s": "2M"}},
         {"detection": {"straggler": {"slowdown": "150%"}}},
@@ -162,6 +200,7 @@ def test_options_arguments_and_campaigns() -> None:
     assert (given.nodes, given.days, given.step_s, given.repair_hours) == (1000, 1.5, 0.5, 48.0)
     assert build_parser().parse_args(["drill", "soak", "--minutes=2h"]).minutes == 120
     assert build_parser().parse_args(["doctor", "--trial-limit=2m"]).trial_limit == 120
+    assert build_parser().parse_args(["lighthouse", "--join_timeout_ms=1m"]).join_timeout_ms == 60_000
     Path("c.yaml").write_text("schema_version: 1\nminutes: 90s\nfaults: [{what: kill_worker, at_s: 1m}]")
     campaign = load_campaign("$HERE/c.yaml")
     assert (campaign.minutes, campaign.faults[0].at_s) == (1.5, 60.0)
