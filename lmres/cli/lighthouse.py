@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import signal
+import sys
 
 from lmres.cli.command import Command, CommandOutput, between, file_to_read
 from lmres.quorum.lighthouse.quorums import DEFAULT_PORT, MOST_MS
+from lmres.system.auth import NO_SECRET
 from lmres.system.daemon import allow_files
 
 _ENDS = {signal.SIGINT, signal.SIGTERM}
@@ -37,6 +39,9 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     try:
         times = {name: getattr(arguments, name) for name, *_ in _TIMES}
         server = LighthouseServer(arguments.bind, arguments.min_replicas, **times, secret_file=arguments.secret_file)
+        if server.is_exposed:
+            remedy = "run lmres secret FILE, copy the file to every host, and start it with --secret-file FILE"
+            print(f"lmres: this lighthouse has no secret, so {NO_SECRET}. For the next one, {remedy}", file=sys.stderr)
         address, secret = server.address(), arguments.secret_file
         more = f" LMRES_QUORUM_CONF=secret_file={secret}" if secret else ""
         output.emit(

@@ -20,6 +20,7 @@ from lmres.store.address import joined
 from lmres.store.api import MAX_VALUE_BYTES, Compare, Delete, Put, Range, Store, StoreEntry, Txn
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import ServerOptions, StoreServer
+from lmres.system.addresses import is_loopback
 from lmres.system.sockets import LISTEN_BACKLOG
 
 log = logging.getLogger("lmres")
@@ -39,6 +40,9 @@ class LighthouseServer:
         quorum_tick_ms: How often a quorum of ``LighthouseClient`` that cannot form yet is tried again.
         heartbeat_timeout_ms: How long a replica may be silent before the others go on without it.
         secret_file: Only processes that know what it contains are served.
+
+    Attributes:
+        is_exposed: Other hosts can reach it, and it has no secret.
 
     Raises:
         ConfigError: A number is out of its range, or the address cannot be used.
@@ -66,6 +70,7 @@ class LighthouseServer:
         listener = _listen(bind)
         host, self._port = listener.getsockname()[:2]
         is_any = ipaddress.ip_address(host).is_unspecified
+        self.is_exposed = secret_file is None and not is_loopback(host)
         self._host = socket.gethostname() if is_any else host
         self._loop, self._is_over = asyncio.new_event_loop(), threading.Event()
         self._serving = self._loop.create_task(self._server.serve(listener))

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from lmres import quorum
+from lmres.cli.main import main
 from lmres.errors import ConfigError
 from lmres.quorum.coordination import LighthouseClient, LighthouseServer
 from tests.e2e.cluster import free_port
@@ -267,3 +268,14 @@ def test_clients_form_quorums_of_their_own(lighthouse):
     with pytest.raises(TimeoutError):
         client.quorum("c", SHORT)
     assert ask("a", "c") == (2, ["a", "c"])  # b lives, but has not come within the join timeout
+
+
+@pytest.mark.parametrize(("is_reachable", "has_secret"), [(True, False), (True, True), (False, False)])
+def test_the_command_warns_if_any_host_may_join(is_reachable, has_secret, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("signal.sigwait", lambda _: None)
+    monkeypatch.setattr("lmres.cli.lighthouse.allow_files", lambda _: None)
+    if is_reachable:  # a test opens no port to other hosts
+        monkeypatch.setattr("lmres.quorum.lighthouse.server.is_loopback", lambda _: False)
+    assert main(["secret", str(tmp_path / "secret")]) == 0
+    assert main(["lighthouse", "--bind=127.0.0.1:0", *[f"--secret-file={tmp_path / 'secret'}"] * has_secret]) == 0
+    assert capsys.readouterr().err.count("has no secret") == (is_reachable and not has_secret)
