@@ -119,6 +119,8 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
     except yaml.MarkedYAMLError as error:
         problem = str(error.problem or error.context)
         remedy = "; write spaces instead of tabs" if "'\\t'" in problem else ""
+        if "'`'" in problem:
+            remedy = "; remove the lines of ``` that were copied with the text"
         if re.search(r"expected ',' or '.', but got '[{\[?]'", problem):
             remedy = "; put the value in quotes, or add the missing comma"
         reader.add(error.problem_mark or error.context_mark, f"not YAML: {problem}{remedy}")
