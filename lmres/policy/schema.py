@@ -287,6 +287,11 @@ class Policy(Section):
         None, "Your adapter for a training framework that lmres does not know, as package.module:Class; null: none."
     )
 
+    @property
+    def vaults_compare_replays(self) -> bool:
+        """In ``mode: quorum`` the workers compare them, and need no older snapshots."""
+        return self.mode == "restart" and self.detection.enabled and self.detection.corruption.replay
+
 
 def parse_policy(text: str, *, source: str) -> Policy:
     """Parse a policy file. ``source`` names it in messages.

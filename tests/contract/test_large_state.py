@@ -13,6 +13,7 @@ import pytest
 import tests
 from lmres.errors import StateError, VaultError
 from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.protocol.budget import memory_factor
 from lmres.system.daemon import start_detached
 from tests.contract import slow_vault
 from tests.contract.steady_vault import HOST_BYTES
@@ -254,3 +255,18 @@ def test_a_second_failure_during_a_long_restore_keeps_the_local_state(stack: Exi
         restore(node, 3, copies, (1, 1), (0,))
     worker = connect(stack, node, 3)
     check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+
+
+def test_slow_writes_take_the_memory_that_the_formula_says(stack: ExitStack, tmp_path: Path) -> None:
+    files = {"durable_directory": str(tmp_path / "files"), "durable_every": 3}
+    group, worker = started(stack, tmp_path, standbys=0, anchors=True, **files)
+    (node,) = group.nodes
+    expected = memory_factor(shards=1, replicas=1, replay=True, files=True) * (SIZE + OWN)
+    for step in (3, 6):
+        with gate(node, "disk"):
+            train(group, worker, step)
+            reached(node, "disk")
+            train(group, worker, step + 1, step + 2)
+            until(lambda: node.status()["allocated_bytes"] >= expected, "the write has its copy")
+        until(lambda step=step: [told for told in node.told("durable") if told["step"] == step], "the write ends")
+    assert node.status()["allocated_bytes"] == expected

@@ -14,6 +14,7 @@ import pytest
 import tests
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.memory import digest_of
+from lmres.gemini.protocol.budget import memory_factor
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.protocol.restore import RestoreChoice, choose
@@ -229,6 +230,35 @@ def test_replay_gets_its_buffers_when_the_copies_turn_out_to_be_small(hosts_of) 
             worker.replayed(step=step, part=0, parts=1, what="part", digest="right", steady=True)
         hosts.train(step, step)
     assert hosts.status("anchor")[0] is not None
+    assert not any(node.told("no_room") for node in hosts.nodes)
+
+
+@pytest.mark.parametrize(
+    ("shard", "shards", "replicas", "replay"),
+    [(ddp, 1, 2, True), (fsdp, 3, 2, True), (fsdp, 3, 2, False), (fsdp, 3, 3, False)],
+)
+def test_with_plenty_of_memory_a_vault_takes_what_the_formula_says(hosts_of, shard, shards, replicas, replay) -> None:
+    hosts = hosts_of(3, 1, 100, shard, anchors=replay)
+    hosts.peers = replicas - 1
+    hosts.begin()
+    hosts.train(1, 5)
+    parts = memory_factor(shards=shards, replicas=replicas, replay=replay, files=False)
+    hosts.holds(parts)
+    assert max(hosts.status("allocated_bytes")) <= parts * SIZE + ALLOWANCE, "it has never held more"
+
+
+def test_a_program_that_can_not_be_replayed_gets_no_buffers_for_it(hosts_of) -> None:
+    hosts = hosts_of(2, 1, 100, fsdp)
+    hosts.begin()
+    hosts.train(1, 1)
+    for first, replays, parts in ((2, False, 4), (7, True, 8), (12, False, 4)):
+        for worker in hosts.workers:
+            worker.can_replay(replays)
+        hosts.train(first, first + 4)
+        hosts.holds(parts)
+    assert hosts.restart() == 16
+    hosts.train(17, 18)
+    hosts.holds(4)
     assert not any(node.told("no_room") for node in hosts.nodes)
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.cli.doctor import host, launch
+from lmres.cli.doctor import host, launch, memory
 from lmres.cli.doctor.command import render, run_checks
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.main import main
@@ -152,7 +152,7 @@ def test_the_host_name_as_peers_see_it(addresses: list[str], canonical: str, sta
 
 
 def test_the_checks_of_this_host_find_something() -> None:
-    for check in (host.check_memory, host.check_open_files, host.check_process_control):
+    for check in (memory.check_memory, host.check_open_files, host.check_process_control):
         assert check().status in {"ok", "warn"}
     assert host.check_endpoint(None).status == "skip"
     assert host.check_endpoint("127.0.0.1:0").status == "fail"

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmres.cli.doctor import host
+from lmres.cli.doctor import memory
 from lmres.cli.doctor.frameworks import check_frameworks
 from lmres.cli.doctor.launch import check_secret
 from lmres.cli.doctor.probes import try_directory
@@ -144,10 +144,32 @@ def test_what_fits_into_the_vaults_is_passed_on() -> None:
     assert (found.status, found.advice) == ("fail", "the numbers") and found.found.startswith("full:")
 
 
-def test_the_check_of_memory_says_how_large_a_state_fits(tmp_path, monkeypatch) -> None:
-    memory = SimpleNamespace(available=2400 << 30, total=2500 << 30)
-    monkeypatch.setattr(host.psutil, "virtual_memory", lambda: memory)
-    monkeypatch.setattr(host.cgroups, "memory_groups", list)
-    assert mentions(host.check_memory().found, "1200.0 GiB", "600.0 GiB", "300.0 GiB", "150.0 GiB")
+@pytest.fixture
+def large_host(monkeypatch) -> None:
+    monkeypatch.setattr(
+        memory.psutil, "virtual_memory", lambda: SimpleNamespace(available=2400 << 30, total=2500 << 30)
+    )
+    monkeypatch.setattr(memory.cgroups, "memory_groups", list)
+
+
+@pytest.mark.parametrize(
+    ("policy", "shards", "status", "texts"),
+    [
+        ("", 64, "ok", ("100.0 GiB: 8 x the 12.5 GiB", "2 x for copies", "4 x for two older")),
+        ("checkpoint.durable.directory: d", 64, "ok", ("112.5 GiB: 9 x", "1 x for a checkpoint")),
+        ("detection.corruption.replay: no", 64, "ok", ("50.0 GiB: 4 x",)),
+        ("mode: quorum", 64, "ok", ("50.0 GiB: 4 x",)),
+        ("", 4, "warn", ("1600.0 GiB: 8 x", "wrongly (DOES NOT FIT)", "at least 0.67", "detection.corruption.replay")),
+        ("", 1, "warn", ("3200.0 GiB: 4 x", "protected (DOES NOT FIT)", "more hosts")),
+    ],
+)
+def test_the_check_of_memory_works_out_what_a_state_takes(large_host, tmp_path, policy, shards, status, texts) -> None:
+    (tmp_path / "policy.yaml").write_text(f"schema_version: 1\n{policy}")
+    found = memory.check_memory(str(tmp_path / "policy.yaml"), 800, shards)
+    assert found.status == status and mentions(f"{found.found} {found.advice}", *texts)
+
+
+def test_the_check_of_memory_says_how_large_a_state_fits(large_host, tmp_path) -> None:
+    assert mentions(memory.check_memory().found, "1200.0 GiB", "600.0 GiB", "300.0 GiB", "150.0 GiB")
     (tmp_path / "policy.yaml").write_text("schema_version: 1\ncheckpoint: {memory_limit_fraction: 0.75, replicas: 3}\n")
-    assert mentions(host.check_memory(str(tmp_path / "policy.yaml")).found, "1800.0 GiB", "900.0 GiB", "300.0 GiB")
+    assert mentions(memory.check_memory(str(tmp_path / "policy.yaml")).found, "1800.0 GiB", "900.0 GiB", "300.0 GiB")

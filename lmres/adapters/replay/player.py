@@ -122,6 +122,11 @@ class Player:
         return seconds
 
     @property
+    def has_parts(self) -> bool:
+        """Whether it has found parts to replay, also if they have failed since."""
+        return bool(self._turn)
+
+    @property
     def is_looking(self) -> bool:
         return bool(self._hooks)
 

@@ -112,7 +112,7 @@ class Checkpointer(ReleasedState):
                 learns=settings.interval_steps > 0,
                 learns_stand_ins=True,
                 tell=vault.replayed,
-                covered=report.replays,
+                covered=self._covered,
             )
         self._pace = CapturePace(settings.interval_steps, settings.overhead_budget, settings.keep_every)
         self._begun_step = self._told_miss = self._asked_miss = 0
@@ -354,6 +354,11 @@ class Checkpointer(ReleasedState):
             self._pace.interval = interval
             if self._player is not None and self._replay_every:
                 self._player.every = interval * -(-max(self._replay_every, replays) // interval)
+
+    def _covered(self, covered: int, modules: int, reason: str) -> None:
+        self._report.replays(covered, modules, reason)
+        with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
+            self._vault.can_replay(self._player is not None and self._player.has_parts)
 
     def _replay(self, player: Player, step: int, arguments: Arguments) -> None:
         began = time.perf_counter()

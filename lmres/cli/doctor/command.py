@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from lmres.cli.command import Command, CommandOutput, between
-from lmres.cli.doctor import etcd, frameworks, health, host, launch, pairs, patches, scheduler, trials
+from lmres.cli.doctor import etcd, frameworks, health, host, launch, memory, pairs, patches, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.doctor.run import check_run, store_answers
 from lmres.cli.run_selection import add_run_options, given_conf, given_run_id, select_run
@@ -70,6 +70,18 @@ def _configure(parser: argparse.ArgumentParser) -> None:
         type=between(int, 1, MAX_SLOT),
         help="check the links and the GPUs of N hosts in pairs; start it on each, with the same --rdzv-endpoint",
     )
+    parser.add_argument(
+        "--total-state-gib",
+        metavar="GIB",
+        type=between(float, 0.001, 1e6),
+        help="work out the memory for this size of the whole model's parameters and optimizer state",
+    )
+    parser.add_argument(
+        "--sharded-over",
+        metavar="HOSTS",
+        type=between(int, 1, MAX_SLOT),
+        help="over how many hosts that state is divided (default: 1, each host has all of it)",
+    )
     parser.add_argument("--patches", action="store_true", help="check nothing; list what lmres replaces in a worker")
     parser.add_argument(
         "--trial-limit",
@@ -98,6 +110,8 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.patches:
         output.emit(patches.as_json(), patches.as_text())
         return 0
+    if arguments.sharded_over and arguments.total_state_gib is None:
+        raise ConfigError("--sharded-over: found no size of the state; give --total-state-gib too")
     endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
     run = select_run(arguments) if endpoint and given_run_id(arguments, os.environ) else None
     store = run
@@ -118,7 +132,9 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "secret": lambda: launch.check_secret(given_conf(arguments, os.environ).get("secret_file"), endpoint),
             "etcd": lambda: etcd.check_compaction(store),
             "host_name": host.check_host_name,
-            "memory": lambda: host.check_memory(arguments.policy),
+            "memory": lambda: memory.check_memory(
+                arguments.policy, arguments.total_state_gib, arguments.sharded_over or 1
+            ),
             "shared_memory": host.check_shared_memory,
             "open_files": host.check_open_files,
             "process_control": host.check_process_control,

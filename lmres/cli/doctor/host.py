@@ -7,19 +7,11 @@ import os
 import resource
 import socket
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
-
-import psutil
 
 from lmres.cli.doctor.finding import CheckResult
 from lmres.errors import ConfigError, StoreUnavailable
-from lmres.gemini.protocol.budget import largest_state
-from lmres.gemini.protocol.limits import MemoryRoom
-from lmres.policy.load import load_policy
-from lmres.policy.schema import Policy
 from lmres.rendezvous.options import parse_endpoint
-from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.system import cgroups
 from lmres.system.addresses import (
     Lookup,
@@ -33,7 +25,6 @@ from lmres.system.addresses import (
 
 NETWORK_TIMEOUT_S = 3.0
 MIN_OPEN_FILES = 4096
-MIN_FREE_BYTES = 2 << 30
 MIN_SHARED_BYTES = 1 << 30
 _PTRACE_SCOPE = Path("/proc/sys/kernel/yama/ptrace_scope")
 
@@ -132,38 +123,7 @@ def check_host_name(
     return CheckResult("ok", found)
 
 
-def check_memory(policy_file: str | None = None) -> CheckResult:
-    """Check the free memory, of the host or of its control group, and say how large a training state fits into it."""
-    policy = Policy()
-    with suppress(ConfigError):  # the policy check reports what is wrong
-        policy = load_policy(policy_file) if policy_file is not None else policy
-    memory = psutil.virtual_memory()
-    group = min(cgroups.memory_groups(), key=lambda g: g.free, default=None)
-    free = memory.available if group is None else min(memory.available, group.free)
-    found = f"{_gib(free)} free of {_gib(memory.total)}"
-    if group is not None and group.limit < memory.total:
-        found = f"{found}, limited to {_gib(group.limit)} by the control group"
-    if Checkpointing.of(policy).enabled:
-        found = f"{found}\n{_what_fits(free, policy)}"
-    if free < MIN_FREE_BYTES:
-        return CheckResult("warn", found, "raise the limit, or lower checkpoint.memory_limit_fraction in the policy")
-    return CheckResult("ok", found)
-
-
-def _what_fits(free: int, policy: Policy) -> str:
-    limit = MemoryRoom(available=max(free, 0), held=0, fraction=policy.checkpoint.memory_limit_fraction).limit
-    replicated, sharded = (
-        [_gib(largest_state(limit, copies=copies, replay=replay)) for replay in (False, True)]
-        for copies in (0, policy.checkpoint.replicas - 1)
-    )
-    return (
-        f"a vault may use {_gib(limit)}, less once the workers run. That protects a state of up to\n"
-        f"{replicated[0]} if all ranks are replicas (DDP), {replicated[1]} with the states that replay certifies\n"
-        f"{sharded[0]} on each host if it is sharded (FSDP), {sharded[1]} with the states that replay certifies"
-    )
-
-
-def _gib(count: int) -> str:
+def gib(count: int) -> str:
     return f"{max(count, 0) / 2**30:.1f} GiB"
 
 
@@ -174,7 +134,7 @@ def check_shared_memory(folder: Path = Path("/dev/shm")) -> CheckResult:
     except OSError as error:
         return CheckResult("warn", f"no {folder}: {error.strerror}", "mount a tmpfs there; data loaders need it")
     size = space.f_frsize * space.f_blocks
-    found = f"{_gib(size)} in {folder}"
+    found = f"{gib(size)} in {folder}"
     if size < MIN_SHARED_BYTES:
         advice = "docker run --shm-size=16g; in Kubernetes an emptyDir with medium: Memory at /dev/shm"
         return CheckResult("warn", f"only {found}; a data loader that needs more dies with a bus error", advice)

@@ -84,6 +84,7 @@ class WorkerVault:
         self._loadings = 0
         self._paced: messages.Pace | None = None
         self._wanted: messages.Reserve | None = None
+        self._replays: bool | None = None
         self._slots: dict[tuple[int, str], MappedPart] = {}  # replaced as a whole, since two threads read it
         self._log: memoryview | None = None
         self._log_file: Descriptor | None = None
@@ -115,8 +116,17 @@ class WorkerVault:
         ``layout``: as in ``seal``. A worker that names it agrees to compute checksums, so that replicas on this host
         can store their shared part once (``Grant``).
         """
-        self._wanted = messages.Reserve(shared_bytes=shared_bytes, own_bytes=own_bytes, layout=layout)
+        self._wanted = messages.Reserve(
+            shared_bytes=shared_bytes, own_bytes=own_bytes, layout=layout, replays=self._replays
+        )
         self._send_or_skip(self._wanted)
+
+    def can_replay(self, replays: bool) -> None:
+        """Say whether any module can be replayed. If none can, no key is certified, and older ones need no slots."""
+        if replays != self._replays:
+            self._replays = replays
+            if (asked := self._wanted) is not None:
+                self.reserve(shared_bytes=asked.shared_bytes, own_bytes=asked.own_bytes, layout=asked.layout)
 
     @property
     def memories(self) -> tuple[memoryview, ...]:

@@ -5,8 +5,11 @@ gets none unless all items before it fit:
 
 1. two buffers for every local rank, with a shared part that replicas have in common stored once;
 2. two buffers for the copies of each other host, one host after the other;
-3. two more buffers for all of these, if replay keeps older snapshots;
-4. a shared part for each replica, which saves the workers a checksum.
+3. two more buffers for all of these, if replay keeps older snapshots and the program has modules for it;
+4. a shared part for each replica, if that takes at most ``SEPARATE_BYTES`` more. Then no capture is lost while the
+   vault learns which ranks are replicas.
+
+A write to files takes what is left. ``memory_factor`` is the sum of it all.
 
 The copies are known only after the first capture. Until then item 3 counts with an estimate. Item 4 always counts with
 copies that have nothing in common with the local state. So what is learned later rarely takes memory back.
@@ -22,6 +25,7 @@ from lmres.gemini.protocol.limits import MemoryRoom, size_text
 from lmres.gemini.protocol.slot import SLOTS_PER_RANK, SLOTS_WITH_ANCHORS
 
 Lack: TypeAlias = Literal["", "state", "copies", "replay"]
+SEPARATE_BYTES: Final = 64 << 20
 NO_MEMORY_FOR: Final = {
     "state": "no memory for the training state, so it is not protected",
     "copies": "no memory for the copies of other hosts",
@@ -118,12 +122,17 @@ def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
         return given(SLOTS_PER_RANK, hosts, "replay", cost(most, state + copies))
     if cost(most, state + expected) > limit:
         return given(SLOTS_PER_RANK, hosts)
-    return given(most, hosts, once=cost(most, separate + max(copies, expected, needs.peers * separate)) > limit)
+    is_tight = cost(most, separate + max(copies, expected, needs.peers * separate)) > limit
+    return given(most, hosts, once=is_tight or most * (separate - state) > SEPARATE_BYTES)
 
 
-def largest_state(limit: int, *, copies: int, replay: bool) -> int:
-    """Return the largest distinct state of a host that fits, together with so many other states of the same size."""
-    return limit // ((SLOTS_WITH_ANCHORS if replay else SLOTS_PER_RANK) * (1 + copies))
+def memory_factor(*, shards: int, replicas: int, replay: bool, files: bool) -> int:
+    """Return how many times the distinct state of its host a vault takes, if its limit allows that.
+
+    ``shards``: over how many hosts the state is divided, 1 if each has all of it. A copy takes memory only for what
+    this host lacks. ``replicas``: as in the policy. ``files``: a snapshot is copied once more while it is written.
+    """
+    return (SLOTS_WITH_ANCHORS if replay else SLOTS_PER_RANK) * min(replicas, shards) + files
 
 
 def shortage(found: MemoryBudget, room: MemoryRoom) -> str:

@@ -159,6 +159,7 @@ class Reserve(_Message):
     shared_bytes: Count
     own_bytes: Count
     layout: str = ""
+    replays: bool | None = None
 
 
 class Seal(_Message):

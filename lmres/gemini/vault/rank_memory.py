@@ -60,7 +60,8 @@ class SlotSegments:
 
 
 class RankMemory:
-    """``granted_checksum``: the present grant has asked for a checksum."""
+    """``granted_checksum``: the present grant has asked for a checksum. ``replays``: the last worker that knew it had
+    modules to replay."""
 
     def __init__(self, rank: int, services: Services) -> None:
         self.rank = rank
@@ -68,6 +69,7 @@ class RankMemory:
         self.slots = [SlotSegments() for _ in range(len(self.table))]
         self.worker: Worker | None = None
         self.is_closed = self.granted_checksum = False
+        self.replays = True
         self._services = services
         self._asked: messages.Reserve | None = None
         self._learned = ""  # a digest or checksum that this rank's replicas have had too
@@ -118,6 +120,7 @@ class RankMemory:
     def reserve(self, asked: messages.Reserve) -> None:
         """Note the sizes that the worker needs. It learns of its memory by its next grant."""
         self._asked, self._has_asked = asked, True
+        self.replays = self.replays if asked.replays is None else asked.replays
         for index in range(len(self.slots)):
             self.replace_memory(index)
 

@@ -211,5 +211,4 @@ def _compare(policy: Policy) -> Literal["off", "report", "hold"]:
 
 def replays(policy: Policy) -> int:
     """Return the number of steps between two replays that the vaults compare; 0 without those."""
-    corruption = policy.detection.corruption
-    return corruption.interval_steps if _compare(policy) != "off" and corruption.replay else 0
+    return policy.detection.corruption.interval_steps if policy.vaults_compare_replays else 0

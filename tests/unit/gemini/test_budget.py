@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.gemini.protocol.budget import MemoryNeeds, RankNeed, budget, largest_state, match_sizes, shortage
+from lmres.gemini.protocol.budget import MemoryNeeds, RankNeed, budget, match_sizes, memory_factor, shortage
 from lmres.gemini.protocol.limits import MemoryRoom
 
 GB = 10**9
@@ -53,8 +53,9 @@ def test_replay_waits_until_the_copies_are_known() -> None:
 
 
 def test_small_replicas_keep_a_shared_part_each() -> None:
-    assert not budget(host(15 * GB, shards=1), LIMIT).stores_once
-    assert budget(host(16 * GB, shards=1), LIMIT).stores_once
+    assert not budget(host(2 * 10**6, shards=1), LIMIT).stores_once
+    assert budget(host(2 * 10**6, shards=1), 100 * 10**6).stores_once
+    assert budget(host(GB, shards=1), LIMIT).total_bytes // GB == 4
 
 
 @pytest.mark.parametrize(
@@ -73,12 +74,12 @@ def test_the_message_says_what_is_needed_what_is_there_and_what_to_change(size: 
 
 @pytest.mark.parametrize("replay", [False, True])
 @pytest.mark.parametrize("copies", [0, 1, 2])
-def test_the_largest_state_is_the_largest_that_fits(copies: int, replay: bool) -> None:
+def test_the_formula_gives_the_largest_state_that_fits(copies: int, replay: bool) -> None:
     def lacks(size: int) -> str:
         ranks = (RankNeed(shared=size, own=0, content=0),)
         return budget(MemoryNeeds(ranks=ranks, copies=(size,) * copies, replay=replay), LIMIT).lacks
 
-    size = largest_state(LIMIT, copies=copies, replay=replay)
+    size = LIMIT // memory_factor(shards=64, replicas=1 + copies, replay=replay, files=False)
     assert not lacks(size) and lacks(size + 1)
 
 
