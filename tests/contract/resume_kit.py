@@ -548,6 +548,9 @@ class FileVault:
     def pace(self, **_: Any) -> None:
         pass
 
+    def can_replay(self, replays: bool) -> None:
+        """Keep the same two slots."""
+
     def replayed(self, **_: Any) -> None:
         """Ignore the results. The test only checks that replays do not change the program."""
 

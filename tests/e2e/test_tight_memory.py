@@ -1,4 +1,4 @@
-"""A host whose vault has less memory than two buffers for each of its ranks."""
+"""A vault takes no more memory than its limit allows, and none that is of no use."""
 
 from __future__ import annotations
 
@@ -43,3 +43,18 @@ def test_replicas_are_protected_with_twice_their_state_and_come_back_exactly(tmp
         restored = run.cluster.all_events("checkpoint_restored")
         assert len(restored) == 2 and all(event["step"] >= state["safe_step"] for event in restored)
         assert not run.cluster.all_events("protection_off", adapter="vault", parts=["checkpoint"])
+
+
+def test_a_program_that_can_not_be_replayed_keeps_no_older_states(tmp_path: Path) -> None:
+    env, policy = {"CRAWL_AT": "4", "HOLD_AT": "22"}, "checkpoint: {interval_steps: 1}\n"
+    with running(tmp_path, "wide.py", "cpu", "masked", nnodes="1:1", policy=policy, env=env) as run:
+        (node,) = run.cluster.form("a")
+
+        def has_two_buffers() -> bool:
+            state = json.loads(lmres(run.cluster, "status", "--json"))["nodes"][0]["state"]
+            return bool(state and state["safe_step"]) and 0 < state["memory_bytes"] - 2 * STATE < ALLOWANCE
+
+        wait_until("a vault with twice the state", has_two_buffers)
+        os.kill(min(node.worker_pids(1)), signal.SIGKILL)
+        run.assert_bitwise()
+        assert not run.cluster.all_events("protection_off", adapter="vault", parts=["anchor"])
