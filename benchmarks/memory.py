@@ -6,6 +6,7 @@ Two hosts with two workers each capture every step, and write every third one to
 the host that takes most, as the kernel counts them:
 
 - vault: the peak of the pages in all shared memory that a process of the host has open.
+- formula: with files it has two values, for writes that end before the next capture and for slower ones.
 - worker: the peak of a worker's private memory, and the same under ``c10d`` (one run).
 - processes: all others that lmres starts (vault, warm workers, store, guardian), without that shared memory. A page
   that several processes use counts in part for each.
@@ -146,8 +147,12 @@ def main() -> None:
                 runs.append(one(layout, layers, files=files == "yes", kill=arguments.kill))
                 print(layout, "files:", files, {key: round(value) for key, value in runs[-1].items()}, flush=True)
             vault, worker, others = (summary(runs, key)["median"] for key in ("vault", "worker", "processes"))
-            factor = memory_factor(shards=SHARDS[layout], replicas=2, replay=True, files=files == "yes")
-            formula = [str(state), f"{factor} x = {factor * state}", f"{vault:.0f}", f"{vault / factor / state:.2f}"]
+            formulas = [
+                state * memory_factor(shards=SHARDS[layout], replicas=2, replay=True, files=is_slow)
+                for is_slow in sorted({False, files == "yes"})
+            ]
+            ratios = " / ".join(f"{vault / each:.2f}" for each in formulas)
+            formula = [str(state), " / ".join(map(str, formulas)), f"{vault:.0f}", ratios]
             rows.append([layout, files, *formula, *(f"{each:.0f}" for each in (worker, plain["worker"], others))])
     show(rows)
 

@@ -22,7 +22,7 @@ _USES = (
     ("the newest snapshot and the next one; without them nothing is protected", "shard over more hosts"),
     ("copies for other hosts, so that a state survives the loss of its host", "lower checkpoint.replicas"),
     ("two older snapshots, to undo a GPU that computes wrongly", "set detection.corruption.replay to false"),
-    ("a checkpoint that is being written, so that captures go on", "accept that captures wait for the files"),
+    ("a checkpoint whose write lasts beyond the next capture", "accept that captures wait for the files"),
 )
 """What the memory buys, in the order in which a vault gives it out, and how to do without it."""
 

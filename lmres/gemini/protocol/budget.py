@@ -130,7 +130,8 @@ def memory_factor(*, shards: int, replicas: int, replay: bool, files: bool) -> i
     """Return how many times the distinct state of its host a vault takes, if its limit allows that.
 
     ``shards``: over how many hosts the state is divided, 1 if each has all of it. A copy takes memory only for what
-    this host lacks. ``replicas``: as in the policy. ``files``: a snapshot is copied once more while it is written.
+    this host lacks. ``replicas``: as in the policy. ``files``: a write to files lasts beyond the next capture, so
+    its snapshot is copied once more.
     """
     return (SLOTS_WITH_ANCHORS if replay else SLOTS_PER_RANK) * min(replicas, shards) + files
 
