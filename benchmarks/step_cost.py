@@ -1,6 +1,7 @@
 """Measure what protection costs a program that computes all the time: its step time relative to plain ``c10d``.
 
     python -m benchmarks.step_cost [--step-ms 10 40 150] [--parts] [--starts 5] [--blocks 6]
+    python -m benchmarks.step_cost --programs --blocks 2
 
 Two agents with one worker each train a small GPT (gloo, one thread each), so that two cores are busy. A run with
 ``lmres`` and one with ``c10d`` take turns in short blocks. The processes of the other run are stopped meanwhile, so
@@ -11,8 +12,11 @@ slow steps, so it may capture more often than in a run by itself.
 - ``median``: median of the ratios of the starts. Each has all captures of its blocks.
 - ``middle``: median of the ratios of neighbouring blocks. It hides rare delays, but also other load on the machine.
 - ``cpu``: processor time of all processes per step, relative to ``c10d``
+- ``shown %``: the waits for captures and replays in ``lmres status`` before the first stop; ``measured %``: by how much
+  a step is longer than with ``c10d``, which includes all other costs. Both are medians of the starts.
 - the last columns: processor time per step in ms by kind of process, for ``c10d`` and ``lmres``
 
+``--programs`` compares three kinds of programs in place of three sizes (see ``PROGRAMS``).
 ``--parts`` also measures policies without some parts (see ``PARTS``). Run nothing else on the machine.
 """
 
@@ -27,6 +31,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +40,8 @@ import psutil
 from benchmarks.measure import show
 from benchmarks.products import HERE, START_S
 from benchmarks.trial import Trial
-from lmres.drill.cluster import C10D
+from lmres.drill.cluster import C10D, wait_until
+from lmres.observer.client import Observer, RunAddress
 
 PROGRAM = str(HERE / "gpt.py")
 KINDS = ("worker", "agent", "vault", "other")
@@ -46,6 +52,19 @@ FIRST_S = 0.2
 SETTLE_S = 8.0
 SIZES = {10: (64, 1, 2), 40: (128, 2, 6), 150: (256, 3, 6)}
 """Step time in ms (roughly) to width, layers and batch of the model."""
+
+
+def gpt(step_ms: int, **more: str) -> tuple[str, dict[str, str]]:
+    names = ("GPT_WIDTH", "GPT_LAYERS", "GPT_BATCH")
+    return PROGRAM, {**dict(zip(names, map(str, SIZES[step_ms]), strict=True)), **more}
+
+
+PROGRAMS = {
+    "ddp": gpt(40),
+    "fsdp2": gpt(40, GPT_SHARDED="1"),
+    "perceptron": (str(HERE / "perceptron_ddp.py"), {"TRIAL_WIDTH": "1024", "TRIAL_BATCH": "16"}),
+}
+"""Each with its script and environment. The perceptron has 50 MB of state, so its captures cost most."""
 PARTS = {
     "default": "",
     "no replay": "detection: {corruption: {replay: false}}\n",
@@ -125,46 +144,56 @@ def compare(trials: dict[str, Trial], blocks: int, found: dict[str, Blocks]) -> 
             block(trials[name], found[name])
 
 
-def measure(step_ms: int, part: str, *, starts: int, blocks: int, top: Path) -> dict[str, Any]:
+def shown_share(trial: Trial) -> float | None:
+    """Return the cost that ``lmres status`` shows, None if it shows none yet."""
+    with Observer(RunAddress(trial.endpoint, trial.run_id)) as observer:
+        return observer.status().waiting_share
+
+
+def measure(name: str, part: str, *, starts: int, blocks: int, top: Path) -> dict[str, Any]:
     """Start both runs ``starts`` times. Equal processes differ by some percent, depending on where their memory is."""
-    names = ("GPT_WIDTH", "GPT_LAYERS", "GPT_BATCH")
-    env = dict(zip(names, map(str, SIZES[step_ms]), strict=True))
+    script, env = PROGRAMS.get(name) or gpt(int(name))
     more = PARTS[part]
     policy = None if more is None else f"schema_version: 1\nobserve: {{log_level: debug}}\n{more}"
     found = {"c10d": Blocks(), part: Blocks()}
-    ratios = []
+    ratios, shown = [], []
     for start in range(starts):
         folder = top / f"{part.replace(' ', '-')}-{start}"
         with (
-            Trial(folder / "c10d", nnodes="2:2", program=[PROGRAM], env=env) as plain,
-            Trial(folder / "lmres", nnodes="2:2", program=[PROGRAM], policy=policy, env=env) as trial,
+            Trial(folder / "c10d", nnodes="2:2", program=[script], env=env) as plain,
+            Trial(folder / "lmres", nnodes="2:2", program=[script], policy=policy, env=env) as trial,
         ):
-            for name in "ab":
-                plain.start(name, args=C10D)
+            for node in "ab":
+                plain.start(node, args=C10D)
             plain.wait_training(2, START_S)
             signal_all(plain.processes(), signal.SIGSTOP)
-            trial.form("a", "b")
+            for node in "ab":
+                trial.start(node)
+            trial.wait_training(2, START_S)
             if policy is not None:
                 trial.wait_warm(START_S)
-            trial.wait_training(2, START_S)
             time.sleep(SETTLE_S)
+            if part == "default":  # a stop would count as the program's time
+                shown.append(wait_until("the cost in the status", partial(shown_share, trial), START_S))
             signal_all(trial.processes(), signal.SIGSTOP)
-            firsts = {name: len(each.steps) for name, each in found.items()}
+            firsts = {key: len(each.steps) for key, each in found.items()}
             compare({"c10d": plain, part: trial}, blocks, found)
             ratios.append(found[part].step_ms_since(firsts[part]) / found["c10d"].step_ms_since(firsts["c10d"]))
-    return row(step_ms, part, found["c10d"], found[part], ratios)
+    return row(name, part, found["c10d"], found[part], ratios, shown)
 
 
-def row(step_ms: int, part: str, plain: Blocks, ours: Blocks, ratios: list[float]) -> dict[str, Any]:
+def row(name: str, part: str, plain: Blocks, ours: Blocks, ratios: list[float], shown: list[float]) -> dict[str, Any]:
     pairs = [(s / n) / (ps / pn) for (n, s), (pn, ps) in zip(ours.steps, plain.steps, strict=False)]
     return {
-        "steps of": step_ms,
+        "steps of": int(name) if name.isdecimal() else name,
         "policy": part,
         "c10d ms": round(plain.step_ms, 2),
         "step ms": round(ours.step_ms, 2),
         "ratio": round(ours.step_ms / plain.step_ms, 3),
         "median": round(statistics.median(ratios), 3),
         "min to max": f"{min(ratios):.3f} to {max(ratios):.3f}",
+        "shown %": round(100 * statistics.median(shown), 1) if shown else "-",
+        "measured %": round(100 * (statistics.median(ratios) - 1), 1),
         "middle": round(statistics.median(pairs), 3),
         "cpu": round(sum(map(ours.cpu_ms, KINDS)) / sum(map(plain.cpu_ms, KINDS)), 3),
         **{kind: f"{plain.cpu_ms(kind):.2f} {ours.cpu_ms(kind):.2f}" for kind in KINDS},
@@ -174,6 +203,7 @@ def row(step_ms: int, part: str, plain: Blocks, ours: Blocks, ratios: list[float
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--step-ms", type=int, nargs="+", default=list(SIZES), choices=list(SIZES))
+    parser.add_argument("--programs", nargs="*", choices=list(PROGRAMS), help="all if none is named")
     parser.add_argument("--parts", nargs="*", choices=list(PARTS), help="measure these policies (all if none is named)")
     parser.add_argument("--starts", type=int, default=5, help="how often both runs are started")
     parser.add_argument("--blocks", type=int, default=6, help="measured after each start")
@@ -181,14 +211,15 @@ def main() -> None:
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     parts = ["default"] if options.parts is None else options.parts or list(PARTS)
+    names = map(str, options.step_ms) if options.programs is None else options.programs or list(PROGRAMS)
     found: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory(prefix="lmres-step-cost-") as temporary:
-        for step_ms in options.step_ms:
-            top = (options.folder or Path(temporary)) / str(step_ms)
+        for name in names:
+            top = (options.folder or Path(temporary)) / name
             for part in parts:
-                each = measure(step_ms, part, starts=options.starts, blocks=options.blocks, top=top)
+                each = measure(name, part, starts=options.starts, blocks=options.blocks, top=top)
                 found.append(each)
-                print("  ".join(f"{name}: {value}" for name, value in each.items()), flush=True)
+                print("  ".join(f"{key}: {value}" for key, value in each.items()), flush=True)
     print()
     show([list(found[0]), *([str(value) for value in each.values()] for each in found)])
     if options.json:

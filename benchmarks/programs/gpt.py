@@ -1,4 +1,4 @@
-"""Train a small GPT with DDP. It computes all the time.
+"""Train a small GPT with DDP, or with FSDP2 if ``GPT_SHARDED`` is set. It computes all the time.
 
 ``GPT_WIDTH``, ``GPT_LAYERS`` and ``GPT_BATCH`` set how long a step takes. It prints the same lines as
 ``lmres/drill/program.py``.
@@ -48,12 +48,21 @@ class Model(nn.Module):
         return functional.cross_entropy(self.head(self.norm(h)).flatten(0, 1), y.flatten())
 
 
+def sharded(model: Model) -> nn.Module:
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+    for module in (*model.blocks, model):
+        fully_shard(module, mesh=mesh)
+    return model
+
+
 def main() -> None:
     width, layers, batch = (int(os.environ[f"GPT_{name}"]) for name in ("WIDTH", "LAYERS", "BATCH"))
     dist.init_process_group("gloo")
     print("group", os.environ["RANK"], os.getpid(), time.time(), flush=True)
     torch.manual_seed(1)
-    model = DistributedDataParallel(Model(width, layers))
+    model = (sharded if os.environ.get("GPT_SHARDED") else DistributedDataParallel)(Model(width, layers))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     data = torch.randint(VOCABULARY, (1 << 18,))
     torch.manual_seed(dist.get_rank())

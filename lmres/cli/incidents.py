@@ -11,7 +11,7 @@ import msgspec
 
 from lmres.cli.command import Command, CommandOutput, file_to_read, write_file
 from lmres.cli.run_selection import add_run_options, given_run_id, select_run
-from lmres.cli.status import lost_text, unreadable_lines
+from lmres.cli.status import unreadable_lines
 from lmres.cli.text import columns, cut, seconds, table, wrap
 from lmres.dashboard.page import build_page
 from lmres.dashboard.trace import trace_of
@@ -19,6 +19,7 @@ from lmres.errors import ConfigError
 from lmres.observer.client import Observer
 from lmres.observer.event_files import read_events
 from lmres.observer.events import choose_run, incidents_of_events
+from lmres.observer.history import lost_text
 from lmres.observer.incidents import (
     PENDING,
     Incident,

@@ -7,12 +7,14 @@ from collections.abc import Sequence
 
 import msgspec
 
+from lmres.cli.chart import chart_lines
 from lmres.cli.command import Command, CommandOutput
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.text import columns, size_text, table, wrap
+from lmres.cli.text import clock_text, columns, size_text, table, wrap
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.client import Observer, RunAddress
+from lmres.observer.history import lost_text
 from lmres.observer.run import Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.observer.way_back import WayBack
@@ -20,28 +22,23 @@ from lmres.policy.messages import listed
 from lmres.rendezvous.protocol.records import VaultSummary
 
 MAX_LISTED = 10
-COST_NAMES = {
-    "steps": "hooks in each step",
-    "captures": "waiting for captures",
-    "replays": "waiting for replays",
-    "beside": "processor time of agent, vault and copying",
-}
 
 
 def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
     """Format the status as text."""
-    state = str(value.state).replace("_", " ")
-    lines = wrap(f"run {run.run_id} at {run.endpoint}: {state}", width=width)
+    lines = wrap(f"run {run.run_id} at {run.endpoint}: {state_text(value)}", width=width)
     for text in filter(None, (value.reason, value.advice)):
         lines += wrap(text, width=width, indent="  ")
-    if value.stop_requested is not None and state not in ("succeeded", "failed"):
+    if value.stop_requested is not None and value.state not in ("succeeded", "failed"):
         lines += wrap(f"stop requested: {value.stop_requested}", width=width, indent="  ")
-    lines += ["", *_summary(value, width), ""]
+    for text in value.warnings:
+        lines += wrap(text, width=width, indent="! ", hanging="  ")
+    lines += ["", *_summary(value, width), "", *chart_lines(value.history, width)]
     lines += [*replica_lines(value, width), *_node_lines(value, width)]
     for title, texts in (
         ("could not join", [f"{r.node_id} on host {r.host}: {r.reason}" for r in value.refused]),
         ("reported", [f"{f.failure_class}: {f.detail}" for f in value.findings]),
-        ("not covered", value.not_covered),
+        ("not covered", [text for text in value.not_covered if text not in value.warnings]),
     ):
         lines += ["", title] if texts else []
         for text in texts:
@@ -49,8 +46,15 @@ def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
     return "\n".join(lines + unreadable_lines(value.unreadable, width))
 
 
+def state_text(value: RunStatus) -> str:
+    count = len(value.warnings)
+    return str(value.state).replace("_", " ") + (f", {count} warning{'s' * (count != 1)}" if count else "")
+
+
 def _summary(value: RunStatus, width: int) -> list[str]:
-    lines = wrap(mode_text(value), width=width, indent="mode        ", hanging=" " * 12)
+    now = value.history.time
+    lines = [] if now is None else [f"time        {clock_text(now)}"]
+    lines += wrap(mode_text(value), width=width, indent="mode        ", hanging=" " * 12)
     plan = value.plan
     if plan is not None:
         action = "growth" if plan.newcomers else plan.action
@@ -125,10 +129,6 @@ def replay_text(share: float) -> str:
     return f"covers {round(share * 10_000) // 10 / 10:g}% of the model (by parameters, on the rank with the least)"
 
 
-def lost_text(steps: int) -> str:
-    return f"{steps} step{'s' * (steps != 1)} lost"
-
-
 def _node_lines(value: RunStatus, width: int) -> list[str]:
     nodes = value.nodes
     if not nodes:
@@ -150,14 +150,9 @@ def _node_lines(value: RunStatus, width: int) -> list[str]:
         ]
         rows.append([*row, n.failure_domain] if domains else row)
     lines = table(rows, width=width, shrink=(3, 4, 9) if domains else (3, 4))
-    notes = [(n.node_id, _note(n)) for n in nodes if n.reason]
-    notes += [
-        (n.node_id, "no restarts left (--max-restarts): the next crash of a worker here ends the agent")
-        for n in nodes
-        if n.restarts_left == 0 and n.role == "active"
-    ]
-    for node_id, reason in notes:
-        lines += wrap(f"{node_id}: {reason}", width=width, indent="  ", hanging="    ")
+    for n in nodes:
+        if n.reason:
+            lines += wrap(f"{n.node_id}: {_note(n)}", width=width, indent="  ", hanging="    ")
     lines += _kernel_lines(nodes, width)
     lines += _warm_lines(nodes, value.local_world_size, width)
     lines += _state_lines(nodes, width)
@@ -229,22 +224,17 @@ def _budget_lines(kept: Sequence[tuple[str, VaultSummary]], width: int) -> list[
 
 
 def _cost_lines(value: RunStatus, width: int) -> list[str]:
-    """Show what protection costs on the most expensive node, and how often the state is captured."""
-    states = [n.state for n in value.nodes if n.state is not None and n.role != "gone" and n.state.overhead]
-    if not states:
+    """Show how long the program waits for protection, and how often the state is captured."""
+    share, budget = value.waiting_share, value.overhead_budget
+    if share is None:
         return []
-    state = max(states, key=lambda state: sum(state.overhead.values()))
-    parts = sorted(state.overhead.items(), key=lambda part: -part[1])
-    total, budget = sum(part for _, part in parts), value.overhead_budget
-    every = "step" if state.interval_steps == 1 else f"{state.interval_steps} steps"
-    lines = ["", *wrap(f"protection takes {total:.1%} of a step, with a capture every {every}", width=width)]
-    lines += table(
-        [[COST_NAMES.get(name, name), f"{part:.1%}"] for name, part in parts], width=width, shrink=(0,), indent="  "
-    )
-    if budget is not None and total > budget:
-        text = f"more than overhead_budget ({budget:.1%}): captures are not made rarer than every 5 s of work"
-        lines += wrap(text, width=width, indent="  ")
-    return lines
+    steps = max(n.state.interval_steps for n in value.nodes if n.state is not None and n.role == "active")
+    every = "step" if steps == 1 else f"{steps} steps"
+    text = f"training waits {share:.1%} of its time for captures and replays, with a capture every {every}"
+    notes = ["not measured: the hooks in each step, and the processor time of agent, vault and copying"]
+    if budget is not None and share > budget:
+        notes.append(f"more than overhead_budget ({budget:.1%}): captures are not made rarer than every 5 s of work")
+    return ["", *wrap(text, width=width), *(line for note in notes for line in wrap(note, width=width, indent="  "))]
 
 
 def _step_text(step: int | None) -> str:

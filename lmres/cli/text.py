@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 import sys
 import textwrap
+import time
 from collections.abc import Sequence
 
 WIDTH = 100
@@ -65,6 +66,14 @@ def table(rows: Sequence[Sequence[str]], *, width: int, shrink: Sequence[int] = 
 def seconds(value: float | None) -> str:
     """Format seconds with two decimals, or "-" if not known."""
     return "-" if value is None else f"{value:.2f}"
+
+
+def clock_text(unix_s: float, now_s: float | None = None) -> str:
+    """Format a time in this host's zone. With ``now_s`` it is short: no zone, and a date only for another day."""
+    moment = time.localtime(unix_s)
+    if now_s is None:
+        return time.strftime("%Y-%m-%d %H:%M:%S %Z", moment)
+    return time.strftime("%H:%M:%S" if moment[:3] == time.localtime(now_s)[:3] else "%b %d %H:%M", moment)
 
 
 def size_text(count: int) -> str:

@@ -21,12 +21,22 @@ from lmres.cli.command import Command, CommandOutput
 from lmres.cli.incidents import level_cells
 from lmres.cli.live import LiveRun
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.status import age_text, lag_text, mode_text, ranks_text, replica_text, role_text, way_back_text
-from lmres.cli.text import cut, table, wrap
+from lmres.cli.status import (
+    age_text,
+    lag_text,
+    mode_text,
+    ranks_text,
+    replica_text,
+    role_text,
+    state_text,
+    way_back_text,
+)
+from lmres.cli.text import clock_text, cut, table, wrap
 from lmres.errors import ConfigError
+from lmres.observer.history import History
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView
-from lmres.observer.status import NodeStatus, RunStatus, unprotected_lines
+from lmres.observer.status import NodeStatus, RunStatus
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -35,6 +45,8 @@ REFRESH_S = 1.0
 FIRST_S = 2.0
 """After this time the ages of heartbeats and the speed are known."""
 MAX_INCIDENTS = 5
+NODE_LINES = 4
+"""Warnings leave so many lines for the nodes."""
 WIDE = 60
 """A narrower terminal shows no notes, levels and causes."""
 SILENT_S = 3.0
@@ -42,37 +54,39 @@ SILENT_S = 3.0
 LEAVE_KEYS = (b"q", b"Q", b"\x1b", b"\x04", b"")
 """q, Escape, Ctrl-D, and a terminal that is gone. Ctrl-C is a signal."""
 GLUE = "\xa0"
-STATE_STYLES = {"running": "bold green", "succeeded": "bold green", "failed": "bold red"}
+STYLES = {"ok": "bold green", "warning": "bold yellow", "failed": "bold red"}
 
 
 def render(view: LiveView, incidents: Sequence[Incident], width: int, height: int) -> list[tuple[str, str]]:
     """Return the lines for a terminal of this size, each with its style. All text is cleaned."""
     status = view.status
-    state = str(status.state).replace("_", " ")
-    lines = [(cut(f"{view.run_id}  {state}", width), STATE_STYLES.get(state, "bold yellow"))]
+    now = "" if status.history.time is None else f"  {clock_text(status.history.time)}"
+    lines = [(cut(f"{view.run_id}  {state_text(status)}{now}", width), STYLES[view.health])]
     for text in filter(None, (status.reason, status.advice)):
         lines += [(line, "") for line in wrap(cut(text, 3 * width), width=width)]
     if view.problem:
         problem = cut(f"not read for {view.silent_s:.0f} s: {view.problem}", 3 * width)
         lines += [(line, "bold yellow") for line in wrap(problem, width=width)]
-    lines += [("", ""), *((line, "") for line in _number_lines(view, width))]
-    lines += [(line, "") for line in wrap(f"mode {mode_text(status)}", width=width)] if status.replicas else []
-    lines += [(cut(f"way back {way_back_text(status.way_back)}", width), "")]
-    for text in filter(None, (status.way_back.unsought, *unprotected_lines(status.nodes)[:1])):
-        lines += [(line, "bold yellow") for line in wrap(cut(text, 3 * width), width=width)]
-    lines.append(("", ""))
-    newest = _incident_lines(incidents, width)
-    return [*lines, *_node_lines(status, width, height - len(lines) - len(newest) - 2), ("", ""), *newest]
+    facts = ["", *_number_lines(view, width)]
+    facts += wrap(f"mode {mode_text(status)}", width=width) if status.replicas else []
+    facts += [cut(f"way back {way_back_text(status.way_back)}", width), ""]
+    newest = _incident_lines(incidents, status.history, width)
+    warnings = (wrap(cut(text, 3 * width), width=width, indent="! ", hanging="  ") for text in status.warnings)
+    room = height - len(lines) - len(facts) - len(newest) - 2
+    warned = [(line, "yellow") for text in warnings for line in text][: max(1, room - NODE_LINES)]
+    nodes = _node_lines(status, width, room - len(warned))
+    return [*lines, *warned, *((line, "") for line in facts), *nodes, ("", ""), *newest]
 
 
 def _number_lines(view: LiveView, width: int) -> list[str]:
+    share = view.status.waiting_share
     speed = "" if view.steps_per_s is None else f", {view.steps_per_s:.3g} a second"
     found = {
         "step": f"{view.status.step}{speed}" if view.status.step is not None else None,
         "restorable": view.restorable_step,
         "lag": None if view.status.lag is None else lag_text(view.status.lag),
         "verified": view.verified_step,
-        "protection": None if view.overhead is None else f"{view.overhead:.1%} of a step",
+        "waits for captures and replays": None if share is None else f"{share:.1%}",
         "standbys": view.status.standbys,
     }
     # Non-breaking spaces keep a name and its value on one line.
@@ -109,13 +123,15 @@ def needs_attention(node: NodeStatus) -> bool:
     return node.role != "gone" and (bool(node.reason or node.unprotected) or is_silent or is_out)
 
 
-def _incident_lines(incidents: Sequence[Incident], width: int) -> list[tuple[str, str]]:
+def _incident_lines(incidents: Sequence[Incident], history: History, width: int) -> list[tuple[str, str]]:
     if not incidents:
         return [("no incidents", "dim")]
-    rows = [["INCIDENT", "CLASS", "TOTAL", "LEVEL", "LOST", "FIRST CAUSE"]]
+    times = {each.name: clock_text(each.time, history.time) for each in history.interruptions}
+    rows = [["INCIDENT", "CLASS", "TOTAL", "TIME", "LEVEL", "LOST", "FIRST CAUSE"]]
     for i in incidents[::-1][:MAX_INCIDENTS]:
-        rows.append([i.name, i.kind, i.action if i.total_s is None else f"{i.total_s:.2f} s", *level_cells(i), i.cause])
-    head, *lines = _table(rows if width >= WIDE else [row[:3] for row in rows], width)
+        total = i.action if i.total_s is None else f"{i.total_s:.2f} s"
+        rows.append([i.name, i.kind, total, times.get(i.name, "-"), *level_cells(i), i.cause])
+    head, *lines = _table(rows if width >= WIDE else [row[:4] for row in rows], width)
     earlier = len(incidents) - len(lines)
     return [(head, "dim"), *((line, "") for line in lines), *([(f"and {earlier} earlier", "dim")] if earlier else [])]
 

@@ -12,7 +12,11 @@ const RESULTS = {
   stop: "the run was stopped",
   pending: "no plan yet",
 };
-const SIGNS = {running: "●", succeeded: "✓", failed: "✕"};
+const SIGNS = {ok: "●", warning: "▲", failed: "✕"};
+const MAX_COSTS = 6; // below the chart; the newest
+const SVG = ["svg", "polyline"];
+const TICKS_S = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200];
+const DAY_S = 86400;
 
 const byId = (id) => document.getElementById(id);
 const words = (name) => String(name).replaceAll("_", " ");
@@ -21,6 +25,14 @@ const seconds = (value) => (known(value) ? `${value.toFixed(2)} s` : "–");
 const number = (value) => (known(value) ? value.toLocaleString("en") : "–");
 const percent = (share) => (known(share) ? `${(share * 100).toFixed(1)} %` : "–");
 const lost = (steps) => known(steps) && `${number(steps)} step${steps === 1 ? "" : "s"} lost`;
+
+// In the browser's zone. The date is left out on the day of `now`.
+function clock(time, now, hasSeconds = true) {
+  const date = new Date(time * 1000);
+  const isToday = known(now) && date.toDateString() === new Date(now * 1000).toDateString();
+  const day = isToday ? "" : `${date.toLocaleDateString("en", {month: "short", day: "numeric"})} `;
+  return day + date.toLocaleTimeString("en-GB", {timeStyle: hasSeconds ? "medium" : "short"});
+}
 
 function duration(total) {
   const parts = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
@@ -36,8 +48,9 @@ function duration(total) {
 // h("p.note", {id: "x"}, "text", other) makes <p class="note" id="x">. Children that are null or false are left out.
 function h(kind, attributes, ...children) {
   const [name, ...classes] = kind.split(".");
-  const element = document.createElement(name);
-  if (classes.length) element.className = classes.join(" ");
+  const element = SVG.includes(name)
+    ? document.createElementNS("http://www.w3.org/2000/svg", name) : document.createElement(name);
+  if (classes.length) element.setAttribute("class", classes.join(" "));
   for (const [key, value] of Object.entries(attributes || {})) if (known(value)) element.setAttribute(key, value);
   element.append(...children.flat(9).filter((child) => known(child) && child !== false));
   return element;
@@ -78,6 +91,12 @@ function show(...parts) {
   if (focused !== document.activeElement && focused.isConnected) focused.focus();
 }
 
+// The page's policy allows no style attributes, only this way. The values are shares of the parent.
+function placed(element, shares) {
+  for (const [side, share] of Object.entries(shares)) element.style[side] = `${share * 100}%`;
+  return element;
+}
+
 const tag = (text, kind = "") => h(`span.tag${kind}`, null, text);
 const fact = ([name, ...value]) => h("div", null, h("dt", null, name), h("dd", null, value));
 const facts = (pairs) => h("dl.facts", null, pairs.map(fact));
@@ -94,7 +113,7 @@ function incidentList(incidents) {
 
 function incidentItem(incident) {
   const name = known(incident.replica) ? `${incident.replica}.${incident.id}` : incident.id;
-  const when = known(incident.time) ? new Date(incident.time * 1000).toLocaleString() : "";
+  const when = known(incident.time) ? clock(incident.time) : "";
   const after = known(incident.run_s) ? `${duration(incident.run_s)} into the run` : "";
   const result = incident.rehearsal ? "rehearsal" : incident.rollback ? "rollback"
     : incident.newcomers?.length ? "more nodes" : RESULTS[incident.action] || incident.action;
@@ -109,8 +128,8 @@ function incidentItem(incident) {
       h("span.title", null, title),
       h("span.cause", null, incident.cause),
       h("span.quiet", null, [`incident ${name}`, ...level, after, when].filter(Boolean).join(" · "))),
-    h("div.body", null, phases(incident), evidence(incident), activity(incident), rank0(incident),
-      plan(incident)));
+    h("div.body", null, phases(incident), startParts(incident), evidence(incident), activity(incident),
+      rank0(incident), plan(incident)));
 }
 
 function phases(incident) {
@@ -124,16 +143,26 @@ function phases(incident) {
     incident.result === "recovered" && h("p", null, `Verified: ${incident.verified}`),
     nodes.slice(0, MAX_NODES).map((node) => {
       const seen = PHASES.filter((name) => known(node.phases[`${name}_s`]));
-      const bar = h("div.bar", {"aria-hidden": "true"}, seen.map((name) => {
-        const part = h(`span.${name}`);
-        part.style.width = `${(node.phases[`${name}_s`] / longest) * 100}%`;
-        return part;
-      }));
+      const bar = h("div.bar", {"aria-hidden": "true"},
+        seen.map((name) => placed(h(`span.${name}`), {width: node.phases[`${name}_s`] / longest})));
       return h("div.recovery", null, h("strong", null, node.node_id), ` ${seconds(total(node))}`, bar,
         h("ul.legend", null, seen.map((name) => h("li", null, h(`i.${name}`, {"aria-hidden": "true"}),
           `${words(name)} ${seconds(node.phases[`${name}_s`])}`))));
     }),
     hidden > 0 && h("p.quiet", null, `${hidden} more nodes were faster.`));
+}
+
+function startParts(incident) {
+  const largest = incident.largest_part;
+  if (!largest) return null;
+  const total = (node) => Object.values(node.start_parts).reduce((sum, part) => sum + part, 0);
+  const nodes = incident.phases.filter((node) => node.start_parts).sort((a, b) => total(b) - total(a));
+  const parts = (node) => Object.entries(node.start_parts).filter(([, time]) => time >= 0.005)
+    .sort((a, b) => b[1] - a[1]).map(([name, time]) => h("li", null, `${words(name)} ${seconds(time)}`));
+  return h("section", null, h("h3", null, "From the workers' start to their first step"),
+    nodes.slice(0, MAX_NODES).map((node) => h("div.recovery", null,
+      h("strong", null, node.node_id), ` ${seconds(total(node))}`, h("ul.legend", null, parts(node)))),
+    h("p", null, `The largest part is ${words(largest.part)} (${seconds(largest.time_s)}): ${largest.advice}`));
 }
 
 function evidence(incident) {
@@ -204,33 +233,94 @@ function plan(incident) {
   return h("section", null, h("h3", null, "Plan"), facts(rows.filter(Boolean)));
 }
 
+// -- the chart --------------------------------------------------------------------------------------------------------
+
+// The first of 1, 2, 5, 10, 20 and so on that is at least so large.
+function round(least) {
+  const power = 10 ** Math.floor(Math.log10(Math.max(least, 1)));
+  return power * [1, 2, 5, 10].find((factor) => factor * power >= least);
+}
+
+function multiples(size, low, high) {
+  const first = Math.ceil(low / size);
+  return Array.from({length: Math.floor(high / size) - first + 1}, (_, place) => (first + place) * size);
+}
+
+// Round clock times between start and end, about 100 pixels apart or more, each with its text.
+function timeTicks(start, end, pixels) {
+  const least = ((end - start) * 100) / pixels;
+  const size = TICKS_S.find((each) => each >= least) || round(least / DAY_S) * DAY_S;
+  const zone = new Date(end * 1000).getTimezoneOffset() * 60;
+  return multiples(size, start - zone, end - zone).map((local) => [local + zone, clock(local + zone, end, size < 60)]);
+}
+
+function chart({points, interruptions, removed}) {
+  const steps = points.map(([, step]) => step);
+  const [least, most] = [Math.min(...steps), Math.max(...steps)];
+  if (!points.length || least === most || points[0][0] === points.at(-1)[0]) return null;
+  const [[start], [end]] = [points[0], points.at(-1)];
+  const size = round((most - least) / 4);
+  const [low, high] = [Math.floor(least / size) * size, most + (most - least) / 20];
+  const x = (time) => Math.max(0, (time - start) / (end - start));
+  const y = (step) => (step - low) / (high - low);
+  const pixels = Math.max(200, byId("main").clientWidth - 120);
+  const line = points.map(([time, step]) => `${(x(time) * 1000).toFixed(1)},${(1000 - y(step) * 1000).toFixed(1)}`);
+  let free = Infinity; // an incident's name is left out where that of a newer one is
+  const bands = [...interruptions].reverse().map((each) => {
+    const hasRoom = (free - x(each.time)) * pixels > 14 + 8 * each.name.length;
+    if (hasRoom) free = x(each.time);
+    const band = h("div.band", {title: `${words(each.kind)}: ${each.cost}`}, hasRoom && tag(each.name, ".bad"));
+    return placed(band, {left: x(each.time), width: Math.min(1, x(each.time + each.total_s)) - x(each.time)});
+  });
+  const shown = interruptions.slice(-MAX_COSTS);
+  const earlier = interruptions.length - shown.length + removed;
+  const about = `From step ${points[0][1]} at ${clock(start, end)} to step ${points.at(-1)[1]} at ${clock(end, end)}`;
+  return h("section", {"aria-labelledby": "steps"}, h("h2", {id: "steps"}, "Steps over time"),
+    h("div.chart", null,
+      h("div.frame", {role: "img", "aria-label": about},
+        h("span.widest", null, number(Math.floor(high))),
+        h("div.plot", null,
+          multiples(size, low, high).map((step) => placed(h("div.level", null, h("span", null, number(step))),
+            {bottom: y(step)})),
+          timeTicks(start, end, pixels).filter(([time]) => (1 - x(time)) * pixels > 20)
+            .map(([time, text]) => placed(h("span.tick", null, text), {left: x(time)})),
+          bands,
+          h("svg", {viewBox: "0 0 1000 1000", preserveAspectRatio: "none"}, h("polyline", {points: line.join(" ")})))),
+      shown.length > 0 && h("ul.costs", null,
+        earlier > 0 && h("li.quiet", null, `${earlier} earlier${removed ? `; ${removed} of them not marked` : ""}`),
+        shown.map((each) => h("li", null, tag(each.name, ".bad"), h("span", null,
+          `${clock(each.time, end)} `, h("strong", null, words(each.kind)), `: ${each.cost}`))))));
+}
+
 // -- the run ----------------------------------------------------------------------------------------------------------
 
 function runParts(view, incidents, trouble) {
   const run = view.status;
-  const sign = SIGNS[run.state] || "◌";
-  document.title = `${sign} ${view.run_id}: ${words(run.state)}`;
+  const health = trouble && view.health === "ok" && !view.ended ? "warning" : view.health;
+  const count = run.warnings.length;
+  const state = words(run.state) + (count ? `, ${count} warning${count === 1 ? "" : "s"}` : "");
+  const sign = SIGNS[health];
+  document.title = `${sign} ${view.run_id}: ${state}`;
   const speed = known(view.steps_per_s) ? `${Number(view.steps_per_s.toPrecision(3))} a second` : "";
   const behind = (step) => (known(step) && run.step > step ? `${number(run.step - step)} behind` : "");
   const problem = trouble || (view.problem && `Not read for ${duration(view.silent_s)}: ${view.problem}`);
   const back = run.way_back;
   const tried = [known(back.total_s) && `${seconds(back.total_s)} at the last try`, lost(back.steps_lost)];
-  const exposed = run.nodes.find((node) => node.unprotected);
   return [
     h("header", null,
       h("h1", null, view.run_id, " ",
-        h(`span.state.${run.state}`, null, h("span", {"aria-hidden": "true"}, `${sign} `), words(run.state))),
-      h("p", null, run.reason),
+        h(`span.state.is-${health}`, null, h("span", {"aria-hidden": "true"}, `${sign} `), state)),
+      h("p", null, run.reason, known(run.history.time) && h("span.quiet.time", null, clock(run.history.time))),
       run.advice && h("p", null, run.advice),
       problem && h("p.warning", null, problem),
-      !view.ended && exposed && h("p.warning", null, `Not protected on ${exposed.node_id}: ${exposed.unprotected}`),
+      count > 0 && h("ul.warning", null, run.warnings.map((text) => h("li", null, text))),
       view.ended && h("p.warning", null, "The run is over. This is the last view of it."),
       !view.ended && run.stop_requested && h("p.warning", null, `Stop requested: ${run.stop_requested}`)),
     facts([
       ["Step", number(run.step), h("small", null, speed)],
       ["Restorable step", number(view.restorable_step), h("small", null, behind(view.restorable_step))],
       ["Verified step", number(view.verified_step), h("small", null, behind(view.verified_step))],
-      ["Cost of protection", percent(view.overhead), h("small", null, known(view.overhead) ? " of a step" : "")],
+      ["Training waits", percent(run.waiting_share), h("small", null, "for captures and replays")],
       ["Way back", words(back.level), h("small", null, tried.filter(Boolean).join(", "))],
       ["Standbys", run.standbys],
       ["Ranks", number(run.world_size)],
@@ -239,13 +329,13 @@ function runParts(view, incidents, trouble) {
         h("small", null, number(run.untrained_batches))],
     ].filter(Boolean)),
     known(back.reason) && h("p.quiet", null, `The last try of the way back was not exact: ${back.reason}`),
-    known(back.unsought) && h("p.warning", null, back.unsought),
+    chart(run.history),
     replicaTable(run.replicas),
     nodeTable(view),
     incidentList(incidents),
     remarks("Reported", run.findings.map((item) => `${words(item.failure_class)}: ${item.detail}`)),
     remarks("Could not join", run.refused.map((item) => `${item.node_id} on host ${item.host}: ${item.reason}`)),
-    remarks("Not covered", view.ended ? [] : run.not_covered),
+    remarks("Not covered", view.ended ? [] : run.not_covered.filter((text) => !run.warnings.includes(text))),
     remarks("Unreadable records", run.unreadable.map((item) => `${item.key}: ${item.problem}`)),
     h("footer.quiet", null, view.endpoint),
   ];

@@ -27,7 +27,7 @@ from lmres.errors import (
 )
 from lmres.observer.live import Heartbeats
 from lmres.observer.run import LeaseEntry, RunSnapshot
-from lmres.observer.status import LeaseAge, RunStatus, status_of
+from lmres.observer.status import INTERVALS, LeaseAge, RunStatus, heartbeat_interval_s, status_of
 from lmres.policy.messages import listed, shown
 from lmres.rendezvous.options import encode_run_id, parse_store
 from lmres.rendezvous.protocol.codec import decode
@@ -42,8 +42,6 @@ from lmres.store.open import open_store
 TIMEOUT_MS = 5_000
 MAX_TRIES = 8
 
-INTERVALS = 2.5
-"""Watch heartbeats for this many intervals. After as many the protocol calls a lease silent."""
 MIN_WATCH_S = 0.5
 MAX_WATCH_S = 5.0
 _READS_PER_INTERVAL = 5
@@ -183,8 +181,7 @@ class Observer:
         live = [m.node_id for m in view.live_members()]
         if run_is_over(view) or not live:
             return status_of(snapshot, {})
-        interval_ms = view.config.heartbeat_interval_ms if view.config is not None else 500
-        heartbeats = watch_heartbeats(self.read_leases, nodes=live, interval_s=min(60_000, max(0, interval_ms)) / 1000)
+        heartbeats = watch_heartbeats(self.read_leases, nodes=live, interval_s=heartbeat_interval_s(view))
         return status_of(self.read(), heartbeats)
 
     def update(

@@ -123,8 +123,8 @@ class Incident:
     """One recovery. ``id`` is the generation that its plan starts. ``total_s`` is the time of the slowest node.
 
     ``quarantined`` has only the nodes that this plan quarantined. ``charged`` names the nodes that spend a restart.
-    ``run_s`` is the time from the start of the run to the plan, and ``time`` the Unix time of the plan. Records do not
-    have the latter, and events only have the former if the first plan is among them. ``replica``: in
+    ``run_s`` is the time from the start of the run to the plan, and ``time`` the Unix time of the plan. Old agents do
+    not store the latter, and events only have the former if the first plan is among them. ``replica``: in
     ``mode: quorum``, the one that the plan is for, unless it is for all. ``rank0_output``: what rank 0 printed last.
 
     ``result`` is what the workers have reported after a step, None until then. ``recovered``: they have restored the
@@ -324,6 +324,7 @@ def _planned(view: View, plan: Plan) -> Incident:
         _workers(own, part.from_generation),
         phases,
         run_s=min(part.run_ms, MAX_MS) / 1000,
+        time=plan.time,
         rank0_output=_rank0_output(own, part.from_generation),
         has_failed=has_made_no_step(own, plan.generation),
         replica=replica,

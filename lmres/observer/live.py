@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from lmres.observer.run import LeaseEntry
-from lmres.observer.status import LeaseAge, RunStatus
+from lmres.observer.status import Health, LeaseAge, RunStatus
 
 WINDOW_S = 10.0
 MAX_GAP_S = 5.0
@@ -94,8 +94,9 @@ class LiveView:
     - ``problem``: why it could not be read since, empty if it could. ``silent_s``: for how long.
     - ``ended``: the run is over, and this is the last view of it.
     - ``incidents_version`` changes with the incidents.
-    - ``restorable_step``, ``verified_step``: the newest ones of the run. ``overhead``: what protection costs, as a
-      share of the step time, on the most expensive node.
+    - ``restorable_step``, ``verified_step``: the newest ones of the run. ``overhead``: ``status.waiting_share`` plus
+      estimates of the other costs of protection. It is not shown, but scripts may read it.
+    - ``health``: that of the status, but not ``ok`` while the run cannot be read.
     """
 
     run_id: str
@@ -106,6 +107,7 @@ class LiveView:
     restorable_step: int | None
     verified_step: int | None
     overhead: float | None
+    health: Health
     problem: str = ""
     silent_s: float = 0.0
     ended: bool = False
@@ -125,6 +127,7 @@ def live_view(
         restorable_step=max((k.safe_step for k in kept if k.safe_step is not None), default=None),
         verified_step=max((k.verified_step for k in kept if k.verified_step is not None), default=None),
         overhead=max((sum(k.overhead.values()) for k in kept if k.overhead), default=None),
+        health=status.health,
         ended=status.state in ("succeeded", "failed"),
     )
 
@@ -136,4 +139,5 @@ def without_answer(view: LiveView, problem: str, *, silent_s: float, gone_s: flo
     that only does not answer may come back.
     """
     shown = problem if silent_s >= LATE_S else ""
-    return replace(view, problem=shown, silent_s=round(silent_s, 1), ended=gone_s >= GONE_S)
+    health = "warning" if shown and view.health == "ok" else view.health
+    return replace(view, health=health, problem=shown, silent_s=round(silent_s, 1), ended=gone_s >= GONE_S)

@@ -103,7 +103,7 @@ METRICS = (
     Metric(name="lmres_vault_memory_limit_bytes", help="Memory that the vault of this node may use."),
     Metric(
         name="lmres_protection_cost_ratio",
-        help="Share of the step time that protection costs, for the rank with the highest cost.",
+        help="Share of the time that protection takes on one rank. captures and replays are timed, the rest estimated.",
         labels={"source": SOURCES},
     ),
     # quorum mode

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
+from lmres.adapters.resume.pace import waiting_share
+from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
+from lmres.observer.history import History, history_of
 from lmres.observer.progress import current_state, current_step
 from lmres.observer.run import (
     ReplicaState,
@@ -18,6 +22,7 @@ from lmres.observer.run import (
     next_decisions,
     node_role,
     reason_of,
+    recoveries,
     replica_state,
     run_policy,
     run_state,
@@ -26,7 +31,8 @@ from lmres.observer.run import (
 from lmres.observer.way_back import WayBack, way_back, worst_way_back
 from lmres.policy.schema import AUTO, Policy
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views
-from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.levels import LEVELS
+from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner import growth
 from lmres.rendezvous.protocol.planner.corruption import why_not_compared
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
@@ -34,8 +40,13 @@ from lmres.rendezvous.protocol.planner.vacancies import missing
 from lmres.rendezvous.protocol.records import Epoch, Member, Participation, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
+Health = Literal["ok", "warning", "failed"]
+
 MAX_LOCAL_WORLD_SIZE = 4096
-MAX_UNPROTECTED = 3
+MAX_NAMED = 3
+"""Nodes often have the same trouble, so only the first few are named."""
+INTERVALS = 2.5
+"""A heartbeat is late after this many intervals. After as many the protocol calls a lease silent."""
 _NO_STANDBY = {
     "wait": "the run waits for one to join",
     "shrink": "the others go on without it, and keep the state only if it can be resharded",
@@ -131,6 +142,10 @@ class RunStatus:
 
     ``epoch`` counts the changes of the replicas that take part. ``untrained_batches``: those that were left out while
     their replica was missing, None if the number of replicas is not fixed. ``untrained_share``: of all batches.
+
+    ``health`` is ``ok`` only if the run has succeeded, or trains and has no ``warnings``: these say what is missing.
+    ``waiting_share``: the measured share of the time in which a rank waits for captures and replays, on the rank where
+    it is highest. Protection costs more than that; the rest can only be measured beside a run without it.
     """
 
     state: State
@@ -159,6 +174,10 @@ class RunStatus:
     untrained_batches: int | None = None
     untrained_share: float | None = None
     replayed_share: float | None = None
+    health: Health = "warning"
+    warnings: tuple[str, ...] = ()
+    waiting_share: float | None = None
+    history: History = field(default_factory=History)
 
 
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
@@ -190,7 +209,8 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     told = _participations(snapshot, nodes)
     newest = max(told.values(), key=lambda each: each.step, default=Participation())
     batches, missed = newest.counts(step or 0) if newest.replicas > 1 else (0, 0)
-    return RunStatus(
+    costs = [n.state.overhead for n in nodes if n.role == "active" and n.state is not None and n.state.overhead]
+    status = RunStatus(
         state=state.name,
         reason=state.reason,
         advice=_advice(view, state, nodes) or _growth_advice(view, state, policy),
@@ -208,8 +228,8 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         findings=tuple(finding for own in groups for finding in _findings(own)),
         refused=view.refused(),
         not_covered=(
-            *unprotected_lines(nodes),
-            *_not_covered(policy, standbys),
+            *_unprotected(nodes),
+            *_not_covered(policy, nodes),
             *total_losses(policy, snapshot.store_host),
         ),
         unreadable=unreadable(snapshot),
@@ -221,7 +241,83 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         untrained_batches=missed if batches else None,
         untrained_share=missed / batches if batches else None,
         replayed_share=_replayed_share(nodes),
+        waiting_share=max(map(waiting_share, costs), default=None),
+        history=history_of(snapshot, step),
     )
+    return _judged(status, view, policy)
+
+
+def _judged(status: RunStatus, view: View, policy: Policy | None) -> RunStatus:
+    """Return the status with its health. Every view takes its colour and its warnings from here."""
+    if status.state in ("succeeded", "failed"):
+        return replace(status, health="ok" if status.state == "succeeded" else "failed")
+    warnings = tuple(filter(None, _warnings(status, view, policy))) if status.plan is not None else ()
+    return replace(status, health="ok" if status.state == "running" and not warnings else "warning", warnings=warnings)
+
+
+def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[str]:
+    """Yield what is missing, the worst first. Files and a store on several hosts are optional, so they are not."""
+    nodes, plan, tried = [n for n in status.nodes if n.role in ("active", "standby")], status.plan, status.way_back
+    yield from _unprotected(nodes)
+    is_running = status.state == "running"
+    if is_running and policy is not None:
+        is_resuming = status.generation > 1 and not status.replicas and not recoveries(view, status.generation)
+        yield "the new workers have not made a step yet" * is_resuming
+        yield from _missing_state(status, policy) if Checkpointing.of(policy).enabled else ()
+    absent = [r for r in status.replicas if r.state not in ("training", "finished")]
+    yield from _named([(f"replica {r.replica}", f"does not train ({r.state.replace('_', ' ')})") for r in absent])
+    if plan is not None and (lacking := growth.lacking(view, plan)):
+        yield f"the group has only {len(plan.active)} of {len(plan.active) + lacking} nodes"
+    yield from _not_covered(policy, nodes, only_missing=True)
+    late_s = INTERVALS * heartbeat_interval_s(view)
+    yield from _named([(n.node_id, trouble) for n in nodes for trouble in _troubles(n, late_s) if trouble])
+    yield tried.unsought
+    if tried.level == "failed" or (tried.level in LEVELS and not LEVELS[tried.level].is_restored):
+        yield f"the last resume did not restore the state ({tried.level}): {tried.reason}"
+    yield from _named([(refused.node_id, "could not join") for refused in status.refused])
+    yield "some records of the run cannot be read" * bool(status.unreadable)
+
+
+def heartbeat_interval_s(view: View) -> float:
+    interval_ms = view.config.heartbeat_interval_ms if view.config is not None else 500
+    return min(60_000, max(0, interval_ms)) / 1000
+
+
+def _missing_state(status: RunStatus, policy: Policy) -> list[str]:
+    """Return on which active nodes the state has too few copies. Each other replica that trains has one too."""
+    others, found = max(0, sum(r.state == "training" for r in status.replicas) - 1), []
+    for node in status.nodes:
+        if node.role != "active" or node.unprotected or node.replica_state not in (None, "training"):
+            continue
+        if node.state is None or node.state.safe_step is None:
+            found.append((node.node_id, "no step can be restored yet"))
+            continue
+        held, wanted = node.state.copies + others, max(node.state.copies_wanted + others, policy.checkpoint.replicas)
+        if held == 1:
+            found.append((node.node_id, "the state has only one copy in memory, which is lost with its host"))
+        elif held < wanted:
+            found.append((node.node_id, f"the state has {held} copies instead of {wanted}"))
+    return _named(found)
+
+
+def _troubles(node: NodeStatus, late_s: float) -> Iterator[str]:
+    """Yield what is wrong with an active node or a standby. A text is empty if all is well."""
+    yield node.reason
+    yield "the heartbeat is late" * (node.heartbeat_age_s is not None and node.heartbeat_age_s >= late_s)
+    if node.restarts_left == 0 and node.role == "active":
+        yield "no restarts left (--max-restarts): the next crash of a worker here ends the agent"
+    if node.state is not None:
+        yield from (node.state.problem, NO_MEMORY_FOR.get(node.state.lacks, ""))
+
+
+def _named(found: Sequence[tuple[str, str]]) -> list[str]:
+    """Return lines for pairs of a name and its trouble. Names with the same trouble share a line."""
+    names: dict[str, list[str]] = {}
+    for name, trouble in found:
+        names.setdefault(trouble, []).append(name)
+    lines = [f"{some_names(each)}: {trouble}" for trouble, each in names.items()]
+    more = len(lines) - MAX_NAMED
+    return [*lines[:MAX_NAMED], f"and {more} more of this kind"] if more > 1 else lines
 
 
 def _replayed_share(nodes: Sequence[NodeStatus]) -> float | None:
@@ -360,10 +456,10 @@ def _findings(view: View) -> tuple[Finding, ...]:
     )
 
 
-def unprotected_lines(nodes: Sequence[NodeStatus]) -> list[str]:
-    """Return why nodes train without protection. Often all have the same cause, so only the first few are named."""
+def _unprotected(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return why nodes train without protection."""
     found = [n for n in nodes if n.unprotected]
-    lines = [f"the training state is not protected on {n.node_id}: {n.unprotected}" for n in found[:MAX_UNPROTECTED]]
+    lines = [f"the training state is not protected on {n.node_id}: {n.unprotected}" for n in found[:MAX_NAMED]]
     more = len(found) - len(lines)
     return [*lines, f"the training state is not protected on {more} more of the nodes"] if more else lines
 
@@ -380,12 +476,13 @@ def total_losses(policy: Policy | None, store_host: str | None) -> list[str]:
     return lines
 
 
-def _not_covered(policy: Policy | None, standbys: int) -> list[str]:
+def _not_covered(policy: Policy | None, nodes: Sequence[NodeStatus], *, only_missing: bool = False) -> list[str]:
+    """``only_missing``: without single checks that the policy leaves out, and standbys where all nodes train."""
     lines = []
     keeps_state, is_quorum = Checkpointing.of(policy).enabled, policy is not None and policy.mode == "quorum"
     if policy is None or not policy.detection.enabled:
         lines.append("hangs, stragglers, silent corruption and unhealthy hosts are not detected (detection is off)")
-    elif why := why_not_compared(policy):
+    elif not only_missing and (why := why_not_compared(policy)):
         lines.append(f"silent corruption is not detected, because {why}")
     if policy is None:
         lines.append(
@@ -394,7 +491,8 @@ def _not_covered(policy: Policy | None, standbys: int) -> list[str]:
     if not keeps_state:
         when = "if all replicas are lost," if is_quorum else "after a failure"
         lines.append(f"training state is not kept: {when} the program starts from its own checkpoint, or at step 0")
-    if standbys == 0:
+    is_dynamic = policy is not None and is_quorum and policy.quorum.world == "dynamic"
+    if not any(n.role == "standby" and not n.reason for n in nodes) and not (only_missing and is_dynamic):
         choice = policy.recovery.on_no_standby if policy is not None else "wait"
         then = "its replica is missing until one joins" if is_quorum and choice != "fail" else _NO_STANDBY[choice]
         lines.append(f"there is no standby: if a node is lost, {then}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import pty
-import shutil
+import re
 import signal
 import subprocess
 import sys
@@ -13,22 +13,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.requests import stop_run
+from tests.e2e.browser import browser
 from tests.e2e.cluster import Cluster, cluster, wait_until
 
-FLAGS = (
-    "--headless",
-    "--disable-gpu",
-    "--disable-quic",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-    "--window-size=1000,900",
-)
 MAX_TABS = 60
 
 
@@ -52,23 +41,6 @@ def command(c: Cluster, log: Path, *argv: str) -> Iterator[subprocess.Popen[byte
         copier.wait(10)
 
 
-@contextmanager
-def browser(folder: Path) -> Iterator[Any]:
-    webdriver = pytest.importorskip("selenium.webdriver")
-    chromium, driver = shutil.which("chromium"), shutil.which("chromedriver")
-    if chromium is None or driver is None:
-        pytest.skip("needs chromium and chromium-driver")
-    options = webdriver.ChromeOptions()
-    options.binary_location = chromium
-    for flag in (*FLAGS, f"--user-data-dir={folder}", *(["--no-sandbox"] if os.geteuid() == 0 else [])):
-        options.add_argument(flag)
-    found = webdriver.Chrome(options, webdriver.ChromeService(driver))
-    try:
-        yield found
-    finally:
-        found.quit()
-
-
 def tab_to(page: Any, name: str) -> None:
     """Press Tab until the element with this text or label has the focus."""
     for _ in range(MAX_TABS):
@@ -81,6 +53,25 @@ def tab_to(page: Any, name: str) -> None:
 
 def press(page: Any, keys: str) -> None:
     page.switch_to.active_element.send_keys(keys)
+
+
+def colour(page: Any) -> str:
+    """Return whether the state at the top of the page looks green, amber or red. Empty if there is none yet."""
+    script = "const state = document.querySelector('.state'); return state && getComputedStyle(state).color"
+    if not (found := page.execute_script(script)):
+        return ""
+    red, green, _ = map(int, re.findall(r"\d+", found))
+    return "green" if green > red else "amber" if green > red / 2 else "red"
+
+
+def look_late(page: Any, url: str, lost: int) -> None:
+    """Open the page after a recovery. The chart has what happened before, and the run lacks nothing."""
+    page.get(url.partition("#")[0])
+    wait_until("a green run", lambda: colour(page) == "green")
+    costs = rf"\d\d:\d\d:\d\d process crash: [\d.]+ s, {lost} steps? lost"
+    wait_until("the cost of the failure", lambda: re.search(costs, page.find_element("class name", "chart").text))
+    line, band = (page.find_element("css selector", f".plot {name}").rect for name in ("polyline", ".band"))
+    assert line["x"] < band["x"] < line["x"] + line["width"] and line["height"] > band["height"] / 2
 
 
 def drain_with_the_keyboard(page: Any, url: str) -> None:
@@ -96,6 +87,7 @@ def drain_with_the_keyboard(page: Any, url: str) -> None:
     tab_to(page, "process crash")
     press(page, "\ue007")
     wait_until("the evidence", lambda: "first cause" in text() and "rendezvous" in text())
+    assert "The largest part is" in text()
     page.refresh()
     wait_until("the nodes", lambda: "Heartbeat" in text())
     tab_to(page, "Drain b")
@@ -104,7 +96,9 @@ def drain_with_the_keyboard(page: Any, url: str) -> None:
     press(page, f"{token}\ue007")
     wait_until("the answer", lambda: "standby c takes slot 1 of b" in text())
     wait_until("the drained node", lambda: "drained by the operator: new memory" in text())
-    phone = {"width": 375, "height": 700, "deviceScaleFactor": 1, "mobile": False}
+    wait_until("the warning", lambda: "there is no standby" in page.find_element("tag name", "header").text)
+    assert colour(page) == "amber"
+    phone = {"width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": False}
     page.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", phone)
     assert page.execute_script("return document.documentElement.scrollWidth") <= phone["width"]
 
@@ -114,20 +108,28 @@ def test_an_operator_watches_a_run(tmp_path: Path) -> None:
         nodes = c.form("a", "b", "c")
         nodes[0].wait_step(3)
         os.kill(nodes[1].worker_pids(1)[0], signal.SIGKILL)
-        nodes[1].wait_event("recovery_completed", generation=2)
+        lost = max(node.wait_event("recovery_completed", generation=2)["steps_lost"] for node in nodes[:2])
         shown, log = tmp_path / "top", tmp_path / "dashboard"
         with command(c, shown, "top") as top, command(c, log, "dashboard", "--port", "0"):
             wait_until("the address", lambda: "Ctrl-C" in log.read_text())
-            drain_with_the_keyboard(page, next(line for line in log.read_text().split() if line.startswith("http")))
+            url = next(line for line in log.read_text().split() if line.startswith("http"))
+            look_late(page, url, lost)
+            drain_with_the_keyboard(page, url)
             nodes[2].wait_event("training_resumed", generation=3, rank=1)
             with command(c, tmp_path / "second", "top") as second:
-                wait_until("the second view", lambda: "running" in (tmp_path / "second").read_text())
+                wait_until("the second view", lambda: "no standby" in (tmp_path / "second").read_text())
                 second.send_signal(signal.SIGINT)  # as Ctrl-C does
                 assert second.wait(30) == 0
             with Observer(RunAddress(c.endpoint, c.run_id)) as observer:
+                history = observer.status().history
+                assert [each.kind for each in history.interruptions] == ["process_crash", "drain"]
+                (started, none), (_, first), *_ = history.points
+                assert none == 0 < first and started < history.interruptions[0].time
+                assert observer.read_leases()["a"].lease.trail
                 stop_run(observer, "seen enough")
             assert top.wait(60) == 0
             wait_until("the last line of top in its log", lambda: b"the run has ended; lmres" in shown.read_bytes())
             text = shown.read_text()
             assert "process_crash" in text and "drained" in text and "seen enough" in text
             wait_until("the end on the page", lambda: "The run is over" in page.find_element("tag name", "main").text)
+            assert colour(page) != "green"

@@ -282,9 +282,9 @@ def test_usage_errors_are_one_json_value_too(capsys: Captured) -> None:
 # -- status -----------------------------------------------------------------------------------------------------------
 
 
-def test_status_shows_the_cost_of_protection_and_why_it_exceeds_the_budget() -> None:
+def test_status_shows_only_the_measured_cost_of_protection_and_why_it_exceeds_the_budget() -> None:
     run = Run("a", "b", policy='{"checkpoint": {"interval_steps": "auto", "overhead_budget": 0.01}}')
-    for node, captures in (("a", 0.004), ("b", 0.02)):
+    for node, captures, beside in (("a", 0.004, 0.7), ("b", 0.02, 0.1)):
         keeping = VaultSummary(
             memory_bytes=1,
             memory_limit_bytes=2,
@@ -292,11 +292,11 @@ def test_status_shows_the_cost_of_protection_and_why_it_exceeds_the_budget() -> 
             copies=2,
             copies_wanted=2,
             interval_steps=64,
-            overhead={"steps": 0.001, "captures": captures},
+            overhead={"steps": 0.001, "captures": captures, "replays": 0.003, "beside": beside},
         )
         run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, keeping=keeping))
     text = " ".join(run.text().split())
-    assert mentions(text, "2.1%", "64 steps", "captures 2.0%", "each step 0.1%")
+    assert mentions(text, "waits 2.3%", "64 steps", "not measured") and text.count("%") == 2
     assert mentions(text, "overhead_budget", "1.0%", "5 s")
 
 

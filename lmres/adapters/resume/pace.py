@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from lmres.gemini.protocol.durable import is_lasting
@@ -32,6 +33,8 @@ REPLAY_SHARE = 0.25
 RECENT = 5
 SHORTER_BELOW = 0.75
 FADES = 0.9
+MEMORY_S = 30.0
+"""In the reported cost, a span that is so much older counts 1/e as much."""
 FIRST_OF_REPLICA = 64
 """The first interval in ``mode: quorum``."""
 
@@ -70,6 +73,8 @@ class CapturePace:
         self._keep_every = keep_every
         self._spans: deque[Span] = deque(maxlen=RECENT)
         self._replay_s = 0.0
+        self._spent_s: dict[str, float] = {}
+        self._wall_s = 0.0
 
     def is_due(self, step: int) -> bool:
         return step > 0 and (step % self.interval == 0 or self.is_kept(step))
@@ -90,6 +95,10 @@ class CapturePace:
     def passed(self, span: Span) -> None:
         """Add a finished span and update the requested intervals."""
         self._spans.append(span)
+        spent = {"steps": span.steps_s, "captures": span.capture_s, "replays": span.replay_s, "beside": span.beside_s}
+        weight = math.exp(-span.wall_s / MEMORY_S)
+        self._spent_s = {source: weight * self._spent_s.get(source, 0.0) + took_s for source, took_s in spent.items()}
+        self._wall_s = weight * self._wall_s + span.wall_s
         step_s = statistics.median(max(1e-6, (s.wall_s - s.capture_s - s.replay_s) / s.steps) for s in self._spans)
         self.step_s = step_s
         idle = min(s.beside_s / s.wall_s for s in self._spans)  # the part that does not depend on captures
@@ -114,16 +123,14 @@ class CapturePace:
 
     @property
     def overhead(self) -> dict[str, float]:
-        """Return the cost of protection by source, as fractions of the run time."""
-        wall_s = sum(s.wall_s for s in self._spans)
-        if not wall_s:
-            return {}
-        return {
-            "steps": sum(s.steps_s for s in self._spans) / wall_s,
-            "captures": sum(s.capture_s for s in self._spans) / wall_s,
-            "replays": sum(s.replay_s for s in self._spans) / wall_s,
-            "beside": sum(s.beside_s for s in self._spans) / wall_s,
-        }
+        """Return the recent cost of protection by source, as fractions of the run time. ``captures`` and ``replays``
+        are timed. ``steps`` and ``beside`` are estimates, which only serve to choose the interval."""
+        return {source: spent_s / self._wall_s for source, spent_s in self._spent_s.items()}
+
+
+def waiting_share(overhead: Mapping[str, float]) -> float:
+    """Return the measured part of ``CapturePace.overhead``: the program waited for captures and replays."""
+    return overhead.get("captures", 0.0) + overhead.get("replays", 0.0)
 
 
 def _shortest(before: int, needed: float) -> int:

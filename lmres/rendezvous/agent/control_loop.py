@@ -63,6 +63,7 @@ from lmres.rendezvous.protocol.rounds import (
     ShowSuccess,
     StopWorkers,
 )
+from lmres.rendezvous.protocol.trail import Point, extended
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, vault_plan_of
 from lmres.rendezvous.protocol.view import View
 from lmres.rendezvous.workers.guardian import Guardian
@@ -128,6 +129,7 @@ class ControlLoop:
         self._waiting = False
         self._port = MasterPort(self._options.ports)
         self._restarts_left: int | None = None
+        self._trail: tuple[Point, ...] = ()
         self.outcome: Outcome | None = None
         self._vault_plan: VaultPlan | None = None  # of the outcome's plan
         self._error: BaseException | None = None
@@ -454,6 +456,9 @@ class ControlLoop:
     def _inputs(self) -> Inputs:
         workers, vault, detectors = self.workers, self._vault, self._detectors
         forks = None if workers.is_wrapped else self._forks
+        outcome, step, clock_s = self.outcome, workers.step, round(time.time(), 3)
+        if outcome is not None and outcome.slot == 0 and not outcome.group:
+            self._trail = extended(self._trail, clock_s, step)
         return Inputs(
             now_ms=now_ms(),
             waiting=self._waiting,
@@ -465,12 +470,13 @@ class ControlLoop:
             lease=Lease(
                 incarnation="",
                 counter=0,
-                step=workers.step,
+                step=step,
                 warm=self._local_world_size * forks.ready if forks is not None else None,
                 keeping=vault.keeping if vault is not None else None,
                 paces=detectors.paces,
                 round_trips_us=detectors.round_trips.measured_us or None,
-                clock_s=round(time.time(), 3),
+                clock_s=clock_s,
+                trail=self._trail,
                 participation=self._reporter.participation,
             ),
             facts=(

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from lmres.adapters.resume.pace import waiting_share
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.errors import LmresError, VaultError
 from lmres.gemini.client.agent import END_S, SOCKET_NAME, Vault
@@ -504,7 +505,7 @@ class VaultController:
             verified_step=None if verified is None else verified[0],
             replayed_share=status.get("replayed_share") if replays(self._context.policy) else None,
             interval_steps=max((rank["interval"] for rank in local), default=0),
-            overhead=max((rank["overhead"] for rank in local), key=lambda parts: sum(parts.values()), default={}),
+            overhead=max((rank["overhead"] for rank in local), key=waiting_share, default={}),
             bytes_per_s=status["bytes_per_s"],
             state_bytes=budget.get("state_bytes", 0),
             copies_bytes=budget.get("copies_bytes", 0),

@@ -433,7 +433,7 @@ class Agent:
         self._show(decisions)
         for group, decision in decisions.items():
             if self.view.version is version:  # a write has brought news, which the other decisions do not know
-                yield from self._carry_out(self._timing_of(group), decision, now_ms)
+                yield from self._carry_out(self._timing_of(group), decision, now_ms, inputs.lease.clock_s)
         has_followers = len(self.view.live_members()) > len(self.cache.observers())
         is_current = self._call.generation == self.view.generation and not run_is_over(self.view)
         if has_followers and is_current and self._call != standing_call(self.view, self.me.node_id):
@@ -450,7 +450,7 @@ class Agent:
             case Commit(plan=plan):
                 self.reason = f"deciding: {plan.reason}"
 
-    def _carry_out(self, timing: Timing, decision: Decision, now_ms: int) -> Requests:
+    def _carry_out(self, timing: Timing, decision: Decision, now_ms: int, clock_s: float | None) -> Requests:
         next_plan = (self.keys.of(Plan, self.view.generation + 1),)
         match decision:
             case Wait():
@@ -465,15 +465,15 @@ class Agent:
                     self._finish(ExitCode.INFRASTRUCTURE_LOST, f"no group within join_timeout: {decision.reason}")
             case Commit():
                 if self._schedule_commit(timing, decision, now_ms):
-                    key = self.keys.of_record(decision.plan)
+                    key, plan = self.keys.of_record(decision.plan), replace(decision.plan, time=clock_s)
                     over = (self.keys.of(Finished), *(self.keys.of(Declined, n) for n in decision.rehearsals))
                     over += tuple(self.keys.of(GrowthDeclined, self.view.generation, n) for n in decision.growths)
                     over += tuple(self.keys.of(RollbackDeclined, n) for n in decision.rollbacks)
                     if self.keys.is_large and decision.plan.generation == 1:
                         roster = roster_of(self.view, decision.plan)
-                        yield from self.cache.replace(decision.plan, roster, unless_changed=over)
+                        yield from self.cache.replace(plan, roster, unless_changed=over)
                     else:
-                        yield from self.cache.create(key, self.cache.text(decision.plan), unless_changed=over)
+                        yield from self.cache.create(key, self.cache.text(plan), unless_changed=over)
             case Finish():
                 key = self.keys.of_record(decision.record)
                 yield from self.cache.create(key, self.cache.text(decision.record), unless_changed=next_plan)

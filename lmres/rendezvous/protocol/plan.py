@@ -184,6 +184,7 @@ class Plan:
     - ``newcomers``: nothing has failed; the workers restart because the group grows by these nodes.
     - ``checks_hosts``: the nodes check each other before they start workers.
     - ``rollback``: nothing has failed; the operator has asked for ``recovery_step``.
+    - ``time``: what the clock of the committing agent showed (Unix seconds). It is only for display.
     - ``is_finished``: a job has ended well at ``recovery_step``. With ``writers``, the files get a mark that says so.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank. ``shared_by``: that rank for
@@ -200,7 +201,7 @@ class Plan:
 
     OPTIONAL_IN_PARTS = (
         *("recovery_topology", "reshard_refused", "growth_refused"),
-        *("newcomers", "rollback", "shared_by", "is_finished", "outage", "checks_hosts"),
+        *("newcomers", "rollback", "shared_by", "is_finished", "outage", "checks_hosts", "time"),
     )
     OPTIONAL = ("parts", "generations", "group", "starts", *OPTIONAL_IN_PARTS)
 
@@ -248,6 +249,7 @@ class Plan:
     newcomers: tuple[str, ...] = ()
     outage: Outage | None = None
     checks_hosts: bool | None = None
+    time: float | None = None
 
     def __post_init__(self) -> None:
         slots = [s.slot for s in self.active]

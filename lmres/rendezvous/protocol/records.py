@@ -23,6 +23,7 @@ from typing import Literal, NamedTuple, TypeVar
 
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
+from lmres.rendezvous.protocol.trail import Point
 from lmres.scout.hangs.report import HangReport, RankPace
 from lmres.scout.health.pairs import PairCheck
 from lmres.store.api import ROOT
@@ -396,9 +397,8 @@ class RegistrationFence:
 class VaultSummary:
     """What a node's vault keeps, for display. ``copies`` and ``copies_wanted`` include the node's own copy.
 
-    ``interval_steps``: steps between two captures, 0 if not known. ``overhead``: the share of the step time that
-    protection costs, by its source, for the rank with the highest cost. ``bytes_per_s``: how fast a copy from another
-    vault has arrived, 0 if not known.
+    ``interval_steps``: steps between two captures, 0 if not known. ``overhead``: ``CapturePace.overhead`` of the
+    rank that waits longest. ``bytes_per_s``: how fast a copy from another vault has arrived, 0 if not known.
 
     The memory budget: ``state_bytes`` and ``copies_bytes`` are one buffer of the distinct local state and of the copies
     for other nodes. ``buffers``: how many of them fit, None if not known yet. ``lacks``: the first of "state", "copies"
@@ -461,10 +461,11 @@ class Lease:
 
     ``step``: the newest step that a worker has completed. ``warm``: the number of warm workers that are ready, None if
     the node keeps none. ``paces``: the speed of the local ranks. ``clock_s``: what the host's clock showed (Unix
-    seconds), to find clocks that differ. ``round_trips_us``: to some other nodes, by their ids.
+    seconds), to find clocks that differ. ``round_trips_us``: to some other nodes, by their ids. ``trail``: the
+    steps over time, while the node has held the first slot.
     """
 
-    OPTIONAL = ("participation", "round_trips_us")
+    OPTIONAL = ("participation", "round_trips_us", "trail")
 
     incarnation: str
     counter: int
@@ -475,6 +476,7 @@ class Lease:
     clock_s: float | None = None
     participation: Participation | None = None
     round_trips_us: dict[str, int] | None = None
+    trail: tuple[Point, ...] = ()
 
 
 @stored("reg/gone/{node_id}")

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.adapters.resume.pace import MAX_LOSS_S, CapturePace, Span
+from lmres.adapters.resume.pace import MAX_LOSS_S, CapturePace, Span, waiting_share
 
 
 def test_a_fixed_interval_is_kept_whatever_it_costs() -> None:
@@ -82,6 +82,16 @@ def test_the_overhead_is_reported_by_source() -> None:
     assert pace.overhead == {}
     pace.passed(Span(steps=10, wall_s=1.0, steps_s=0.01, capture_s=0.02, replay_s=0.03, beside_s=0.04))
     assert pace.overhead == pytest.approx({"steps": 0.01, "captures": 0.02, "replays": 0.03, "beside": 0.04})
+
+
+def test_the_measured_cost_does_not_jump_with_one_slow_capture_and_forgets_old_ones():
+    pace = CapturePace(1, 0.01)
+    for capture_s in (*[0.0001] * 3000, 0.05):
+        pace.passed(Span(steps=1, wall_s=0.01 + capture_s, capture_s=capture_s, beside_s=0.005))
+    assert 0.01 < waiting_share(pace.overhead) < 0.015
+    for _ in range(100):
+        pace.passed(Span(steps=100, wall_s=5.0, capture_s=0.1, replay_s=0.05))
+    assert waiting_share(pace.overhead) == pytest.approx(0.03)
 
 
 def test_step_zero_is_never_due() -> None:

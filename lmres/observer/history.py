@@ -1,0 +1,145 @@
+"""The steps of a run over time, and what each incident has cost.
+
+All of it comes from the store: the trails in the leases, the plans, and the reports of the recoveries. So every viewer
+sees the same, however late it starts, and the size does not depend on the age of the run. Times are Unix seconds from
+the clocks of the run's hosts.
+"""
+
+from __future__ import annotations
+
+import statistics
+from dataclasses import dataclass
+
+from lmres.observer.incidents import PENDING, Incident, incidents_of_run, removed_incidents
+from lmres.observer.run import RunSnapshot
+from lmres.rendezvous.protocol.levels import steps_made
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.trail import Point
+from lmres.rendezvous.protocol.view import View
+
+MAX_NUMBER = 10**11
+"""A larger time or step is damage."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Interruption:
+    """One incident in the chart. ``name`` and ``kind`` are those of ``lmres incidents``. ``time``: of the failure.
+
+    ``total_s``: until the first new step; for an attempt without one, until the next failure; if it ``is_open``, until
+    now. ``replica``: the only one that was interrupted, in ``mode: quorum``. ``cost``: all that in words.
+    """
+
+    name: str
+    kind: str
+    time: float
+    total_s: float
+    steps_lost: int | None
+    is_open: bool
+    replica: int | None
+    cost: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class History:
+    """``time``: what the hosts' clocks show now. ``points``: times and steps from the start of the run until now; the
+    steps between two points are not known. ``removed``: how many older incidents the store no longer has."""
+
+    time: float | None = None
+    points: tuple[Point, ...] = ()
+    interruptions: tuple[Interruption, ...] = ()
+    removed: int = 0
+
+
+def history_of(snapshot: RunSnapshot, step: int | None) -> History:
+    """Return the history of a run that is at this step. It is empty if the agents are too old to report times."""
+    view = snapshot.view
+    leases = {node_id: entry.lease for node_id, entry in snapshot.leases.items() if entry.lease is not None}
+    clocks = {node_id: lease.clock_s for node_id, lease in leases.items() if _is_sane(lease.clock_s)}
+    living = [clock for m in view.live_members() if (clock := clocks.get(m.node_id))]
+    now = statistics.median_high(living) if living else max(filter(None, clocks.values()), default=None)
+    first = view.get(Plan, 1)
+    if now is None or first is None or first.time is None or not _is_sane(first.time):
+        return History(time=now)
+    points = [(first.time, first.recovery_step), *(p for lease in leases.values() for p in lease.trail)]
+    points = [point for point in points if all(map(_is_sane, point))]
+    planned = (plan.time or 0.0 for plan in view.plans_after(0) if _is_sane(plan.time))
+    moved = max((*(time for time, _ in points), *planned))
+    began: list[tuple[float, Incident]] = []
+    for incident in view.derived("incidents", lambda: incidents_of_run(view)):
+        if incident.action == PENDING:  # no plan has the time yet: take the last sign of life
+            blamed = clocks.get(incident.evidence[0].node_id or "") if incident.evidence else None
+            began.append((min(blamed or now, moved if incident.replica is None else now), incident))
+        elif incident.time is not None and (incident.action != "stop" or incident.failure_class != "none"):
+            began.append((incident.time - _unplanned_s(view, incident), incident))
+    began = [(time, incident) for time, incident in began if _is_sane(time)]
+    now = max(now, moved, *(time for time, _ in began))
+    found = []
+    for at, (time, incident) in enumerate(began):
+        later = (t for t, other in began[at + 1 :] if other.replica in (incident.replica, None))
+        found.append(each := _interruption(incident, time, next(later, None), now))
+        if corners := _corners(view, incident, each):  # they are exact, unlike the trail
+            points = [*(point for point in points if not time < point[0] <= corners[-1][0]), *corners]
+    points = sorted((point for point in points if all(map(_is_sane, point))), key=lambda point: point[0])
+    if points:
+        now = max(now, points[-1][0])
+        points.append((now, step if step is not None and _is_sane(step) else points[-1][1]))
+    return History(time=now, points=tuple(points), interruptions=tuple(found), removed=removed_incidents(view))
+
+
+def _is_sane(number: float | None) -> bool:
+    return number is not None and 0 <= number < MAX_NUMBER
+
+
+def _unplanned_s(view: View, incident: Incident) -> float:
+    """Return the time from the failure to the plan. It includes a wait for a standby once a node has reported."""
+    plan = view.get(Plan, incident.id)
+    detect_ms = plan.cause.detect_ms if plan is not None and plan.cause is not None else None
+    reported = ((node.phases.get("detect_s") or 0.0) + (node.phases.get("decide_s") or 0.0) for node in incident.phases)
+    return max(reported, default=min(max(0, detect_ms or 0), MAX_NUMBER) / 1000)
+
+
+def _interruption(incident: Incident, time: float, next_time: float | None, now: float) -> Interruption:
+    """``next_time``: that of the next incident of the same workers."""
+    has_stopped, lost = incident.action == "stop", incident.steps_lost
+    is_open = incident.total_s is None and next_time is None and not has_stopped
+    end = (incident.time or time) if has_stopped else now if next_time is None else next_time
+    total_s = round(min(max(0.0, end - time if incident.total_s is None else incident.total_s), MAX_NUMBER), 3)
+    cost = duration_text(total_s) if incident.replica is None else f"replica out for {duration_text(total_s)}"
+    if has_stopped:
+        cost = "the run was stopped"
+    elif incident.total_s is None:
+        cost += " so far" if is_open else ", until the next incident"
+    elif lost is not None:
+        cost += f", {lost_text(lost)}"
+    return Interruption(
+        name=incident.name,
+        kind=incident.kind,
+        time=round(time, 3),
+        total_s=total_s,
+        steps_lost=lost,
+        is_open=is_open,
+        replica=incident.replica,
+        cost=cost,
+    )
+
+
+def _corners(view: View, incident: Incident, found: Interruption) -> list[Point]:
+    """Return the points of a restart of all workers: the step at the failure, then the one where training went on."""
+    plan = view.get(Plan, incident.id)
+    if plan is None or plan.time is None or plan.parts or plan.action == "stop":
+        return []
+    made = steps_made([p for p in view.plans_after(0) if p.generation <= plan.generation])
+    resumed = plan.recovery_step if found.steps_lost is None else max(0, made - found.steps_lost)
+    before = [(found.time, plan.steps_made), (plan.time, plan.steps_made)] if plan.steps_made else []
+    end = max(plan.time, found.time + found.total_s)
+    return [*before, (plan.time, resumed), (end, resumed)]
+
+
+def lost_text(steps: int) -> str:
+    return f"{steps} step{'s' * (steps != 1)} lost"
+
+
+def duration_text(seconds: float) -> str:
+    if seconds < 120:
+        return f"{seconds:.1f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
