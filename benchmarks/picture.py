@@ -24,7 +24,7 @@ from tests.e2e.browser import browser
 
 TRAIN_S = 10.0
 """Before, between and after the failures."""
-WIDTH, SCALE = 900, 2
+WIDTH, SCALE = 1120, 1.5
 
 
 def train_and_fail(trial: Trial) -> None:

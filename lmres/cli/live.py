@@ -30,7 +30,6 @@ class _Source:
     incidents: tuple[Incident, ...] = ()
     _snapshot: RunSnapshot | None = None
     _heartbeats: Heartbeats = field(default_factory=Heartbeats)
-    _changed_at: int = -1
 
     def read(self, *, all_records: bool) -> RunStatus:
         """Read the changes, or all records, and update the incidents. Raises NoSuchRun."""
@@ -38,10 +37,7 @@ class _Source:
         self._snapshot = None  # after an error all is read again
         snapshot = observer.read() if before is None or all_records else observer.read_changes(before)
         self._snapshot, view = snapshot, snapshot.view
-        changed_at = max((stored.revision for stored in view.stored.values()), default=0)
-        if changed_at != self._changed_at:
-            self._changed_at = changed_at
-            self.incidents = tuple(incidents_of_run(view))
+        self.incidents = tuple(incidents_of_run(view))
         now_s = time.monotonic()
         self._heartbeats.observe(snapshot.leases, now_s)
         return status_of(snapshot, self._heartbeats.ages([m.node_id for m in view.live_members()], now_s))

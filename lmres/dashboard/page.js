@@ -25,13 +25,12 @@ const seconds = (value) => (known(value) ? `${value.toFixed(2)} s` : "–");
 const number = (value) => (known(value) ? value.toLocaleString("en") : "–");
 const percent = (share) => (known(share) ? `${(share * 100).toFixed(1)} %` : "–");
 const lost = (steps) => known(steps) && `${number(steps)} step${steps === 1 ? "" : "s"} lost`;
+const day = (time) => new Date(time * 1000).toLocaleDateString("en", {month: "short", day: "numeric"});
 
 // In the browser's zone. The date is left out on the day of `now`.
-function clock(time, now, hasSeconds = true) {
-  const date = new Date(time * 1000);
-  const isToday = known(now) && date.toDateString() === new Date(now * 1000).toDateString();
-  const day = isToday ? "" : `${date.toLocaleDateString("en", {month: "short", day: "numeric"})} `;
-  return day + date.toLocaleTimeString("en-GB", {timeStyle: hasSeconds ? "medium" : "short"});
+function clock(time, now, timeStyle = "medium") {
+  const isToday = known(now) && Math.abs(now - time) < DAY_S && day(time) === day(now);
+  return (isToday ? "" : `${day(time)} `) + new Date(time * 1000).toLocaleTimeString("en-GB", {timeStyle});
 }
 
 function duration(total) {
@@ -113,7 +112,7 @@ function incidentList(incidents) {
 
 function incidentItem(incident) {
   const name = known(incident.replica) ? `${incident.replica}.${incident.id}` : incident.id;
-  const when = known(incident.time) ? clock(incident.time) : "";
+  const when = known(incident.time) ? `planned ${clock(incident.time)}` : "";
   const after = known(incident.run_s) ? `${duration(incident.run_s)} into the run` : "";
   const result = incident.rehearsal ? "rehearsal" : incident.rollback ? "rollback"
     : incident.newcomers?.length ? "more nodes" : RESULTS[incident.action] || incident.action;
@@ -246,12 +245,14 @@ function multiples(size, low, high) {
   return Array.from({length: Math.floor(high / size) - first + 1}, (_, place) => (first + place) * size);
 }
 
-// Round clock times between start and end, about 100 pixels apart or more, each with its text.
+// Round clock times between start and end, far enough apart for their texts.
 function timeTicks(start, end, pixels) {
-  const least = ((end - start) * 100) / pixels;
-  const size = TICKS_S.find((each) => each >= least) || round(least / DAY_S) * DAY_S;
+  const perPixel = (end - start) / pixels;
+  const wide = day(start) === day(end) ? 75 : 100;
+  const size = TICKS_S.find((each) => each >= wide * perPixel) || round((55 * perPixel) / DAY_S) * DAY_S;
+  const text = (time) => (size < DAY_S ? clock(time, end, size < 60 ? "medium" : "short") : day(time + DAY_S / 2));
   const zone = new Date(end * 1000).getTimezoneOffset() * 60;
-  return multiples(size, start - zone, end - zone).map((local) => [local + zone, clock(local + zone, end, size < 60)]);
+  return multiples(size, start - zone, end - zone).map((local) => [local + zone, text(local + zone)]);
 }
 
 function chart({points, interruptions, removed}) {
@@ -287,9 +288,10 @@ function chart({points, interruptions, removed}) {
           bands,
           h("svg", {viewBox: "0 0 1000 1000", preserveAspectRatio: "none"}, h("polyline", {points: line.join(" ")})))),
       shown.length > 0 && h("ul.costs", null,
-        earlier > 0 && h("li.quiet", null, `${earlier} earlier${removed ? `; ${removed} of them not marked` : ""}`),
+        earlier > 0 && h("li.quiet", null, `${earlier} earlier${removed ? `, of which ${removed} are not marked` : ""}`),
         shown.map((each) => h("li", null, tag(each.name, ".bad"), h("span", null,
-          `${clock(each.time, end)} `, h("strong", null, words(each.kind)), `: ${each.cost}`))))));
+          `${clock(each.time, end)} `, h("strong", null, words(each.kind)), ": ",
+          h("span.cost", null, each.cost)))))));
 }
 
 // -- the run ----------------------------------------------------------------------------------------------------------
@@ -321,7 +323,7 @@ function runParts(view, incidents, trouble) {
       ["Restorable step", number(view.restorable_step), h("small", null, behind(view.restorable_step))],
       ["Verified step", number(view.verified_step), h("small", null, behind(view.verified_step))],
       ["Training waits", percent(run.waiting_share), h("small", null, "for captures and replays")],
-      ["Way back", words(back.level), h("small", null, tried.filter(Boolean).join(", "))],
+      ["Resume", words(back.level), h("small", null, tried.filter(Boolean).join(", "))],
       ["Standbys", run.standbys],
       ["Ranks", number(run.world_size)],
       ["Mode", run.mode, h("small", null, known(run.epoch) && `epoch ${run.epoch}`)],

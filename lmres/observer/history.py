@@ -65,7 +65,7 @@ def history_of(snapshot: RunSnapshot, step: int | None) -> History:
     planned = (plan.time or 0.0 for plan in view.plans_after(0) if _is_sane(plan.time))
     moved = max((*(time for time, _ in points), *planned))
     began: list[tuple[float, Incident]] = []
-    for incident in view.derived("incidents", lambda: incidents_of_run(view)):
+    for incident in incidents_of_run(view):
         if incident.action == PENDING:  # no plan has the time yet: take the last sign of life
             blamed = clocks.get(incident.evidence[0].node_id or "") if incident.evidence else None
             began.append((min(blamed or now, moved if incident.replica is None else now), incident))

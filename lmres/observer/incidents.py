@@ -308,6 +308,10 @@ def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
 
 def incidents_of_run(view: View) -> list[Incident]:
     """Return the incidents that the store keeps, oldest first. The last ones may have no plan yet."""
+    return list(view.derived("incidents", lambda: _incidents(view)))
+
+
+def _incidents(view: View) -> list[Incident]:
     plans = [p for p in view.plans_after(0) if p.from_generation >= max(1, view.removed_generation)]
     return [*(_planned(view, p) for p in plans), *filter(None, (_pending(view, own) for own in group_views(view)))]
 

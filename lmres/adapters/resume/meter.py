@@ -1,4 +1,4 @@
-"""Measure what protection costs this worker.
+"""Estimate what protection costs this worker, to choose the interval. Only the timed part is shown to users.
 
 * Captures and replays are timed, because the program waits for them.
 * Each step pays for the patches around module calls and steps. One patch is faster than a clock reading, so the
