@@ -123,8 +123,8 @@ class Incident:
     """One recovery. ``id`` is the generation that its plan starts. ``total_s`` is the time of the slowest node.
 
     ``quarantined`` has only the nodes that this plan quarantined. ``charged`` names the nodes that spend a restart.
-    ``run_s`` is the time from the start of the run to the plan, and ``time`` the Unix time of the plan. Records do not
-    have the latter, and events only have the former if the first plan is among them. ``replica``: in
+    ``run_s`` is the time from the start of the run to the plan, and ``time`` the Unix time of the plan. Old agents do
+    not store the latter, and events only have the former if the first plan is among them. ``replica``: in
     ``mode: quorum``, the one that the plan is for, unless it is for all. ``rank0_output``: what rank 0 printed last.
 
     ``result`` is what the workers have reported after a step, None until then. ``recovered``: they have restored the
@@ -308,6 +308,10 @@ def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
 
 def incidents_of_run(view: View) -> list[Incident]:
     """Return the incidents that the store keeps, oldest first. The last ones may have no plan yet."""
+    return list(view.derived("incidents", lambda: _incidents(view)))
+
+
+def _incidents(view: View) -> list[Incident]:
     plans = [p for p in view.plans_after(0) if p.from_generation >= max(1, view.removed_generation)]
     return [*(_planned(view, p) for p in plans), *filter(None, (_pending(view, own) for own in group_views(view)))]
 
@@ -324,6 +328,7 @@ def _planned(view: View, plan: Plan) -> Incident:
         _workers(own, part.from_generation),
         phases,
         run_s=min(part.run_ms, MAX_MS) / 1000,
+        time=plan.time,
         rank0_output=_rank0_output(own, part.from_generation),
         has_failed=has_made_no_step(own, plan.generation),
         replica=replica,
