@@ -1,4 +1,4 @@
-"""Compare the way back of an old run with that of a young one, with the default policy.
+"""Compare the resume of an old run with that of a young one, with the default policy.
 
     python -m benchmarks.age [--young 1000] [--old 100000] [--kills 5] [NAME ...]
 

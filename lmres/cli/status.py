@@ -74,7 +74,7 @@ def _summary(value: RunStatus, width: int) -> list[str]:
         lines += wrap(text, width=width, indent="lag         ", hanging=" " * 12)
     if value.replayed_share is not None:
         lines += wrap(replay_text(value.replayed_share), width=width, indent="replay      ", hanging=" " * 12)
-    lines += wrap(way_back_text(value.way_back), width=width, indent="way back    ", hanging=" " * 12)
+    lines += wrap(way_back_text(value.way_back), width=width, indent="resume      ", hanging=" " * 12)
     if value.way_back.unsought:
         lines += wrap(value.way_back.unsought, width=width, indent=" " * 12)
     return lines

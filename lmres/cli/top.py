@@ -69,7 +69,7 @@ def render(view: LiveView, incidents: Sequence[Incident], width: int, height: in
         lines += [(line, "bold yellow") for line in wrap(problem, width=width)]
     facts = ["", *_number_lines(view, width)]
     facts += wrap(f"mode {mode_text(status)}", width=width) if status.replicas else []
-    facts += [cut(f"way back {way_back_text(status.way_back)}", width), ""]
+    facts += [cut(f"resume {way_back_text(status.way_back)}", width), ""]
     newest = _incident_lines(incidents, status.history, width)
     warnings = (wrap(cut(text, 3 * width), width=width, indent="! ", hanging="  ") for text in status.warnings)
     room = height - len(lines) - len(facts) - len(newest) - 2

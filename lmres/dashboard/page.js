@@ -330,7 +330,7 @@ function runParts(view, incidents, trouble) {
       known(run.untrained_share) && ["Batches not trained", percent(run.untrained_share),
         h("small", null, number(run.untrained_batches))],
     ].filter(Boolean)),
-    known(back.reason) && h("p.quiet", null, `The last try of the way back was not exact: ${back.reason}`),
+    known(back.reason) && h("p.quiet", null, `The last try of the resume was not exact: ${back.reason}`),
     chart(run.history),
     replicaTable(run.replicas),
     nodeTable(view),

@@ -1,4 +1,4 @@
-"""How the way back went when a run last tried it: in a recovery, a rehearsal, or a start from files. And what
+"""How the resume went when a run last tried it: in a recovery, a rehearsal, or a start from files. And what
 the next try could not restore."""
 
 from __future__ import annotations

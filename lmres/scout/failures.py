@@ -35,7 +35,7 @@ class Traits:
     """How a class of failures is treated. No field has a default, so each row decides all of them."""
 
     fault_of: Literal["program", "unclear", "node", "outside"]
-    """``unclear``: it counts as a strike against the node. With ``node`` and ``outside``, a way back that it interrupts
+    """``unclear``: it counts as a strike against the node. With ``node`` and ``outside``, a resume that it interrupts
     has not failed. Each ``node`` gets a message of its own."""
     workers: Literal["ended", "stuck", "running"]
     """``stuck``: they are killed at once, since others wait for them. ``running``: the policy may only report it.

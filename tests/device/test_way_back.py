@@ -1,4 +1,4 @@
-"""The way back needs no more device memory than the program itself, and ends bit for bit as the clean run."""
+"""The resume needs no more device memory than the program itself, and ends bit for bit as the clean run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A slow first batch and a long way back are no hangs. A hang in either is found. The limits are ``short_limits``."""
+"""A slow first batch and a long resume are no hangs. A hang in either is found. The limits are ``short_limits``."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ def test_a_program_with_checkpoints_of_its_own(tmp_path: Path, after: int) -> No
         run.assert_bitwise()
         saves = (tmp_path / "saves.txt").read_text().split()
         assert saves == sorted(set(saves)) == ["10", "20", "30"], (
-            "a save is made once, and none of them on the way back"
+            "a save is made once, and none of them during a resume"
         )
 
 

@@ -1,4 +1,4 @@
-"""A way back that fails is tried again, a state is never dropped, and a new job continues from its files or refuses."""
+"""A resume that fails is tried again, a state is never dropped, and a new job continues from its files or refuses."""
 
 import json
 import random

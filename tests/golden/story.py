@@ -205,7 +205,7 @@ class Story:
             after_loop=what.get("after_loop", False),
         )
         self.sees(node, cause, weight=finding.weight, at_ms=what["at_ms"], boot=what["boot"])
-        where = " (in its set-up)" if cause.in_set_up else " (on its way back)" if cause.on_way_back else ""
+        where = " (in its set-up)" if cause.in_set_up else " (during its resume)" if cause.on_way_back else ""
         self.lines.append(f"evidence: {finding.weight}, {cause.headline()}{where}")
         return self
 
@@ -577,6 +577,6 @@ def _falls_back(plan: Plan) -> str:
         f"{back.steps_made} steps are made again" if back.steps_made else "",
         "direct" if back.direct else "",
         "hands off" if back.hands_off else "",
-        f"the way back has failed {back.failures} times" if back.failures else "",
+        f"the resume has failed {back.failures} times" if back.failures else "",
     ]
     return ", ".join(part for part in told if part)

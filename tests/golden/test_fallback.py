@@ -1,4 +1,4 @@
-"""Transcripts of decisions about the way back: the fallbacks, a new job that finds files, rehearsals."""
+"""Transcripts of decisions about the resume: the fallbacks, a new job that finds files, rehearsals."""
 
 from collections.abc import Callable
 from typing import Any

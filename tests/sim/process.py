@@ -2,7 +2,7 @@
 
 Torch's main thread is either inside ``next_rendezvous`` (``waiting``) or watches workers. It follows the outcome of
 the last round: workers of an older plan are stopped before anything else; a node in a formed group starts workers; a
-charged node spends one restart on the way back; an end stops the workers, says goodbye and exits with its code.
+charged node spends one restart during a resume; an end stops the workers, says goodbye and exits with its code.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ def build(
 ) -> Attachment:
     """Install everything. ``vault`` is a ``WorkerVault``; ``restored`` is the state it gave for this worker start.
 
-    ``on_failure`` gets why the way back has failed, and ends the process. With ``on_aside``, protection ends after the
+    ``on_failure`` gets why the resume has failed, and ends the process. With ``on_aside``, protection ends after the
     first step after the restore, and it is called. Raises StateError and ReshardRefused."""
     builtin.register()
 

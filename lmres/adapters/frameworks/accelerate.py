@@ -1,7 +1,7 @@
 """Accelerate: it wraps the program's objects, and the program keeps its own loop. That needs no adapter.
 
 But ``save_state`` with automatic names refuses to write a checkpoint that exists. So a checkpoint from a step that is
-repeated is removed before it is written again, and on the way back none is written.
+repeated is removed before it is written again, and during a resume none is written.
 """
 
 from __future__ import annotations

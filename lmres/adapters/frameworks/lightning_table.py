@@ -1,7 +1,7 @@
 """The table of Lightning's ``CSVLogger``: it continues after a restart, and has each row once.
 
 1. A new process would remove the table. A process that returns to its step keeps it.
-2. The way back writes nothing, because these rows are already there.
+2. The resume writes nothing, because these rows are already there.
 3. The number of written rows is captured with the state. Later rows are from lost steps. The first write after a
    restart replaces them, from the row on that it repeats. In doubt a row stays.
 """

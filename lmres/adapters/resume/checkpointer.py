@@ -226,7 +226,7 @@ class Checkpointer(ReleasedState):
     def stepped(self, step: int) -> None:
         """Handle the end of an optimizer step."""
         self._steps += 1
-        if self._steps == 1 and not self._is_measuring:  # the set-up and the way back say nothing about a step
+        if self._steps == 1 and not self._is_measuring:  # the set-up and the resume say nothing about a step
             self._meter.cut(steps=1, steps_s=0.0)
         try:
             if step <= self._evidence.until:

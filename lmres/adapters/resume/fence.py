@@ -1,4 +1,4 @@
-"""Keep the code that runs once more on the way back from doing harm.
+"""Keep the code that runs once more during a resume from doing harm.
 
 From the first loop until the arrival, the head of an outer loop and the code between two phases of a training run
 again.

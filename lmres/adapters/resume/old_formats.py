@@ -160,7 +160,7 @@ class OldWriter(ProgramWriter):
         return False
 
     def may_step(self) -> bool:
-        """Return whether the step that a loop has just made is part of the way back. Raises StateMismatch."""
+        """Return whether the step that a loop has just made is part of the resume. Raises StateMismatch."""
         if self._phases.left:
             self._phases.stepped()
         return bool(self._phases.left) or self._engine.attempts <= self._early_steps

@@ -171,7 +171,7 @@ class Phases:
         if event == "opcode":
             self._fence.guard_call(frame)
         elif loops := self._leaving.get(frame):
-            self._engine.count_evaluations(counts=False)  # a step on the way back sets it
+            self._engine.count_evaluations(counts=False)  # a step during a resume sets it
             loops[:] = [each for each in loops if event != "return" and each.has(frame.f_lineno or each.end)]
             for loop in loops:
                 if event == "line" and loop.target is None and loop.head == frame.f_lasti:

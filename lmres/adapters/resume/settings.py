@@ -25,7 +25,7 @@ class ResumeSettings:
     training forward, wherever the loop is, because seeking has failed. ``distrusts_log``: the steps after
     ``resume_step`` may have been computed wrongly before the restart, so their results prove nothing.
     ``is_new_job``: this job found the state in files, and has not made a step yet. ``failures``: how often the
-    way back has failed in a row; after a failure it finds a loop whatever calls lead to it. ``is_managed``: the
+    resume has failed in a row; after a failure it finds a loop whatever calls lead to it. ``is_managed``: the
     program's ``lmres.quorum.Manager`` captures and restores the state, so the engine is not installed.
     ``is_finished``: an earlier job has ended well with this state. ``job_began_s``: in Unix seconds.
     """

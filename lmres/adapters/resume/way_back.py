@@ -450,7 +450,7 @@ class WayBack:
             )
         differences += [*misfits(engine.objects.roots, "exactness", "position"), *filter(None, [engine.refused])]
         if self._fence.refused:
-            say(f"lmres: not repeated on the way back: {sentence(self._fence.refused)}")
+            say(f"lmres: not repeated during a resume: {sentence(self._fence.refused)}")
 
     def _stop_on_arrival(self) -> None:
         self._seeker.stop()

@@ -36,7 +36,7 @@ class Reporter:
         self._send({"kind": "loaded", "bytes": size})
 
     def seeks(self) -> None:
-        """Report that the set-up has ended, so that an error from now on is one of the way back."""
+        """Report that the set-up has ended, so that an error from now on is one of the resume."""
         self._send({"kind": "seeks"})
 
     def restored(self, step: int, source: str, size: int, duration_ms: float) -> None:
@@ -52,12 +52,12 @@ class Reporter:
         )
 
     def returned(self, level: str, step: int, reason: str, verified: str) -> None:
-        """Report the level that the way back has reached, once a new step is made. ``reason``: what differs.
+        """Report the level that the resume has reached, once a new step is made. ``reason``: what differs.
         ``verified``: what was equal to the step from before the restart."""
         self._send({"kind": "returned", "level": level, "step": step, "reason": reason[:2000], "verified": verified})
 
     def unsought(self, reason: str) -> None:
-        """Report why a way back would reach only the level ``state``; an empty text if there is no reason any more."""
+        """Report why a resume would reach only the level ``state``; an empty text if there is no reason any more."""
         self._send({"kind": "unsought", "reason": reason[:2000]})
 
     def began(self, step: int, *, loaded: bool) -> None:

@@ -25,6 +25,4 @@ def check_frameworks() -> CheckResult:
         is_tested = is_tested and fits
     if is_tested:
         return CheckResult("ok", "\n".join(lines))
-    return CheckResult(
-        "warn", "\n".join(lines), "an untested version is tried; prove its way back with: lmres rehearse"
-    )
+    return CheckResult("warn", "\n".join(lines), "an untested version is tried; test its resume with: lmres rehearse")

@@ -2,7 +2,7 @@
 
 There is one rule: **while steps advance, the newest restorable step must advance too.** It is broken when several
 capture intervals have passed without a new restorable step, and training has then gone on for a while. Only time in
-which steps are completed counts. So set-up, evaluations, pauses and the way back raise no alarm.
+which steps are completed counts. So set-up, evaluations, pauses and the resume raise no alarm.
 
 The rule needs no cause. What is known about the cause only does two things: it words the reason, and it ends the wait
 if it is certain that no capture will come.

@@ -120,7 +120,7 @@ class Streak:
 
     The count starts again when the run has made progress, that is when a plan restores a later step than the plan
     before. ``after_restore``: a restore may be the cause, because the program has had this failure only after one.
-    ``is_late``: it has come after a new step, so the way back itself had ended.
+    ``is_late``: it has come after a new step, so the resume itself had ended.
     """
 
     signature: str = ""
@@ -139,7 +139,7 @@ class Fallback:
       ``Plan.steps_made``, this count is 0 in a plan that restores a state: it is the count of steps made again.
     - ``direct``: the loop could not be found, so the workers restore the state at the first training forward.
     - ``hands_off``: nothing is captured or watched in the workers, because that may be the cause of the failure.
-    - ``failures``: how often the way back has failed in a row. After one failure, call sites are matched loosely.
+    - ``failures``: how often the resume has failed in a row. After one failure, call sites are matched loosely.
     - ``own_failure``: the signature (``Streak``) of the last failure for which no restore is to blame.
     """
 
@@ -180,7 +180,7 @@ class Plan:
     - ``steps_made``: the steps that the run had completed before this plan, 0 if not known.
     - ``set_aside``: a state (step, origin) that every vault writes to files, because it would be lost otherwise.
     - ``is_new_job``: the state to restore is from an earlier job, and this one has not made a step yet.
-    - ``rehearsal``: nothing has failed; the workers restart to prove the way back.
+    - ``rehearsal``: nothing has failed; the workers restart to test the resume.
     - ``newcomers``: nothing has failed; the workers restart because the group grows by these nodes.
     - ``checks_hosts``: the nodes check each other before they start workers.
     - ``rollback``: nothing has failed; the operator has asked for ``recovery_step``.

@@ -899,7 +899,7 @@ class Stepped:
 class LeaveRequest:
     """The workers of this group were asked to leave the training. It is written together with the epoch that asks.
 
-    ``rehearsal``: the reason, if they only leave to prove the way back."""
+    ``rehearsal``: the reason, if they only leave to test the resume."""
 
     generation: int
     group: int

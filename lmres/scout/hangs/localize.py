@@ -37,7 +37,7 @@ The reports are never from exactly the same moment. A long wait may end between 
 waiting, and the rank that it waited for is seen after its arrival. So ranks that wait in collectives are excused while
 another member has only just arrived. If the wait does not end, that member soon waits too and raises its own alarm.
 
-Two things excuse any hang, unless a process is stopped. A rank makes progress on its way back to a restored step,
+Two things excuse any hang, unless a process is stopped. A rank makes progress while it resumes at a restored step,
 however long that takes. Or, with ``auto``, all ranks have waited for their data loaders for less than ten minutes.
 
 Ranks of a node that sent no report are suspects only if there are no others. If a worker's page cannot be read, only

@@ -39,7 +39,7 @@ SLOW_LEAST_MS = 600_000
 SET_UP_MS = 7_200_000
 START_FACTOR = 3
 WAY_BACK_LEAST_MS = 45_000
-"""The least limit on the way back with a fixed timeout. Restoring a large state may take half a minute."""
+"""The least limit during a resume with a fixed timeout. Restoring a large state may take half a minute."""
 SETTLED_STEPS = 3
 """Before this many steps a program may still compile."""
 _SHORT: frozenset[Phase] = frozenset({"backward", "optimizer", "collective", "loader"})

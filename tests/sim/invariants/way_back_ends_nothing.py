@@ -1,4 +1,4 @@
-"""A way back that fails spends no restart and is not taken for ever. It ends a run only when no attempt is left."""
+"""A resume that fails spends no restart and is not taken for ever. It ends a run only when no attempt is left."""
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Plan
@@ -14,9 +14,9 @@ class WayBackEndsNothing(Invariant):
         is_refused = plan.exit_code == ExitCode.BAD_CONFIGURATION and self.oracle.is_new_job()
         is_last = previous.fallback.direct or exception.type_name != NO_WAY_BACK
         if plan.action == "stop" and "no standby" not in plan.reason and not (is_refused or is_last):
-            self.fail(f"{plan.plan_id} ends the run, because its way back has failed")
+            self.fail(f"{plan.plan_id} ends the run, because its resume has failed")
         if plan.charged:
-            self.fail(f"{plan.plan_id} charges {plan.charged} for a way back that has failed")
+            self.fail(f"{plan.plan_id} charges {plan.charged} for a resume that has failed")
         is_hopeless = previous.fallback.direct or exception.type_name == MISMATCH
         if plan.action != "stop" and plan.recovery_step and is_hopeless:
-            self.fail(f"{plan.plan_id} takes the way back again")
+            self.fail(f"{plan.plan_id} resumes again")

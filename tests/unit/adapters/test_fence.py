@@ -1,4 +1,4 @@
-"""The head of an outer loop runs once more on the way back. It replaces no file, and sends nothing again."""
+"""The head of an outer loop runs once more during a resume. It replaces no file, and sends nothing again."""
 
 from __future__ import annotations
 

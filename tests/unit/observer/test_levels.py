@@ -1,4 +1,4 @@
-"""Levels, lost steps, the way back and missing protection, as status, incidents and metrics show them."""
+"""Levels, lost steps, the resume and missing protection, as status, incidents and metrics show them."""
 
 import json
 from dataclasses import replace

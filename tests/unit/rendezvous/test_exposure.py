@@ -82,7 +82,7 @@ HEALTHY: dict[str, Callable[[], Training]] = {
     "an interval that the vault has not reported yet": lambda: Training(512, known=1).train(20_000, 10),
     "rare first captures of a replica": lambda: Training(64).train(300, 20_000),
     "evaluations": with_evaluations,
-    "the way back": after_a_long_way_back,
+    "the resume": after_a_long_way_back,
     "a large state": with_a_large_state,
 }
 

@@ -10,7 +10,7 @@ from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.rendezvous.protocol.plan import Fallback, Plan
 from tests.golden.story import started
 
-BY_ITSELF = Fallback(reason="the way back failed", begins_again=True, failures=1)
+BY_ITSELF = Fallback(reason="the resume failed", begins_again=True, failures=1)
 
 
 class Agent:

@@ -1,4 +1,4 @@
-"""The limits for a first batch and for the way back, and the excuses that go with them."""
+"""The limits for a first batch and for the resume, and the excuses that go with them."""
 
 from __future__ import annotations
 

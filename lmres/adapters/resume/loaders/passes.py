@@ -76,7 +76,7 @@ class Pass:
         self.load: Callable[[], None] | None = None
         """Loads that state of a stream, at the next fetch: before it, the stream's attributes may be written."""
         self.batches: deque[Any] = deque(maxlen=HELD_BATCHES)
-        """The last ones that were delivered on the way back."""
+        """The last ones that were delivered during a resume."""
 
     def place(self, iterator: Any) -> Place:
         loader = self.loader()
@@ -166,7 +166,7 @@ class Passes:
         self.prepare: Callable[[Pass], None] | None = None
         """Called once, with the next pass that begins."""
         self.held = HELD_BATCHES
-        """So many of the last batches of a pass are kept on the way back."""
+        """So many of the last batches of a pass are kept during a resume."""
         self._engine = engine
         self._main = threading.get_ident()
         self._numbers = itertools.count()

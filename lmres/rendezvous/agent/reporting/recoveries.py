@@ -1,6 +1,6 @@
 """Report how each recovery went on this node: its level, the steps that it lost, and the time of its phases.
 
-Nothing is reported before the workers have made a step or ended well, so an attempt that fails on its way back is never
+Nothing is reported before the workers have made a step or ended well, so an attempt whose resume fails is never
 called a recovery. Only where steps can not be seen at all is the start of the workers reported, without a level.
 
 The control thread calls this after each round, and the monitor of the workers with each of their messages.
@@ -188,7 +188,7 @@ class Recoveries:
         is_start = attempt.plan.from_generation == 0
         healed = {"healed_from": self.participation.sender} if self.participation is not None else {}
         parts = combined(marks.start_parts.values())
-        if now.level or not is_start:  # a new job that continues from files has tried the way back, too
+        if now.level or not is_start:  # a new job that continues from files has tried the resume, too
             record = Recovered(
                 generation=generation, node_id=self._context.me.node_id, cause=marks.cause, phases=phases
             )

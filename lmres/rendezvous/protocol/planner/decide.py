@@ -594,7 +594,7 @@ def _all_lost(made: int) -> str:
 
 
 def _end_instead(rules: Rules, head: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool) -> Commit | None:
-    """Return the last plan of a run that may not go on without its state. ``has_failed``: the way back has."""
+    """Return the last plan of a run that may not go on without its state. ``has_failed``: the resume has."""
     cause = case.first.cause if case.first is not None else None
     is_by_policy = rules.policy.on_no_standby == "shrink" if fallback.is_refusal(cause) else shrinks and not has_failed
     is_new_job = not is_by_policy and is_inherited(rules.view, head, made)

@@ -4,13 +4,13 @@
 failures what the workers do                                       when
 ======== ========================================================= ====================================================
 0        seek the state's step in their loops, and restore it      after every failure
-1        the same, but match the call sites loosely                the way back has failed once
+1        the same, but match the call sites loosely                the resume has failed once
 2        restore the same state at the first forward (``direct``)  it has failed twice: the loop could not be found
 3        start from the program's own checkpoint; without one the  ``direct`` has failed too, or the state does not fit
          run ends. Either way the state goes to files              the program
 ======== ========================================================= ====================================================
 
-A way back has failed if the workers fail before their first new step. That spends no restart. A new step sets the count
+A resume has failed if the workers fail before their first new step. That spends no restart. A new step sets the count
 back to 0. A later failure that follows each restore at the same step leads to the last row at once: ``direct`` would
 only run the whole loop again on trained weights. So does a state of another number of ranks that the workers can not
 reshard; the run then never asks them again.
@@ -19,7 +19,7 @@ A failure is the program's *own* if it came in a generation that restored nothin
 restore (``blame.NEAR_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
 an error in the program's set-up or after its loop. Before an own failure ends the run with "no progress" (exit code
 76), one attempt runs with nothing captured or watched in the workers (``hands_off``). Failures from outside (a signal,
-a lost host, a stopped process) blame neither the program nor the way back, unless they keep coming. A broken GPU never
+a lost host, a stopped process) blame neither the program nor the resume, unless they keep coming. A broken GPU never
 does, nor does the network (``network.py``).
 """
 
@@ -83,7 +83,7 @@ def next_fallback(
     failures = 0 if has_stepped else before.failures
     same = Fallback(failures=failures, direct=before.direct and not has_stepped, own_failure=before.own_failure)
     if cause is None or ((cause.after_loop or (cause.in_set_up and head.recovery_step)) and not _is_ours(cause)):
-        return FallbackChoice(fallback=same, streak=streak)  # another way back would not help
+        return FallbackChoice(fallback=same, streak=streak)  # another resume would not help
     if _has_raised(cause, DAMAGED) and state < (head.recovery_step, head.recovery_origin):
         # The agent has banned that state. The older one gets all attempts.
         return uncounted(head)
@@ -125,7 +125,7 @@ def _after_program_failed(same: Fallback, cause: Cause, streak: Streak, *, limit
 
 
 def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> FallbackChoice:
-    """Return the fallback after a failed way back, which is number ``failures`` in a row."""
+    """Return the fallback after a failed resume, which is number ``failures`` in a row."""
     own, was_back = head.fallback.own_failure, came_back(cause, streak)
     # Failed ways back do not interrupt the count of the program's own failure, or the two would take turns for ever.
     own_streak = head.streak if own and head.streak.signature == own else None
@@ -173,7 +173,7 @@ def came_back(cause: Cause, streak: Streak) -> bool:
 def ending_code(cause: Cause | None, streak: Streak, *, exact: bool, is_new_job: bool) -> ExitCode | None:
     """Return the exit code of a run that must end instead of giving up its state, None if it goes on.
 
-    ``cause``: the failure of the last way back, None if no state is left. ``is_new_job``: the job found this state in
+    ``cause``: the failure of the last resume, None if no state is left. ``is_new_job``: the job found this state in
     files and has made no step; it is refused only if the files are at fault.
     """
     if _has_raised(cause, NOT_EXACT):

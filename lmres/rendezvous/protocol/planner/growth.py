@@ -41,7 +41,7 @@ def obstacle(view: View, head: Plan, policy: Recovery, kept: Checkpointing) -> s
     if head.reshard_refused or head.growth_refused or kept.exact:
         return "the state can not be resharded"
     if head.fallback.failures >= DIRECT_AFTER:
-        return "the way back has failed, so a restart might lose the state"
+        return "the resume has failed, so a restart might lose the state"
     exposed = (r.reason for r in view.by_node(Unprotected, head.generation).values() if r.reason)
     return rehearsal.obstacle(view, head, kept) or next((f"the state is not protected: {r}" for r in exposed), "")
 

@@ -1,6 +1,6 @@
 """Decide about failures that name no host: broken connections, and collectives that no rank completes.
 
-A failure of the network is not the program's, so it spends no restart and is no failed way back. The workers start
+A failure of the network is not the program's, so it spends no restart and is no failed resume. The workers start
 again after a pause that doubles. After ``join_timeout`` without a newer state, the run ends and asks for a new job.
 
 If two failures in a row name no host, the plan has ``checks_hosts``: before the group forms, its hosts try a collective

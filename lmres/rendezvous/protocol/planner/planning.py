@@ -291,7 +291,7 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
             parts.append("the run has finished there, so only what follows its loop runs, unless the loop goes further")
         if back.failures and state.step:
             how = "at the first forward, without seeking" if back.direct else "with a looser search for the loop"
-            parts.append(f"the way back has failed {'twice' if back.failures > 1 else 'once'} and is tried again {how}")
+            parts.append(f"the resume has failed {'twice' if back.failures > 1 else 'once'} and is tried again {how}")
     if plan.set_aside is not None:
         parts.append(aside_notice(plan.set_aside))
     if back.hands_off:

@@ -1,4 +1,4 @@
-"""Find out whether a rehearsal is due: a restart without a failure, which proves the way back before it is needed.
+"""Find out whether a rehearsal is due: a restart without a failure, which tests the resume before it is needed.
 
 The operator asks for one with a ``Rehearsal`` record, the policy with ``recovery.rehearse_at_step``. All workers pause
 at one step (``pausing``), and the plan restores exactly that step. If that is not possible, an agent writes

@@ -433,7 +433,7 @@ def _with_rehearsal(run: _Run, head: Plan, wait: Wait) -> Wait:
     if len(staying) <= least:
         reason = f"one replica must leave while {least} go on, but only {len(staying)} train"
         return Wait(reason=wait.reason, declined=Declined(number=request.number, reason=reason))
-    why, group = f"a rehearsal of the way back ({request.reason})", staying[-1]
+    why, group = f"a rehearsal ({request.reason})", staying[-1]
     return Wait(reason=why, leave=LeaveRequest(generation=head.generations[group], group=group, rehearsal=why))
 
 

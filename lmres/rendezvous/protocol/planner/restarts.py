@@ -20,7 +20,7 @@ from lmres.rendezvous.protocol.records import Declined, Growth, GrowthDeclined, 
 
 def rehearse(facts: Facts, head: Plan, request: Rehearsal) -> Decision:
     """Restart the workers at the step at which all of them are paused, or decline."""
-    why = f"a rehearsal of the way back ({request.reason})"
+    why = f"a rehearsal ({request.reason})"
     found = rehearsal.obstacle(facts.view, head, facts.checkpointing) or _paused_state(facts, head, head.active, why)
     if isinstance(found, str):
         return _decline(facts, head, Declined(number=request.number, reason=found))

@@ -1,6 +1,6 @@
 """Trains with DDP, and fails where ``STUMBLE=KIND:GENERATIONS`` says. With ``--width`` the model is another one.
 
-``raises``, ``memory``, ``hangs``: rank 1 does so at the head of the outer loop, on the way back. ``end``: it fails
+``raises``, ``memory``, ``hangs``: rank 1 does so at the head of the outer loop, during a resume. ``end``: it fails
 at its end if it was restored. ``sample``: it fails in step 15. ``set-up``: it fails before its loop.
 """
 

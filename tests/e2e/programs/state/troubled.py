@@ -102,7 +102,7 @@ class SlowRows(Rows):
 
 
 class Stream(IterableDataset):
-    """The same rows from an iterator that hides its place, so the way back reads them again."""
+    """The same rows from an iterator that hides its place, so the resume reads them again."""
 
     def __init__(self, rows, sampler):
         self.rows, self.sampler = rows, sampler
