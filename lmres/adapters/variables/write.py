@@ -366,11 +366,14 @@ class Writer:
         self._fill_attributes(node, target, view, was, is_new=target is not like)
         if isinstance(target, views.CONTAINERS):
             keys, items = self._items(node, view, was)
-            if any(map(is_node, node.items if isinstance(target, set) else node.keys or ())):
-                self._drain()  # an object is hashed by its parts
+            is_set, is_stale = isinstance(target, set), False
+            if any(map(is_node, node.items if is_set else node.keys or ())):
+                self._drain()  # an object is hashed by its parts, which may have changed since it was put in
+                has: Any = set.__contains__ if is_set else dict.__contains__
+                is_stale = not all(has(target, each) for each in (items if is_set else keys or ()))
             old = [*(view.keys or ()), *view.items] if view is not None and target is like else None
             new = [*(keys or ()), *items]
-            if old is None or len(old) != len(new) or not all(map(_is_same, old, new)):
+            if is_stale or old is None or len(old) != len(new) or not all(map(_is_same, old, new)):
                 views.set_items(target, keys, items)
 
     def _fill_attributes(self, node: Node, target: Any, view: Node | None, was: _Was, *, is_new: bool = False) -> None:

@@ -133,6 +133,12 @@ VALUES: dict[str, Callable[[], Any]] = {
 }
 
 
+def test_a_record_in_a_set_is_found_whatever_its_hash() -> None:
+    for loss in range(200):  # a second write may find the records in another order, and change them in place
+        then, now, _ = carry_new(lambda loss=loss: {Best(loss, Phase.COOL), Best(loss / 7, Phase.WARM)})
+        assert all(each in now for each in then)
+
+
 @pytest.mark.parametrize("name", VALUES)
 def test_what_the_loop_has_made_is_made_again(name: str) -> None:
     then, now, differences = carry_new(VALUES[name])
