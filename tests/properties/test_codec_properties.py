@@ -65,6 +65,8 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
         return st.sampled_from([each for each in RECORDS if type(each) is Plan])
     if origin is typing.Literal:
         return st.sampled_from(args)
+    if origin is tuple and ... not in args:
+        return st.tuples(*map(values, args))
     if origin is tuple:
         return st.lists(values(args[0]), max_size=3).map(tuple)
     if origin is dict:
