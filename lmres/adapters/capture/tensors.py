@@ -150,10 +150,11 @@ def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
 
 
 def is_freed(tensor: torch.Tensor) -> bool:
-    """Return whether this is a tensor on a device whose storage was freed, as FSDP does with gathered parameters. A
-    kernel that reads it would end all work on the device."""
-    is_dense = tensor.is_cuda and type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
-    return is_dense and tensor.numel() > 0 and not tensor.untyped_storage().nbytes()
+    """Return whether this tensor's storage was freed, as FSDP does with gathered parameters. Reading it would end the
+    process, or all work on its device."""
+    is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
+    has_storage = is_dense and not tensor.is_meta and torch._C._has_storage(tensor)
+    return has_storage and tensor.numel() > 0 and not tensor.untyped_storage().nbytes()
 
 
 def core(tensor: torch.Tensor) -> torch.Tensor:

@@ -133,6 +133,17 @@ VALUES: dict[str, Callable[[], Any]] = {
 }
 
 
+def test_a_tensor_whose_memory_was_freed_is_not_read() -> None:
+    """FSDP2 frees the parameters that it has gathered, and a GRU still holds them in a list."""
+
+    def loop(held: dict[str, Any]) -> None:
+        held.update(count=1, gathered=[torch.ones(1 << 20)])
+        held["gathered"][0].untyped_storage().resize_(0)
+
+    _, now, differences = carry(dict, loop)
+    assert (now["count"], list(differences)) == (1, [])
+
+
 def test_a_record_in_a_set_is_found_whatever_its_hash() -> None:
     for loss in range(200):  # a second write may find the records in another order, and change them in place
         then, now, _ = carry_new(lambda loss=loss: {Best(loss, Phase.COOL), Best(loss / 7, Phase.WARM)})
