@@ -86,7 +86,8 @@ def run_the_commands_of_the_docs(c: Cluster) -> None:
     ours |= {name: str(folder / Path(name).name) for name in ("/etc/lmres-secret", "incidents.html", "recoveries.json")}
     ours["worker.toml"] = str(folder / "worker.toml")
     (folder / "worker.toml").write_text("schema_version = 1\n")
-    calls = (words for page in PAGES for words in commands(page, "lmres") if words[0] not in TESTED_ELSEWHERE)
+    pages = (page for page in PAGES if page.parent.name != "guides")  # test_guides.py follows those
+    calls = (words for page in pages for words in commands(page, "lmres") if words[0] not in TESTED_ELSEWHERE)
     for argv in sorted({tuple(ours.get(part, part) for word in words for part in word.split("=")) for words in calls}):
         more = ["--trial-limit=0"] if argv[0] == "doctor" else []  # the trials have tests of their own
         said = lmres(c, *argv, *more, code=None if argv[0] == "doctor" else 0)  # it may find a problem of this host

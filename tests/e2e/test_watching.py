@@ -70,7 +70,8 @@ def look_late(page: Any, url: str, lost: int) -> None:
     wait_until("a green run", lambda: colour(page) == "green")
     costs = rf"\d\d:\d\d:\d\d process crash: [\d.]+ s, {lost} steps? lost"
     wait_until("the cost of the failure", lambda: re.search(costs, page.find_element("class name", "chart").text))
-    line, band = (page.find_element("css selector", f".plot {name}").rect for name in ("polyline", ".band"))
+    boxes = "return [...arguments].map(each => document.querySelector(each).getBoundingClientRect().toJSON())"
+    line, band = page.execute_script(boxes, ".plot polyline", ".plot .band")  # at once: the page draws itself anew
     assert line["x"] < band["x"] < line["x"] + line["width"] and line["height"] > band["height"] / 2
 
 
