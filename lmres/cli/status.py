@@ -181,20 +181,21 @@ def _warm_lines(nodes: Sequence[NodeStatus], wanted: int | None, width: int) -> 
     missing = [f"{node_id} ({ready} of {wanted})" for node_id, ready in kept if ready < wanted]
     if not missing:
         return ["", "warm workers are ready on every node"]
-    return ["", *wrap(f"warm workers are not ready yet on {', '.join(missing)}", width=width)]
+    return ["", *wrap(f"warm workers are not ready yet on {', '.join(missing)}: a restart is slower", width=width)]
 
 
 def _state_lines(nodes: Sequence[NodeStatus], width: int) -> list[str]:
     kept = [(n.node_id, n.state) for n in nodes if n.state is not None and n.role != "gone"]
     if not kept:
         return []
+    active = {n.node_id for n in nodes if n.role == "active"}  # a standby has no state of its own to copy
     rows = [["STATE IN MEMORY", "RESTORABLE", "VERIFIED", "COPIES", "USED", "LIMIT", "DURABLE STEP"]]
     rows += [
         [
             node_id,
             _step_text(state.safe_step),
             _step_text(state.verified_step),
-            "-" if state.safe_step is None else f"{state.copies} of {state.copies_wanted}",
+            "-" if state.safe_step is None or node_id not in active else f"{state.copies} of {state.copies_wanted}",
             size_text(state.memory_bytes),
             size_text(state.memory_limit_bytes),
             _step_text(state.durable_step),
@@ -233,7 +234,7 @@ def _cost_lines(value: RunStatus, width: int) -> list[str]:
     text = f"training waits {share:.1%} of its time for captures and replays, with a capture every {every}"
     notes = ["not measured: the hooks in each step, and the processor time of agent, vault and copying"]
     if budget is not None and share > budget:
-        notes.append(f"more than overhead_budget ({budget:.1%}): captures are not made rarer than every 5 s of work")
+        notes.append(f"more than overhead_budget ({budget:.1%}): the interval adapts, but not beyond 5 s of work")
     return ["", *wrap(text, width=width), *(line for note in notes for line in wrap(note, width=width, indent="  "))]
 
 

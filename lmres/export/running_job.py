@@ -133,7 +133,7 @@ class RunningJob:
             return {}
         folder = run_folder(directory, self._vaults.name)
         if isinstance(folder, Path) and not folder.is_dir():
-            self.notes.append(f"{folder} is not on this host: the job has written no files yet, or they are not shown")
+            self.notes.append(f"only memory was searched: {folder} does not exist yet, or is on other hosts")
             return {}
         try:
             self._files = Directory(str(folder))

@@ -186,7 +186,7 @@ class ForkServer:
             if not self._knows_program():
                 reason: str | None = "no worker has reported yet what the program sets in its environment"
             elif server is None or imports is None:
-                reason = "the fork server is not ready"
+                reason = "the warm workers are not ready yet"
             else:
                 reason = unfit(server.launch, imports, launch) or server.why_not_waiting()
                 if reason is None:

@@ -83,6 +83,7 @@ class Detectors:
             ranks=ranks,
             history=self._history,
             restores=restores,
+            hands_off=plan.fallback.hands_off,
         )
         self._hang_monitor.start()
 

@@ -86,9 +86,10 @@ class HangMonitor:
         ranks: int,
         history: History,
         restores: bool = False,
+        hands_off: bool = False,
     ) -> None:
         """``ranks``: number of ranks on all nodes. ``history``: of the program's pauses, kept for the next
-        generation. ``restores``: the workers begin with a captured state."""
+        generation. ``restores``: the workers begin with a captured state. ``hands_off``: as in ``Fallback``."""
         self.generation = generation
         self.hang_report: HangReport | None = None
         """The newest report; None if there was no alarm and no request."""
@@ -105,7 +106,7 @@ class HangMonitor:
         self._worker_group = worker_group
         self._nodes = max(1, ranks // context.local_world_size)
         self._history = history
-        self._restores = restores
+        self._restores, self._hands_off = restores, hands_off
         straggler = self._detection.straggler
         judge = StragglerJudge(ranks=ranks, slowdown=straggler.slowdown, windows=straggler.windows)
         self._judge = judge if slot == 0 and not context.is_replica else None
@@ -212,7 +213,8 @@ class HangMonitor:
         elif reported.unwatched:
             self._report_off_once(seen, "watch", f"its progress can not be recorded: {reported.unwatched}")
         elif reported.attached and reported.unwatched is None and at_ms - seen.began_ms > UNARMED_MS:
-            self._report_off_once(seen, "torch", "the program has not imported torch, so its progress is unknown")
+            why = "it runs without protection" if self._hands_off else "the program has not imported torch"
+            self._report_off_once(seen, "torch", f"{why}, so its progress is unknown")
         elif seen.in_exit_handlers and seen.quiet.quiet_ms >= seen.timeout_ms:
             self._report_off_once(seen, "exit", "its program has ended; the run waits for its threads or exit handlers")
 

@@ -76,5 +76,7 @@ class ProtectionLine:
             return f"if one of the {replicas} replicas fails, the others lose no step"
         interval = self._policy.checkpoint.interval_steps
         if isinstance(interval, int):
-            return f"a failure costs the current step and up to about {max(interval, keeping.lag_steps or 0)} more"
-        return f"a failure costs the current step and up to about {MAX_LOSS_S + (keeping.safe_after_s or 0):.0f} s more"
+            lost = str(max(interval, keeping.lag_steps or 0))
+        else:
+            lost = f"{MAX_LOSS_S + (keeping.safe_after_s or 0):.0f} s"
+        return f"a failure costs a restart, the current step and up to about {lost} more"
