@@ -37,7 +37,7 @@ PART_PLACES = {
     "other": "anything else, such as the program's own code",
 }
 START_PARTS = {
-    "imports": "warm workers (workers.warm) save this time; the agent's log says why they have not",
+    "imports": "warm workers (workers.warm) shorten this; if a start was cold, the agent's log says why",
     "process_group": "create fewer groups, and check that the hosts' names resolve quickly",
     "model": "build the model on the meta device, and skip its random initialization if LMRES_RESUME_STEP is not 0",
     "own_checkpoint": (

@@ -131,7 +131,7 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "endpoint": lambda: host.check_endpoint(endpoint, lambda: store_answers(arguments)),
             "secret": lambda: launch.check_secret(given_conf(arguments, os.environ).get("secret_file"), endpoint),
             "etcd": lambda: etcd.check_compaction(store),
-            "host_name": host.check_host_name,
+            "host_name": lambda: host.check_host_name(is_needed=not launch.is_one_host(endpoint)),
             "memory": lambda: memory.check_memory(
                 arguments.policy, arguments.total_state_gib, arguments.sharded_over or 1
             ),

@@ -96,9 +96,11 @@ def _remote_port(address: str, port: int, where: str) -> CheckResult:
 
 
 def check_host_name(
-    *, hostname: str | None = None, canonical: str | None = None, lookup: Lookup = system_lookup
+    *, hostname: str | None = None, canonical: str | None = None, lookup: Lookup = system_lookup, is_needed: bool = True
 ) -> CheckResult:
     """Check that other hosts can use this host's name and address."""
+    if not is_needed:
+        return CheckResult("skip", "no other host can reach this endpoint")
     name = socket.gethostname() if hostname is None else hostname
     routed = route_address(socket.AF_INET) or route_address(socket.AF_INET6)
     advice = f"give --local-addr, here {routed}" if routed else "give --local-addr with an address of this host"

@@ -127,6 +127,14 @@ def check_max_restarts(max_restarts: int | None) -> CheckResult:
     return CheckResult("ok", f"--max-restarts {max_restarts}")
 
 
+def is_one_host(endpoint: str | None) -> bool:
+    """Return whether no other host can reach this endpoint."""
+    with suppress(ConfigError):  # the endpoint check reports what is wrong
+        hosts = [parse_endpoint(each.strip())[0] for each in (endpoint or "").split(";") if each.strip()]
+        return bool(hosts) and all(map(means_loopback, hosts))
+    return False
+
+
 def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
     """Check that a run which other hosts can reach has a secret, and that an agent would accept its file."""
     if file:
@@ -135,10 +143,8 @@ def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
         except ConfigError as error:
             return CheckResult("fail", str(error), "correct the file, or secret_file in --rdzv-conf")
         return CheckResult("ok", f"{file} is private")
-    with suppress(ConfigError):  # the endpoint check reports what is wrong
-        hosts = [parse_endpoint(each.strip())[0] for each in (endpoint or "").split(";") if each.strip()]
-        if hosts and all(means_loopback(host) for host in hosts):
-            return CheckResult("ok", "no secret, but no other host can reach this endpoint")
+    if is_one_host(endpoint):
+        return CheckResult("ok", "no secret, but no other host can reach this endpoint")
     return CheckResult("warn", f"--rdzv-conf has no secret_file, so {NO_SECRET}", MAKE_SECRET)
 
 
