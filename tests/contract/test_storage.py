@@ -89,7 +89,9 @@ def test_what_is_written_is_read(directory: str, length: int) -> None:
     folder = made.write(directory)
     assert str(folder).startswith(directory)
     assert names(folder) == ["rank-000000.json", "rank-000000.log", "rank-000000.safetensors"]
-    assert layout.scan(directory, RUN) == layout.Scanned(images=(made.image,))
+    scanned = layout.scan(directory, RUN)
+    assert scanned == layout.Scanned(images=(made.image,), damage=scanned.damage)
+    assert [(each.file, each.kind) for each in scanned.damage] == [(f"{folder}/rank-000001.json", "missing")]
     check_whole(directory)
     for offset, count in ((0, 0), (1, 3), (3, len(made.shared) - 3)):
         into = bytearray(count)
