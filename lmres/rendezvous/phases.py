@@ -41,8 +41,8 @@ START_PARTS = {
     "process_group": "create fewer groups, and check that the hosts' names resolve quickly",
     "model": "build the model on the meta device, and skip its random initialization if LMRES_RESUME_STEP is not 0",
     "own_checkpoint": (
-        "load it in place with torch.distributed.checkpoint, and do not use the weights before the loop; then only"
-        " what the restore does not overwrite is read"
+        "load it in place with torch.distributed.checkpoint, and do not use the weights before the loop; then it is"
+        " read in full only if it is newer than the snapshot"
     ),
     "data": "keep the data's index in a file, and give a stream state_dict() and load_state_dict()",
     "compilation": (

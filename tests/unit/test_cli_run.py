@@ -308,6 +308,8 @@ def test_status_shows_the_worst_lag_of_the_nodes() -> None:
         keeping = replace(kept, safe_after_s=after_s, lag_s=lag_s, lag_steps=steps)
         run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, step=9, keeping=keeping))
     assert mentions(" ".join(run.text().split()), "lag", "36.5 s", "8 steps", "17.00 s")
+    run.put(KEYS.lease("b"), Lease(incarnation="b1", counter=2, step=17, keeping=keeping))  # no newer step is safe
+    assert mentions(" ".join(run.text().split()), "lag", "73.0 s", "16 steps")
 
 
 def test_status_says_what_fits_into_memory() -> None:

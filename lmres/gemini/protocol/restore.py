@@ -3,7 +3,7 @@
 The input is what the live vaults report. A part may come from any vault that has the same content. All ranks restore
 the same key, so states of different steps or generations never mix. A key is skipped if
 
-- it is banned, because it led to a failure before;
+- it is banned, because it is damaged or has led to a failure;
 - it holds values that are not finite;
 - it is doubted, because silent corruption may have reached it, unless nothing else is left (``choose_despite``);
 - its replicas differ, and the group had no time to compare them;
@@ -425,7 +425,7 @@ def _excluded(
     if (trusted is not None and key > trusted) or any(d.covers(key) for d in doubts):
         return "is not trusted any more"
     if key in banned:
-        return "is banned, because it led to a failure before"
+        return "is banned, because it is damaged or has led to a failure"
     if not step.finite:
         return "holds values that are not finite"
     return ""

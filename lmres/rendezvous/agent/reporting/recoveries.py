@@ -177,9 +177,8 @@ class Recoveries:
         self._context.events.emit("resume_degraded", plan.generation, **fields)
         where = LEVELS[now.level].continues_from.format(now.step)
         remedy = f". {REMEDY}" if plan.fallback.failures and now.level not in RESTORED else ""
-        log.warning(
-            "the program continues from %s and repeats %d steps: %s%s", where, now.steps_lost, now.reason, remedy
-        )
+        steps = f"{now.steps_lost} step{'s' * (now.steps_lost != 1)}"
+        log.warning("the program continues from %s and repeats %s: %s%s", where, steps, now.reason, remedy)
 
     def _complete(self, attempt: Attempt, marks: Marks) -> None:
         self._marks = None

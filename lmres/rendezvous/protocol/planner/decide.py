@@ -204,7 +204,7 @@ def _never_started(reason: str, code: ExitCode) -> Finish:
 def _anew(rules: Rules) -> str:
     directory = rules.checkpointing.directory
     ways = f"use another --rdzv-id or checkpoint.durable.directory, or move the run's folder out of {directory}"
-    return f"to start anew, {ways}"
+    return f"to start anew or from the program's own checkpoint, {ways}"
 
 
 def _refusal(rules: Rules, why: str) -> str:
