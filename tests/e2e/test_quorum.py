@@ -126,7 +126,7 @@ def test_newcomers_die_while_they_join(tmp_path: Path) -> None:
 
 
 def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    policy = f"observe: {{prometheus_port: {free_port()}}}\n"
+    policy = f"observe: {{prometheus_port: {free_port()}, log_level: debug}}\n"
     with training(tmp_path, "a", "b", "s", policy=policy) as run:
         pids = run.pid(0), run.pid(1)
         roles = ["active 0", "active 1", "standby"]

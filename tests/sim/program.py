@@ -32,7 +32,7 @@ class Program:
         self.step = 0
         self._groups: dict[Group, dict[int, tuple[Process, Workers]]] = {}
         self._begun: dict[Group, int] = {}
-        chance = random.Random(f"resume of {world.seed}")
+        chance = random.Random(f"way back of {world.seed}")
         self.flaw = chance.choice(FLAWS) if chance.random() <= 0.1 else ""
         """What is wrong with its resume."""
         self.resizing = chance.choices(RESIZINGS, weights=(5, 2, 1, 1))[0]
