@@ -81,8 +81,14 @@ class _FolderSource:
         return self.copies[rank]
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        layout.read_range(self.folder, self._writer(rank, part), part, offset, into)
+
+    def file_of(self, rank: int, part: str) -> str:
+        return str(layout.file_of(self.folder, self._writer(rank, part), part))
+
+    def _writer(self, rank: int, part: str) -> Copy:
         copy = self.copies[rank]
-        layout.read_range(self.folder, copy if part in copy.has else self.holders[copy.shared], part, offset, into)
+        return copy if part in copy.has else self.holders[copy.shared]
 
 
 def _entries(storage: Storage[Any], folder: Place) -> Sequence[Place]:

@@ -13,6 +13,7 @@ import xxhash
 
 from lmres.errors import DurableError, StateError
 from lmres.gemini.files import layout
+from lmres.gemini.files.damage import REMEDIES
 from lmres.gemini.files.place import Place
 from lmres.gemini.protocol.inventory import FIRST_RANKS, Copy, Key, StatePart
 
@@ -31,6 +32,9 @@ class StepSource(Protocol):
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         """Fill ``into`` with the bytes of a part from this offset on. No digest is checked."""
+
+    def file_of(self, rank: int, part: str) -> str:
+        """Return the file from which this part is read, "" if it comes from memory."""
 
 
 class FilesSource:
@@ -55,11 +59,18 @@ class FilesSource:
         return self._copies[rank]
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        layout.read_range(self._folder, self._writer(rank, part), part, offset, into)
+
+    def file_of(self, rank: int, part: str) -> str:
+        return str(layout.file_of(self._folder, self._writer(rank, part), part))
+
+    def _writer(self, rank: int, part: str) -> Copy:
+        """Return the snapshot whose files have this part."""
         copy = self.copy(rank)
         holder = copy if part in copy.has else self._holder(copy) or self._search(copy)
         if holder is None:
             raise StateError(f"{self._directory} has no file with the parameters of rank {rank} at {self.key}")
-        layout.read_range(self._folder, holder, part, offset, into)
+        return holder
 
     def _holder(self, copy: Copy) -> Copy | None:
         return next((c for c in list(self._copies.values()) if "shared" in c.has and c.shared == copy.shared), None)
@@ -126,10 +137,10 @@ class CheckedReader:
         for wanted, touched in self._touched.items():
             self._hash_until(touched, wanted.length)
             if touched.state.hexdigest() != wanted.digest or not self._agrees(touched, wanted):
-                raise StateError(
-                    f"the {touched.name} part of rank {touched.rank} at {self.source.key} is damaged: its bytes do not"
-                    f" have the digest {wanted.digest}"
-                )
+                what = f"the {touched.name} part of rank {touched.rank} at {self.source.key}"
+                if file := self.source.file_of(touched.rank, touched.name):
+                    raise StateError(f"{file} is damaged: {what} has another digest. {REMEDIES['damaged']}")
+                raise StateError(f"{what} is damaged: its bytes do not have the digest {wanted.digest}")
             touched.earlier.clear()
 
     def _hash_until(self, touched: _Touched, end: int) -> None:

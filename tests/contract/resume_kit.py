@@ -604,6 +604,9 @@ class SavedStep:
             raise TransferError(f"the vault of rank {rank} does not answer")
         into.cast("B")[:] = self.part(rank, part, ".damaged")[offset : offset + into.nbytes]
 
+    def file_of(self, rank: int, part: str) -> str:
+        return ""
+
 
 if __name__ == "__main__":
     serve()

@@ -331,3 +331,6 @@ class _Reporting:
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         self.source.read(rank, part, offset, into)
         self.on_progress()
+
+    def file_of(self, rank: int, part: str) -> str:
+        return self.source.file_of(rank, part)

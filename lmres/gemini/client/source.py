@@ -169,6 +169,10 @@ class VaultSource:
 
         self._fall_back(what, read)
 
+    def file_of(self, rank: int, part: str) -> str:
+        is_in_memory = self._holder_of(self.copy(rank).part(part)) is not None
+        return "" if is_in_memory or self._fallback is None else self._fallback.file_of(rank, part)
+
     def close(self) -> None:
         """Close the connections. A later read opens new ones."""
         with self._lock:

@@ -344,7 +344,7 @@ class _Reader:
 
     def _note(self, path: Place, error: OSError | RecordError, step: int = 0) -> None:
         damage = Damage.of(path, error, step)
-        if isinstance(error, (UnknownFormat, PermissionError)):
+        if damage.kind in ("newer", "forbidden"):
             self.unreadable = f"{damage}. {damage.remedy}"
         elif isinstance(error, RecordError):
             self.damaged = f"{damage}. {damage.remedy}"
