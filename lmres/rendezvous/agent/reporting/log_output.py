@@ -10,10 +10,12 @@ The descriptors stay as they are, because the workers inherit them.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import io
 import logging
 import os
 import select
+import stat
 import sys
 import threading
 from collections import deque
@@ -25,6 +27,7 @@ from lmres.rendezvous.agent.rank_lines import OneRankForAll
 MAX_QUEUED_BYTES = 4 << 20
 STALLED_S = 2.0
 """The agent's exit waits for queued lines, until nothing was written for this long."""
+_PREFIX = "[lmres "
 
 log = logging.getLogger("lmres")
 
@@ -85,6 +88,8 @@ class QueuedOutput(io.RawIOBase):
     def _run(self) -> None:
         while True:
             text = self._take()
+            if text.startswith(_PREFIX.encode()):
+                self._write_all(_to_new_line(self._descriptor))
             rest = self._write_all(text)
             if not rest and not self._queue:
                 self.report_dropped()
@@ -114,6 +119,20 @@ class QueuedOutput(io.RawIOBase):
         return rest
 
 
+def _to_new_line(descriptor: int) -> bytes:
+    """Return what ends an unfinished line, such as a worker's progress bar. For a pipe that can not be known."""
+    with contextlib.suppress(OSError):
+        if os.isatty(descriptor):  # the spaces wrap unless the line is empty
+            columns = os.get_terminal_size(descriptor).columns
+            return b" " * columns + b"\r" if columns else b""
+        found = os.fstat(descriptor)
+        if stat.S_ISREG(found.st_mode) and found.st_size:
+            with open(f"/proc/self/fd/{descriptor}", "rb", buffering=0) as file:
+                file.seek(-1, os.SEEK_END)
+                return b"" if file.read(1) == b"\n" else b"\n"
+    return b""
+
+
 _outputs: list[QueuedOutput] = []
 
 
@@ -127,7 +146,7 @@ def setup_logging(level: str) -> None:
     log.setLevel(level.upper())
     if not log.handlers:
         writer = logging.StreamHandler()
-        writer.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", datefmt="%H:%M:%S"))
+        writer.setFormatter(logging.Formatter(f"{_PREFIX}%(asctime)s] %(message)s", datefmt="%H:%M:%S"))
         log.addHandler(writer)
         log.propagate = False
 
