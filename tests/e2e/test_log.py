@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 from pathlib import Path
 
@@ -76,7 +77,7 @@ def test_a_start_has_four_lines_and_a_recovery_five(tmp_path: Path, mode: str, n
         recovers(3, victim, "ValueError", "restart")
         logs.check(5)
         victim.kill_node()
-        recovers(4, standby, "node_lost", "replace")
+        recovers(4, standby, "node_lost", "last seen at step", "replace")
         logs.wait([standby], PROTECTED, "standbys: none", *([] if others else ["one copy only", "add a node"]))
         logs.check(5)
 
@@ -117,3 +118,25 @@ def test_damaged_files_are_named_in_a_recovery_and_at_a_start(tmp_path: Path) ->
         (node,) = run.cluster.form("a")
         run.assert_bitwise()
         assert told(node, emptied, "has 0 bytes", f"Step {before} is used instead of step {last}"), node.log
+
+
+def test_a_job_whose_only_step_is_damaged_says_so_and_leaves_the_files_alone(tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    job = {"nnodes": "1:1", "policy": f"checkpoint.durable.directory: {files}\n", "run_id": "again"}
+    with running(tmp_path / "first", "cycle.py", **job) as run:
+        run.cluster.form("a")
+        run.assert_bitwise()
+    *older, last = sorted(files.glob("*/step-*"))
+    for step in older:
+        shutil.rmtree(step)
+    flipped = last / "rank-000000.safetensors"
+    data = flipped.read_bytes()
+    flipped.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+    before = {path: path.read_bytes() for path in files.glob("*/step-*/*")}
+
+    with running(tmp_path / "next", "cycle.py", **job) as run:
+        node = run.cluster.start("a")
+        assert node.wait_exit() == 64
+    said = "\n".join(ours(node))
+    assert mentions(said, str(flipped), "has changed", "untouched") and "set aside" not in said, said
+    assert {path: path.read_bytes() for path in files.glob("*/step-*/*")} == before

@@ -83,7 +83,8 @@ class Cause:
             return plain_text(self.detail)
         place = f"rank {self.rank} on {self.node_id}" if self.rank is not None else f"node {self.node_id}"
         is_ours = self.exception is not None and self.exception.type_name.startswith("lmres.errors.")
-        step = f" after step {self.step}" if self.step is not None and not is_ours else ""
+        when = "; last seen at" if self.failure_class == "node_lost" else " after"  # it may have gone further
+        step = f"{when} step {self.step}" if self.step is not None and not is_ours else ""
         return plain_text(f"{place} (host {self.host}): {self.detail}{step}")
 
 

@@ -608,10 +608,11 @@ def _end_instead(rules: Rules, head: Plan, case: Case, made: int, *, has_failed:
         return None
     if code == ExitCode.TRAINING_FAILED:
         reason += f"; the run is ended after step {made}, because workers.resume is exact"
-    elif code == ExitCode.BAD_CONFIGURATION and is_new_job:
-        reason = _refusal(rules, reason)
-    plan = stop_plan(head, reason, code, cause, case.streak, clear=case.clear)
-    return Commit(plan=_keeping(rules, head, plan, case.state, made), settle="window")
+    is_refused = code == ExitCode.BAD_CONFIGURATION and is_new_job  # it has no state but those files
+    plan = stop_plan(
+        head, _refusal(rules, reason) if is_refused else reason, code, cause, case.streak, clear=case.clear
+    )
+    return Commit(plan=plan if is_refused else _keeping(rules, head, plan, case.state, made), settle="window")
 
 
 def _would_lose_all(rules: Rules, head: Plan, case: Case, made: int, *, has_set_up: bool) -> bool:
