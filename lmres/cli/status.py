@@ -155,7 +155,7 @@ def _node_lines(value: RunStatus, width: int) -> list[str]:
             lines += wrap(f"{n.node_id}: {_note(n)}", width=width, indent="  ", hanging="    ")
     lines += _kernel_lines(nodes, width)
     lines += _warm_lines(nodes, value.local_world_size, width)
-    lines += _state_lines(nodes, width)
+    lines += _state_lines(nodes, width, is_recovering=value.state == "recovering")
     return lines + _cost_lines(value, width)
 
 
@@ -184,18 +184,19 @@ def _warm_lines(nodes: Sequence[NodeStatus], wanted: int | None, width: int) -> 
     return ["", *wrap(f"warm workers are not ready yet on {', '.join(missing)}: a restart is slower", width=width)]
 
 
-def _state_lines(nodes: Sequence[NodeStatus], width: int) -> list[str]:
+def _state_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool) -> list[str]:
     kept = [(n.node_id, n.state) for n in nodes if n.state is not None and n.role != "gone"]
     if not kept:
         return []
-    active = {n.node_id for n in nodes if n.role == "active"}  # a standby has no state of its own to copy
+    # A standby has no state of its own to copy, and in a recovery a vault may still count a lost holder.
+    counted = {n.node_id for n in nodes if n.role == "active" and not is_recovering}
     rows = [["STATE IN MEMORY", "RESTORABLE", "VERIFIED", "COPIES", "USED", "LIMIT", "DURABLE STEP"]]
     rows += [
         [
             node_id,
             _step_text(state.safe_step),
             _step_text(state.verified_step),
-            "-" if state.safe_step is None or node_id not in active else f"{state.copies} of {state.copies_wanted}",
+            "-" if state.safe_step is None or node_id not in counted else f"{state.copies} of {state.copies_wanted}",
             size_text(state.memory_bytes),
             size_text(state.memory_limit_bytes),
             _step_text(state.durable_step),

@@ -372,21 +372,22 @@ function nodeTable(view) {
   const canHold = view.status.plan !== null && !view.ended;
   const head = ["Node", "Role", "Ranks", "Host", "Heartbeat", "Step", "Copies of state", "Strikes"];
   if (canHold) head.push("Action");
-  return table("Nodes", head, view.status.nodes.map((node) => nodeRow(node, canHold)));
+  return table("Nodes", head, view.status.nodes.map((node) => nodeRow(node, canHold, view.status.state)));
 }
 
-function nodeRow(node, canHold) {
+function nodeRow(node, canHold, runState) {
   const {node_id: name, heartbeat_age_s: age, state} = node;
   const ranks = node.ranks.length > 1 ? `${node.ranks[0]}–${node.ranks.at(-1)}` : node.ranks.join("");
   const isLate = known(age) && age > FRESH_S;
   const isAway = node.role === "active" && known(node.replica_state) && node.replica_state !== "training";
+  const hasCopies = known(state?.safe_step) && runState !== "recovering"; // then a lost holder may still be counted
   const cells = [
     [words(isAway ? node.replica_state : node.role), known(node.slot) && ` slot ${node.slot}`, note(node.reason)],
     ranks || "–",
     node.host,
     known(age) ? [`${node.heartbeat_moved ? "" : "> "}${age.toFixed(0)} s ago `, isLate && tag("late", ".bad")] : "–",
     number(node.step),
-    state ? [known(state.safe_step) ? `${state.copies} of ${state.copies_wanted}` : "–", note(state.problem)] : "–",
+    state ? [hasCopies ? `${state.copies} of ${state.copies_wanted}` : "–", note(state.problem)] : "–",
     node.strikes,
   ];
   if (canHold) cells.push(node.role !== "gone" && holdButton(node));

@@ -211,7 +211,8 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
     if run_is_over(view):
         message = f"the run has already {state.name} ({state.reason})"
     elif changed:
-        message = f"the run is being stopped: its {len(live)} agents stop their workers and exit with code 1"
+        ending = "exit with code 1, since the training is not finished"
+        message = f"the run is being stopped: its {len(live)} agents stop their workers and {ending}"
     else:
         message = f"the run is already being stopped ({why})"
     return StopResult(

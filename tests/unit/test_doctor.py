@@ -16,8 +16,10 @@ from lmres.cli.doctor import memory
 from lmres.cli.doctor.frameworks import check_frameworks
 from lmres.cli.doctor.launch import check_secret
 from lmres.cli.doctor.probes import try_directory
-from lmres.cli.doctor.run import check_bandwidth, check_budgets, check_clocks, differences
+from lmres.cli.doctor.run import check_bandwidth, check_budgets, check_clocks, check_run, differences
 from lmres.cli.doctor.scheduler import check_pod, check_scheduler, check_slurm
+from lmres.drill.cluster import free_port
+from lmres.observer.client import RunAddress
 from lmres.policy.schema import Policy, parse_policy
 from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.system.auth import make_secret
@@ -173,3 +175,7 @@ def test_the_check_of_memory_says_how_large_a_state_fits(large_host, tmp_path) -
     assert mentions(memory.check_memory().found, "1200.0 GiB", "600.0 GiB", "300.0 GiB", "150.0 GiB")
     (tmp_path / "policy.yaml").write_text("schema_version: 1\ncheckpoint: {memory_limit_fraction: 0.75, replicas: 3}\n")
     assert mentions(memory.check_memory(str(tmp_path / "policy.yaml")).found, "1800.0 GiB", "900.0 GiB", "300.0 GiB")
+
+
+def test_a_run_that_has_not_started_is_no_warning() -> None:
+    assert check_run(RunAddress(f"127.0.0.1:{free_port()}", "soon"), None)["run"].status == "skip"

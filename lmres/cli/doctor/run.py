@@ -44,7 +44,7 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
         with Observer(run) as observer:
             status, policy = observer.status(), run_policy(observer.read().view.config)
     except NoSuchRun as error:
-        return {"run": CheckResult("warn", clean(error), "start the run, or correct --rdzv-endpoint and --rdzv-id")}
+        return {"run": CheckResult("skip", clean(error), "if it has started, correct --rdzv-endpoint and --rdzv-id")}
     nodes = [node for node in status.nodes if node.role != "gone"]
     findings = {
         "run_versions": check_versions(nodes),

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from lmres.cli.status import render_status
 from lmres.observer.client import RunAddress
 from lmres.observer.live import live_view
 from lmres.observer.status import total_losses
@@ -40,6 +41,17 @@ def test_from_a_fault_to_the_next_capture():
     run.reports("a", "exact").reports("b", "exact")
     assert shown(beats(run, 53, 31)) == (53, 50, 31)
     assert shown(beats(run, 60, 58)) == (60, 58, 58)
+
+
+def test_copies_are_not_counted_during_a_recovery():
+    def shows_copies():
+        return "2 of 2" in render_status(RunAddress("h:1", "demo"), run.status(), 100)
+
+    run = beats(Protected(), 52, 31)
+    assert shows_copies()
+    run.fail()
+    run.plan(replace(run.observer.read().view.head(), generation=2, from_generation=1, recovery_step=31))
+    assert run.status().state == "recovering" and shown(run)[1] == 31 and not shows_copies()
 
 
 @pytest.mark.parametrize("restored", [20, None])
