@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -169,10 +170,8 @@ class Run:
             assert all(step == plan["recovery_step"] + 1 for step in captured)
         for generation in sorted(plans)[1:]:
             done = plans[generation]["reason"]
-            words = done.split(" after step ")
-            if len(words) > 1:
-                reached = int(words[1].split()[0].rstrip(";:,"))
-                assert reached - plans[generation]["recovery_step"] <= steps, done
+            if reached := re.search(r" (?:after|last seen at) step (\d+)", done):
+                assert int(reached[1]) - plans[generation]["recovery_step"] <= steps, done
 
     def logs(self) -> str:
         return "\n".join(f"--- {name}:\n{node.log[-2500:]}" for name, node in self.cluster.nodes.items())
