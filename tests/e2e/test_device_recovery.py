@@ -13,12 +13,13 @@ from typing import Any
 import pytest
 
 from tests.device import kit
+from tests.e2e.cluster import wait_until
 from tests.e2e.running import PROGRAMS, Run, clean_end, ends
 
 pytestmark = pytest.mark.e2e
 
 PROGRAM = PROGRAMS / "device" / "language_model.py"
-STEPS, HOLD_AT, HOLD_AGAIN_AT = 36, 8, 14
+STEPS, HOLD_AT, HOLD_AGAIN_AT = 38, 12, 16
 SETTLED = 10
 """After so many steps of a worker, its first captures are over."""
 MAX_PEAK = 1.02
@@ -52,6 +53,8 @@ def test_exact_after_a_worker_and_a_node_are_killed(tmp_path: Path, kind: str, n
     ) as run:
         run.cluster.form("a", "b", "s")
         run.wait_step(HOLD_AT)
+        # On a busy machine the first captures are skipped, and the digests come late.
+        wait_until("a safe step", lambda: "the run is protected" in run.cluster.nodes["a"].log)
         run.kill_worker(chance)
         run.wait_generation(2)
         run.wait_step(HOLD_AGAIN_AT)
