@@ -104,6 +104,22 @@ def test_a_repeated_end_without_rank_0_is_no_success() -> None:
     assert story.commits().exit_code == 75
 
 
+@pytest.mark.parametrize("standbys", ["", "s"])
+def test_a_run_does_not_succeed_by_replicas_that_were_lost_after_their_loops(standbys: str) -> None:
+    """The one that came too late has ended with 0, but none has run the end of the program."""
+    story = ReplicaStory(Quorum(), min_nodes=2, max_nodes=3, checkpointing=True)
+    story.joins(*"ab", *standbys).holds("a").of(1).holds("b").commits()
+    story.trains(0, 1).epoch(1).of(0).exits("a", -9, step=9).holds("a").commits()
+    story.epoch(finished=(1,)).of(0).forms().succeeds("a").holds("a", "0@9/1").goes("b")
+    for standby in standbys:
+        story.of(1).holds(standby)
+    plan = story.commits()
+    if standbys:
+        assert plan.active_map() == {"0": "a", "1": "s"}
+    else:
+        assert plan.exit_code == 75 and "replica 1 completed the training" in plan.reason
+
+
 def test_the_end_does_not_wait_for_a_node_that_replica_0_has_dismissed() -> None:
     """The host of the store stays although it is dismissed, and only the newest plan of the run had said so."""
     story = ReplicaStory(Quorum(), min_nodes=2, checkpointing=True)

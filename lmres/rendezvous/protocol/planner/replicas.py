@@ -9,7 +9,8 @@
   collectives than they do: then the program is wrong, and it may be wrong in those that are left.
 - The run succeeds with one result. A group that comes after the others have finished does not train. If it had work to
   do at the end, because it has rank 0 or has failed by its own fault, all groups start again together. If
-  rank 0 can not come back, the run ends with its state in files, and asks for a new job.
+  rank 0 can not come back, or none of those that have finished, the run ends with its state in files, and asks for a
+  new job.
 """
 
 from __future__ import annotations
@@ -340,6 +341,13 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
     is_last = has_result or not absent or epoch is None or epoch.is_last
     if not ended or len(ended) + len(absent) < len(views) or not is_last:
         return None
+    if finished and not has_result:  # those that have ended relied on these
+        if any(len(candidates(views[n])) >= run.quorum.replica_nodes for n in absent):
+            return None
+        why = (
+            f"replica {some_names(sorted(finished))} completed the training, but was lost before the end of the program"
+        )
+        return _fail(run, head, f"{why}, so the job must be started again", ExitCode.INFRASTRUCTURE_LOST)
     is_fixed, causes = run.quorum.world == "fixed", {n: _head(views[n]).cause for n in late}
     last = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
     for n, cause in causes.items():
