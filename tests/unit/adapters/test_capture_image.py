@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import random
+import subprocess
+import sys
 from typing import Any
 
 import hypothesis.strategies as st
@@ -11,7 +13,6 @@ import pytest
 import torch
 from hypothesis import given, settings
 from safetensors import safe_open
-from torch import nn
 
 from lmres.adapters.capture.collect import Collector, collect
 from lmres.adapters.capture.image import META, plan_layout
@@ -162,9 +163,15 @@ def test_random_damage_to_the_header_raises_only_capture_errors() -> None:
             continue
 
 
-def test_reading_causes_no_warnings(recwarn: pytest.WarningsRecorder) -> None:
-    own, shared = image()
-    loaded = read(memoryview(own), memoryview(shared))
-    assert not recwarn.list
-    module = nn.Linear(6, 8)
-    module.weight.data.copy_(loaded.tensors["r0.p.first.weight"])
+def test_reading_causes_no_warnings() -> None:
+    """In a new process: torch warns of read-only memory only once, and the garbage of other tests warns at any time."""
+    program = f"""
+import warnings
+from {__name__} import image, read, torch
+warnings.simplefilter("error")
+own, shared = image()
+loaded = read(memoryview(own), memoryview(shared))
+torch.nn.Linear(6, 8).weight.data.copy_(loaded.tensors["r0.p.first.weight"])
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
+    assert (ended.returncode, ended.stderr) == (0, "")
