@@ -1,7 +1,7 @@
 """Measure what protection costs a program that computes all the time: its step time relative to plain ``c10d``.
 
     python -m benchmarks.step_cost [--step-ms 10 40 150] [--parts] [--starts 5] [--blocks 6]
-    python -m benchmarks.step_cost --programs --blocks 2
+    python -m benchmarks.step_cost --programs
 
 Two agents with one worker each train a small GPT (gloo, one thread each), so that two cores are busy. A run with
 ``lmres`` and one with ``c10d`` take turns in short blocks. The processes of the other run are stopped meanwhile, so
