@@ -167,7 +167,9 @@ def test_reading_causes_no_warnings() -> None:
     """In a new process: torch warns of read-only memory only once, and the garbage of other tests warns at any time."""
     program = f"""
 import warnings
-from {__name__} import image, read, torch
+import torch
+from lmres.adapters.capture.restore import read
+from {__name__} import image
 warnings.simplefilter("error")
 own, shared = image()
 loaded = read(memoryview(own), memoryview(shared))
