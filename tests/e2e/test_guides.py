@@ -58,7 +58,9 @@ class Reader:
 
     def events(self, name: str) -> list[dict[str, Any]]:
         """Return these events of all agents, the oldest first."""
-        lines = (line for path in self.home.glob("**/events.jsonl") for line in path.read_text().split("\n")[:-1])
+        # Not a search of all folders: it fails when an agent removes one meanwhile.
+        paths = [*self.folder.glob("state/events.jsonl"), *self.home.glob("lmres-*/events.jsonl")]
+        lines = (line for path in paths for line in path.read_text().split("\n")[:-1])
         return sorted((e for e in map(json.loads, lines) if e["event"] == name), key=lambda event: event["time"])
 
     def wait_for(self, name: str, count: int = 1) -> list[dict[str, Any]]:
