@@ -56,9 +56,12 @@ def test_a_member_comes_back_with_its_records_when_all_processes_get_sigterm(tmp
         wait_until("another one answers", lambda: answers(store))
         ((entry,),) = store.transact(READ, timeout_ms=LONG_MS).reads
         assert entry.value == "1"
+        # Its keeper looks only now and then, and waits with its agent for a run that it has not seen.
+        wait_until("the keeper has seen the run", lambda: "records of a run" in (tmp_path / "etcd.log").read_text())
         store.transact(Txn(success=(DeletePrefix(prefix="/lmres/run/"),)), timeout_ms=LONG_MS)
         store.close()
         wait_until("it ends with the run", lambda: keeper.status() == psutil.STATUS_ZOMBIE)
+        assert "the run is over" in (tmp_path / "etcd.log").read_text()
         assert not list(tmp_path.glob("etcd*/"))
     finally:
         keeper.kill()

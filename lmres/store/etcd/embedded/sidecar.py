@@ -123,7 +123,7 @@ def _watch(
     """Wait until the member must end or has ended, and return why."""
     login = Login(EtcdAccess(), read_secret(settings.secret_file))
     connection, never = MemberConnection(settings.host, settings.port, EtcdAccess()), threading.Event()
-    before = time.monotonic()
+    before, has_records = time.monotonic(), False
     while not lifetime.end:
         time.sleep(_POLL_S)
         trim_log()  # the member writes there too
@@ -137,6 +137,9 @@ def _watch(
             newest = newest_revision(login.post(connected, "kv/range", newest_request(settings.prefix), deadline))
         except StoreError:
             connection.close()
+        if newest and not has_records:
+            has_records = True
+            log("the member has the records of a run, and ends when they are deleted")
         now = time.monotonic()
         # A longer time was spent stopped, together with the agents of this host.
         passed_s = min(now - before, _POLL_S + _REQUEST_MS / 1000 + 1)
