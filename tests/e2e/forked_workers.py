@@ -13,6 +13,7 @@ import contextlib
 import ctypes
 import json
 import os
+import select
 import signal
 import socket
 import struct
@@ -111,7 +112,8 @@ def _become_server(args: list[str], env: dict[str, str], agent: int, channel: in
     end = time.monotonic() + ANSWER_S
     while os.getppid() != agent:
         assert time.monotonic() < end, "the agent has not adopted its fork server"
-        time.sleep(0.0005)
+        if select.select([reply], [], [], 0.0005)[0]:  # the agent was killed meanwhile
+            os._exit(1)
     os.setsid()
     end_with_parent()
     for each in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
