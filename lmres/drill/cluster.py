@@ -237,8 +237,8 @@ class Node:
 
 
 def ends_of_logs(folder: Path) -> str:
-    """Return the end of each log below this folder."""
-    logs = sorted(folder.rglob("log.txt"))
+    """Return the end of each log in the folder of a node or of a run. Deeper folders come and go while it runs."""
+    logs = sorted([*folder.glob("log.txt"), *folder.glob("*/log.txt")])
     return "\n".join(f"--- {p.parent.name}:\n{p.read_text(errors='replace')[-_LAST_CHARS:]}" for p in logs)
 
 
