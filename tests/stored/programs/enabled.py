@@ -4,6 +4,7 @@ import os
 import sys
 
 import torch
+import torch._dynamo  # each child would import it for its optimizer, which takes seconds
 
 import lmres
 
