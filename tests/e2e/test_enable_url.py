@@ -29,6 +29,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
 @pytest.fixture
 def gate(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gate]:
     monkeypatch.setattr(client, "TRIES", 1)
+    monkeypatch.setattr(files, "_SLOW_S", 120.0)  # on a busy machine the first request takes seconds
     monkeypatch.setattr(files, "TURN_S", 120.0)
     with gate_before(server) as opened:
         yield opened
