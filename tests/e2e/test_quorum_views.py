@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 from pathlib import Path
 from typing import Any
 
@@ -35,21 +33,25 @@ def test_the_views_follow_faults_of_each_replica(tmp_path: Path, capsys: pytest.
 
             return wait_until(f"two replicas that train, and {least} to {most} untrained batches", status)
 
+        def count_missed() -> int:
+            made = [{note["step"] for note in run.notes(slot)} for slot in (0, 1)]
+            return sum(len(set(range(1, max(steps))) - steps) for steps in made)
+
         pids = run.pid(0), run.pid(1)
         run.wait_standby()
         status = once_all_train(0, 0)
         assert status["mode"] == "quorum"
         assert [node["role"] for node in status["nodes"]] == ["active", "active", "standby"]
 
-        os.kill(pids[1], signal.SIGKILL)
+        (tmp_path / "notes" / "1 dies").touch()  # after an optimizer step, so the batch of that step is trained
         run.wait_back(1, pids[1])
+        once_all_train(count_missed(), count_missed())
         lost = run.holder(pids[0])
         lost.kill_node()  # no process is left that has seen all steps
         run.wait_back(0, pids[0])
-        made = [{note["step"] for note in run.notes(slot)} for slot in (0, 1)]
-        missed = sum(len(set(range(1, max(steps))) - steps) for steps in made)
+        missed = count_missed()
         # A worker may die after it has given its gradients, and before it notes the step.
-        status = once_all_train(max(1, missed - 2), missed)
+        status = once_all_train(max(1, missed - 1), missed)
         assert [replica["starts"] for replica in status["replicas"]] == [2, 2]
 
         expected = [(1, 2, "process_crash", "restart", 0), (0, 3, "node_lost", "replace", 1)]

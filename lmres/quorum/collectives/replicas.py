@@ -109,6 +109,8 @@ class Replicas:
         """Called before all replicas begin again."""
         self.participation = Participation()
         self.on_participation: Callable[[Participation], None] = lambda participation: None
+        self.steps_made: Callable[[], int] = lambda: 0
+        """Returns the number of optimizer steps, if known. It is ahead of ``step`` until the next boundary."""
         self.trains_alone = False
         """Whether gradients are not averaged. Then newcomers enter only when the parameters are."""
         self.uneven = ""
@@ -481,8 +483,9 @@ class Replicas:
         if self.connector.met.takes_part:
             self.holds, self._epochs.is_new = Holds.TRAINED, False
             place, absent = result.place, max(0, self.size - len(self.connector.met.present))
-            batches, missed = (place.batches, place.missed) if place else self.participation.counts(self.step)
-            self._report(step=self.step, replicas=self.size, absent=absent, batches=batches, missed=missed)
+            step = self.step if place else max(self.step, self.steps_made())
+            batches, missed = (place.batches, place.missed) if place else self.participation.counts(step)
+            self._report(step=step, replicas=self.size, absent=absent, batches=batches, missed=missed)
         self._is_reconfiguring = False
         return result.received
 

@@ -49,6 +49,7 @@ def give(
     engine.follow_with(sender)
     replicas.hand_over.state, replicas.hand_over.on_link = sender.state, sender.begin_precopy
     replicas.on_reconfiguration = sender.at_reconfiguration
+    replicas.steps_made = lambda: engine.steps if engine.phase == "live" else 0
 
 
 class HealSender:

@@ -1,7 +1,7 @@
 """An ordinary DDP program. It knows nothing of what lies under its process group; each rank notes every step.
 It ends when there is a file ``stop``. A file ``hang RANK``, ``fail RANK`` or ``exit RANK`` does that to a rank. With a
-file ``RANK saves`` a rank is not ready to end. Ranks fail from step ``FAILS_AFTER`` on. With ``SAVES_EVERY`` it
-writes checkpoints, and continues from the newest one.
+file ``RANK dies`` a rank is killed after its next step, and with ``RANK saves`` it is not ready to end. Ranks fail from
+step ``FAILS_AFTER`` on. With ``SAVES_EVERY`` it writes checkpoints, and continues from the newest one.
 """
 
 import hashlib
@@ -9,6 +9,7 @@ import itertools
 import json
 import logging
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -75,6 +76,9 @@ for epoch in itertools.count():
         note["names"] = [os.environ.get(name) for name in ("LMRES_RUN_ID", "LMRES_SLOT")]
         note |= {"share": int(share[0]), "average": average.mean().item() if rank == 1 else None}
         notes.write(json.dumps(note) + "\n")
+        if (order := Path(out, f"{rank} dies")).exists():
+            order.unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
         if saves_every and rank == 0 and step % saves_every == 0:
             torch.save((step, model.state_dict()), f"{checkpoint}.new")
             Path(f"{checkpoint}.new").replace(checkpoint)
