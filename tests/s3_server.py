@@ -143,3 +143,11 @@ def running_s3(folder: Path, *options: str) -> Iterator[S3Server]:
             yield server
     finally:
         server.kill()
+
+
+@pytest.fixture(name="server", scope="module")
+def fixture_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    """An S3 server for all tests of the module that imports this."""
+    with running_s3(tmp_path_factory.mktemp("s3")) as running:
+        running.warm_up()
+        yield running

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import itertools
 import re
+from collections import Counter
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from tests.contract.resume_kit import COMMON, Life, Nursery
 from tests.messages import mentions
+
+ROWS, BATCH, EPOCHS = 200, 4, 3
+IN_SECOND_EPOCH = {2: 39, 3: 27}
+"""A step in the second epoch of ``scheduled.py``, by the number of ranks."""
 
 
 class Job:
@@ -65,3 +70,34 @@ def draws(life: Life, step: int) -> tuple[set[str], set[str]]:
     """Return the different batches and the different random numbers of the ranks."""
     found = [lines(life, "BATCH", rank)[step].split() for rank in range(len(life.codes))]
     return {each[1] for each in found}, {each[2] for each in found}
+
+
+class Step(NamedTuple):
+    number: int
+    epoch: int
+    rate: float
+    rows: list[str]
+
+
+def steps_with_rows(life: Life) -> list[Step]:
+    """Return the steps of a life, each with the rows of all ranks."""
+    by_rank = [[line.split()[1:] for line in out.splitlines() if line.startswith("STEP")] for out in life.out]
+    return [
+        Step(int(first[0]), int(first[1]), float(first[2]), [row for each in (first, *others) for row in each[3:]])
+        for first, *others in zip(*by_rank, strict=True)
+    ]
+
+
+def check_place(nursery: Nursery, folder: Path, arguments: str, old: int, new: int) -> tuple[list[Step], str]:
+    """Check that each row is used in each epoch across a change of ranks. Return the later steps and the message."""
+    job, step = Job(nursery, folder, COMMON / "scheduled.py"), IN_SECOND_EPOCH[old]
+    planned = steps_with_rows(job.trained(old, *arguments.split(), keep=step))
+    life = job.trained(new, *arguments.split(), step=step)
+    after = steps_with_rows(life)
+    assert ";" not in life.level[1]
+    assert after[0].epoch == 1 and after[-1].epoch == EPOCHS - 1
+    assert planned[step + 2].rate <= after[0].rate <= planned[step - 2].rate
+    for epoch in range(EPOCHS):
+        used = Counter(row for each in (*planned[:step], *after) if each.epoch == epoch for row in each.rows)
+        assert len(used) == ROWS and used.total() <= ROWS + BATCH * max(old, new)
+    return after, life.err[0]

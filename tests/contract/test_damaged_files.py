@@ -13,6 +13,7 @@ import torch
 import xxhash
 
 import lmres
+from lmres.adapters.enabled.files import RUN
 from lmres.cli.main import main
 from lmres.errors import ConfigError
 from lmres.gemini.files import layout
@@ -21,8 +22,13 @@ from lmres.gemini.files.place import Place
 from lmres.gemini.files.storage import storage_of
 from tests.contract import export_kit as kit
 from tests.messages import mentions
-from tests.s3_server import S3Server, running_s3
-from tests.unit.adapters.test_enable import RUN, Program, fixture_new_process  # noqa: F401
+from tests.s3_server import (
+    fixture_server,  # noqa: F401
+)
+from tests.unit.adapters.enable_kit import (
+    Program,
+    fixture_new_process,  # noqa: F401
+)
 
 DATA, MANIFEST = "rank-000000.safetensors", "rank-000000.json"
 CHECK, MOVE, SHARE = "Check the storage", "Move it out", "all hosts share the directory"
@@ -47,13 +53,6 @@ HARMS: dict[str, tuple[str, Callable[[bytes], bytes | None], str, str]] = {
     "manifest of another step": (MANIFEST, with_fields(step=7), "step 7", MOVE),
     "manifest of another run": (MANIFEST, with_fields(run_id="other"), "run 'other'", MOVE),
 }
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    with running_s3(tmp_path_factory.mktemp("s3")) as running:
-        running.warm_up()
-        yield running
 
 
 @pytest.fixture(params=["folder", "s3"])

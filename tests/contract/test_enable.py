@@ -161,13 +161,6 @@ def test_a_killed_program_continues_from_a_bucket(
         assert mentions(output[0], f"step {before}", "restored") and newest(place) > before
 
 
-@pytest.fixture(name="nursery", scope="module")
-def fixture_nursery() -> Iterator[Nursery]:
-    nursery = Nursery()
-    yield nursery
-    nursery.close()
-
-
 def test_the_same_program_in_an_attached_worker(nursery: Nursery, tmp_path: Path) -> None:
     """Clean, it saves its state in files. Attached, the vault has its state, and it begins at the restored step."""
     env = {"PLACE": str(tmp_path / "states"), "STEPS": "12", "KIT_SESSION": "1"}

@@ -18,9 +18,9 @@ from lmres.rendezvous.agent import worker_group
 from lmres.rendezvous.workers import device_memory
 from lmres.rendezvous.workers.device_memory import DeviceMemory, held_bytes
 from lmres.scout.health.probes.gpus import GpuMemory, Gpus
-from tests.contract import test_warm as warm
 from tests.contract.test_health import Nvml
 from tests.contract.test_worker_group import SLEEPER, Harness, harness  # noqa: F401
+from tests.contract.warm_kit import Pair
 from tests.contract.workers_kit import BOUND_S, until
 from tests.messages import mentions
 from tests.unit.scout.test_device_errors import MESSAGES, STACK, WATCHDOG
@@ -176,7 +176,7 @@ def test_a_process_that_has_initialized_the_driver_is_never_forked(tmp_path: Pat
     subprocess.run(build, input=LIBCUDA, text=True, check=True, timeout=BOUND_S)
     (site / "only_loads.py").write_text(f"import ctypes; driver = ctypes.CDLL({str(library)!r})")
     (site / "initializes.py").write_text("import only_loads; only_loads.driver.cuInit(0)")
-    pair = warm.Pair(tmp_path, ("only_loads", "initializes", "decimal"))
+    pair = Pair(tmp_path, ("only_loads", "initializes", "decimal"))
     try:
         text = "import sys; print([name for name in ('only_loads', 'initializes', 'decimal') if name in sys.modules])"
         _cold, ran = pair.both(pair.write("main.py", text), env={"PYTHONPATH": str(site)})

@@ -2,49 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
-from tests.contract.resize_kit import Job
-from tests.contract.resume_kit import COMMON, Life, Nursery
+from tests.contract.resize_kit import check_place
+from tests.contract.resume_kit import Nursery
 from tests.messages import mentions
-
-ROWS, BATCH, EPOCHS = 200, 4, 3
-IN_SECOND_EPOCH = {2: 39, 3: 27}
-
-
-class Step(NamedTuple):
-    number: int
-    epoch: int
-    rate: float
-    rows: list[str]
-
-
-def steps(life: Life) -> list[Step]:
-    """Return the steps of a life, each with the rows of all ranks."""
-    by_rank = [[line.split()[1:] for line in out.splitlines() if line.startswith("STEP")] for out in life.out]
-    return [
-        Step(int(first[0]), int(first[1]), float(first[2]), [row for each in (first, *others) for row in each[3:]])
-        for first, *others in zip(*by_rank, strict=True)
-    ]
-
-
-def check_place(nursery: Nursery, folder: Path, arguments: str, old: int, new: int) -> tuple[list[Step], str]:
-    """Return the steps after the change, and the message."""
-    job, step = Job(nursery, folder, COMMON / "scheduled.py"), IN_SECOND_EPOCH[old]
-    planned = steps(job.trained(old, *arguments.split(), keep=step))
-    life = job.trained(new, *arguments.split(), step=step)
-    after = steps(life)
-    assert ";" not in life.level[1]
-    assert after[0].epoch == 1 and after[-1].epoch == EPOCHS - 1
-    assert planned[step + 2].rate <= after[0].rate <= planned[step - 2].rate
-    for epoch in range(EPOCHS):
-        used = Counter(row for each in (*planned[:step], *after) if each.epoch == epoch for row in each.rows)
-        assert len(used) == ROWS and used.total() <= ROWS + BATCH * max(old, new)
-    return after, life.err[0]
 
 
 def test_a_formula_with_a_total_from_the_loader_goes_on_without_a_jump(nursery: Nursery, tmp_path: Path) -> None:

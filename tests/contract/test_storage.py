@@ -12,7 +12,6 @@ import sys
 import threading
 import tracemalloc
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
@@ -36,17 +35,14 @@ from tests.contract.durable_kit import RUN, check_whole, make
 from tests.contract.test_saving import saved, training
 from tests.contract.test_vault_copies import Group
 from tests.s3_gate import gate_before
-from tests.s3_server import S3Server, logged_in, running_s3
+from tests.s3_server import (
+    S3Server,
+    fixture_server,  # noqa: F401
+    logged_in,
+)
 
 PART = 5 << 20
 LARGE = 2 * PART + 1234
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    with running_s3(tmp_path_factory.mktemp("s3")) as running:
-        running.client.put_object(Bucket="bucket", Key="warm", Body=bytes(5000))  # the second write takes up to 20 s
-        yield running
 
 
 @pytest.fixture(params=["folder", "s3", "other", *filter(None, [os.environ.get("LMRES_TEST_DIRECTORY")])])

@@ -23,17 +23,8 @@ from lmres.rendezvous.workers.process import FDS_VARIABLE, STATUS_LOST
 from lmres.rendezvous.workers.progress import ProgressPage
 from lmres.rendezvous.workers.reports import LINE_BYTES, ReportReader
 from lmres.rendezvous.workers.stop import stop_workers
-from tests.contract.workers_kit import (
-    BOUND_S,
-    PYTHON,
-    SLEEPER,
-    Watched,
-    gone,
-    read_line,
-    read_when_there,
-    until,
-    wait_gone,
-)
+from tests.contract.workers_kit import BOUND_S, PYTHON, SLEEPER, Watched, read_line, read_when_there, until, wait_gone
+from tests.processes import gone
 
 # A function that writes a text for the test. The file is renamed into place, so the test never sees a part of it.
 TELL = """

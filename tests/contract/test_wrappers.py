@@ -22,8 +22,9 @@ from lmres.rendezvous.workers import admission
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.hangs.timeout import History
 from tests.contract.test_worker_group import QUICK, context
-from tests.contract.workers_kit import BOUND_S, gone, read_when_there, until
+from tests.contract.workers_kit import BOUND_S, read_when_there, until
 from tests.contract.wrappers_kit import PTH, ROOT, make_python
+from tests.processes import gone
 
 FILES = {
     "train.py": """

@@ -14,6 +14,7 @@ from typing import Any
 
 from lmres.rendezvous.workers.monitor import WorkerMonitor
 from lmres.rendezvous.workers.process import WorkerProcess
+from tests.processes import gone
 
 BOUND_S = 30.0
 """The limit of a wait for something that must happen. It is generous, because tests run on busy machines."""
@@ -37,15 +38,6 @@ def until(condition: Any, what: str, bound_s: float = BOUND_S) -> Any:
 def read_when_there(path: Path) -> str:
     """Wait for a file that is renamed into place, and return its text."""
     return str(until(lambda: path.exists() and path.read_text(), f"{path} is written"))
-
-
-def gone(pid: int) -> bool:
-    """Return whether the process has ended. A zombie has."""
-    try:
-        line = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return True
-    return line[line.rindex(")") + 2] in "ZX"
 
 
 def wait_gone(pid: int) -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from tests.corpus.row import Row
-from tests.e2e.test_frameworks import IMPORTED
+from tests.e2e.frameworks import IMPORTED
 
 
 def each(group: str, program: str, variants: str = "", **columns: Any) -> list[Row]:

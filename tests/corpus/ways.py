@@ -24,7 +24,7 @@ from tests.corpus.bench import Bench, Missing, python_of
 from tests.corpus.effects import Left, differences, left_below, left_in
 from tests.corpus.row import LOST, PROGRAMS, Attempt, Result, Row, sample
 from tests.e2e.cluster import cluster
-from tests.e2e.test_frameworks import BEFORE_IMPORTS, TORCHRUN
+from tests.e2e.frameworks import BEFORE_IMPORTS, TORCHRUN
 
 LEVELS = ("exact", "state", "own_checkpoint", "start")
 STDERR_CHARS = 6000

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
+import signal
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -29,6 +31,11 @@ DEBUG = "observe: {log_level: debug}\n"
 """For the policy of a test that reads details in the log."""
 STORE_S = 45
 """The store waits 30 s for a host that was cut off, and then 5 s for its agent to come back."""
+WITHOUT_TORCH = """heartbeat: {interval_s: 0.3, timeout_s: 3.0}
+checkpoint: {enabled: false}
+workers: {warm: false, preload: false}
+"""
+"""The policy for a program that does not import torch, such as ``clock.py``."""
 
 
 def policy_text(more: str, *, preload: bool) -> str:
@@ -128,3 +135,22 @@ class Cluster(drill.Cluster):
 
 def cluster(folder: Path, **settings: Any) -> Cluster:
     return Cluster(folder, **settings)
+
+
+def printed_at(node: Node, *generations: int) -> list[float]:
+    """Return when the node's workers of these generations have printed a line (``clock.py``)."""
+    lines = [line.split() for line in node.log_lines()]
+    return [float(words[2]) for words in lines if words[:1] == ["generation"] and int(words[1]) in generations]
+
+
+def printed_steps(node: Node) -> list[int]:
+    """Return the steps that the node's workers have printed, in order."""
+    return [int(m[1]) for m in re.finditer(r"^rank \d+ step (\d+)$", node.log, re.MULTILINE)]
+
+
+def signal_all(nodes: list[Node], number: signal.Signals) -> None:
+    """Signal the agents with their workers, vaults and store, as some schedulers do it."""
+    agents = [psutil.Process(node.process.pid) for node in nodes]
+    for process in [p for agent in agents for p in (agent, *agent.children(recursive=True))]:
+        with contextlib.suppress(psutil.NoSuchProcess):  # it has ended with one that got the signal before
+            process.send_signal(number)

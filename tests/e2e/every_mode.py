@@ -22,10 +22,9 @@ from pathlib import Path
 import pytest
 
 from tests.contract.resume_kit import Nursery
+from tests.e2e.corruption import REPLAY_POLICY, corruptions
+from tests.e2e.frameworks import IMPORTED, nursery_with, with_agents
 from tests.e2e.running import Run, running
-from tests.e2e.test_corruption import found
-from tests.e2e.test_frameworks import IMPORTED, nursery_with, with_agents
-from tests.e2e.test_layouts import POLICY as REPLAY_POLICY
 
 HOLDS = {"HOLD_AT": "6", "HOLD_AGAIN_AT": "11"}
 NATIVE = {
@@ -111,7 +110,7 @@ def test_replay_finds_a_wrong_node_of_megatron(
     with with_agents(nursery, tmp_path, words, is_forked=True, nnodes=nnodes, policy=REPLAY_POLICY) as run:
         run.cluster.form(*nodes, "s")
         run.assert_bitwise()
-        faults = sorted(found(run), key=lambda fault: fault["time"])
+        faults = sorted(corruptions(run), key=lambda fault: fault["time"])
         assert "LinearProduct" in faults[0]["detail"], faults
         named = [fault["suspects"] for fault in faults if fault["verdict"] == "attributed"]
         assert named == [[{"node_id": "b", "rank": 1}]], faults
@@ -119,5 +118,5 @@ def test_replay_finds_a_wrong_node_of_megatron(
 
 def lose_both(run: Run, program: str, early: int = 2) -> None:
     run.lose_both_before_the_holds(random.Random(program + os.environ.get("LMRES_MODES_SEED", "")), early=early)
-    assert found(run) == []
+    assert corruptions(run) == []
     assert {event["generation"] for event in run.cluster.all_events("checkpoint_restored")} == {2, 3}

@@ -15,6 +15,8 @@ import pytest
 
 from tests.e2e.forked import IN_NETWORK
 
+GLOO = {"GLOO_SOCKET_IFNAME": "eth0"}  # all hosts here have one name, so gloo can not choose by it
+
 
 def ip(*args: str) -> str:
     done = subprocess.run(["ip", *args], capture_output=True, text=True, timeout=20, check=False)

@@ -17,8 +17,8 @@ import psutil
 import pytest
 
 from tests.e2e.hosts import Hosts
+from tests.repository import ROOT
 
-ROOT = Path(__file__).parents[2]
 NOT_SHARED = ("dev", "proc", "tmp")
 
 

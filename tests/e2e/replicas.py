@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.cluster import Cluster, Node, cluster, wait_until
+from tests.e2e.running import PROGRAMS
 
-PROGRAMS = Path(__file__).parent / "programs"
 MORE_STEPS = 20
 
 
@@ -72,6 +72,11 @@ class Run(Notes):
             for node in self.agents.nodes.values()
             if any(pid in event["pids"] for event in node.events("generation_started"))
         )
+
+    def wait_steps(self, rank: int, more: int) -> None:
+        """Wait until this rank has made so many more steps."""
+        before = len(self.notes(rank))
+        wait_until(f"{more} steps of rank {rank}", lambda: len(self.notes(rank)) >= before + more)
 
     def wait_standby(self) -> None:
         wait_until("a standby", lambda: self.agents.all_events("agent_parked"))

@@ -106,6 +106,11 @@ class Run:
             default=0,
         )
 
+    def printed(self, rank: int = 0) -> list[int]:
+        """Return the steps that this rank has printed, in the order of the agents' start."""
+        logs = (node.log for node in self.cluster.nodes.values())
+        return [int(step) for log in logs for step in re.findall(rf"^rank {rank} step (\d+)$", log, re.MULTILINE)]
+
     def wait_steps(self, more: int) -> int:
         return self.wait_step(self.steps() + more)
 
@@ -133,6 +138,21 @@ class Run:
             for n in self.cluster.nodes.values()
             if n.process.poll() is None and n.events("generation_started", generation=generation)
         ]
+
+    def first_node_of(self, rank: int) -> Node:
+        """Return the node that had this rank in generation 1."""
+        started = self.cluster.all_events("generation_started", generation=1)
+        (name,) = {event["node_id"] for event in started if rank in event["ranks"]}
+        return self.cluster.nodes[name]
+
+    def plan(self, generation: int) -> dict[str, Any]:
+        """Return the plan that has led to this generation."""
+        return self.cluster.all_events("plan_committed", to_generation=generation)[0]
+
+    def kill_job(self) -> None:
+        """Kill all nodes that train."""
+        for node in self.active():
+            node.kill_node()
 
     def kill_worker(self, chance: random.Random, how: signal.Signals = signal.SIGKILL) -> None:
         node = chance.choice(self.active())

@@ -9,9 +9,6 @@ import sys
 from pathlib import Path
 
 import psutil
-import pytest
-
-pytestmark = pytest.mark.e2e
 
 
 def test_bench(tmp_path: Path) -> None:

@@ -6,10 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.contract.bookmarks_kit import NEAR, comes_back, fetched
 from tests.contract.resume_kit import Nursery, Trial
-from tests.contract.test_bookmarks import NEAR, comes_back, fetched
-
-pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.parametrize("words", ["map 1 16", "stream 2 30 persistent"])

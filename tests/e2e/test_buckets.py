@@ -17,12 +17,14 @@ from lmres.drill.cluster import C10D, ClusterError
 from lmres.gemini.files.layout import scan
 from lmres.gemini.protocol.inventory import whole_in_files
 from tests.e2e.cluster import wait_until
+from tests.e2e.files import assert_continues, assert_refuses
 from tests.e2e.running import Run, running
-from tests.e2e.test_files import assert_continues, assert_refuses
 from tests.s3_gate import Gate, gate_before
-from tests.s3_server import SECRET, S3Server, running_s3
-
-pytestmark = pytest.mark.e2e
+from tests.s3_server import (
+    SECRET,
+    S3Server,
+    fixture_server,  # noqa: F401
+)
 
 PROGRAM = "permitted.py"
 LAST_STEP, INTERVAL = 25, 2
@@ -107,13 +109,6 @@ class Store:
         objects = client.list_objects_v2(Bucket="bucket", Prefix=self.directory.rpartition("/")[2])["Contents"]
         for found in objects:
             assert SECRET.encode() not in client.get_object(Bucket="bucket", Key=found["Key"])["Body"].read()
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    with running_s3(tmp_path_factory.mktemp("s3")) as running:
-        running.warm_up()
-        yield running
 
 
 @pytest.fixture

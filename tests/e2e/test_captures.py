@@ -9,8 +9,6 @@ import pytest
 from lmres.gemini.files.layout import scan
 from tests.e2e.cluster import cluster, wait_until
 
-pytestmark = pytest.mark.e2e
-
 PROGRAMS = Path(__file__).parent / "programs" / "state"
 
 

@@ -5,48 +5,15 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.e2e.cluster import Cluster, cluster, wait_until
+from tests.e2e.commands import lmres, value_of
 from tests.messages import mentions
-from tests.unit.test_docs import PAGES, commands
-
-pytestmark = pytest.mark.e2e
+from tests.pages import PAGES, commands
 
 TESTED_ELSEWHERE = ("bench", "checkpoints", "drill", "lighthouse", "rehearse", "rollback", "top")
-
-
-def lmres(c: Cluster, *argv: str, code: int | None = 0) -> str:
-    """Run the command and return its output. The run is selected by the variables of torchrun. ``code``: the expected
-    exit code, None for any."""
-    env = {
-        **os.environ,
-        "PET_RDZV_ENDPOINT": c.endpoint,
-        "PET_RDZV_ID": c.run_id,
-        "PET_RDZV_CONF": "store_type=tcp",
-        "OMP_NUM_THREADS": "1",
-    }
-    done = subprocess.run(
-        [sys.executable, "-m", "lmres.cli.main", *argv],
-        env=env,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert code in (None, done.returncode), f"{argv}: exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
-    return done.stdout + done.stderr
-
-
-def value_of(c: Cluster, *argv: str, code: int = 0) -> dict[str, Any]:
-    found = json.loads(lmres(c, *argv, "--json", code=code))
-    assert isinstance(found, dict)
-    return found
 
 
 def roles(c: Cluster) -> dict[str, str]:

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from tests.e2e.corruption import corruptions
 from tests.e2e.running import Run, running
 from tests.messages import mentions
-
-pytestmark = pytest.mark.e2e
 
 PROGRAM = "scout/corrupt.py"
 POLICY = """
@@ -20,16 +18,6 @@ heartbeat: {interval_s: 0.2, timeout_s: 20.0}
 detection: {hang_timeout_s: 60, corruption: {interval_steps: 4}}
 """
 STATE, REPLAY = "the state is", "replayed parts of the model are"
-
-
-def found(run: Run) -> list[dict[str, Any]]:
-    """Return each finding once, although all agents report it."""
-    events = run.cluster.all_events("fault_detected", failure_class="silent_corruption")
-    return list({e["detail"]: e for e in events}.values())
-
-
-def plan_of(run: Run, generation: int) -> dict[str, Any]:
-    return run.cluster.all_events("plan_committed", to_generation=generation)[0]
 
 
 @contextmanager
@@ -44,9 +32,9 @@ def test_a_bit_flipped_in_one_replica_is_attributed_and_undone(tmp_path: Path, w
     with faulty(tmp_path, 30, "--flip", what, "--at", "12", "--rank", "1", "--marks", "FOLDER", nnodes="3:4") as run:
         run.cluster.form("a", "b", "c", "s")
         run.assert_bitwise()
-        (fault,) = found(run)
+        (fault,) = corruptions(run)
         assert fault["verdict"] == "attributed" and fault["suspects"] == [{"node_id": "b", "rank": 1}]
-        plan = plan_of(run, 2)
+        plan = run.plan(2)
         assert plan["failure_class"] == "silent_corruption" and plan["action"] == "replace", plan
         assert plan["recovery_step"] <= 11 and plan["trust"] == "verified", plan
         assert list(plan["active"].values()) == ["a", "s", "c"] and plan["quarantined"] == ["b"], plan
@@ -58,9 +46,9 @@ def test_two_replicas_need_the_same_steps_again_for_a_verdict(tmp_path: Path) ->
     ) as run:
         run.cluster.form("a", "b")
         run.assert_bitwise()
-        first, then = found(run)
+        first, then = corruptions(run)
         assert first["verdict"] == "inconclusive" and first["suspects"] == [], first
-        plan = plan_of(run, 2)
+        plan = run.plan(2)
         assert plan["action"] == "restart" and plan["recovery_step"] <= 11 and plan["quarantined"] == [], plan
         assert then["verdict"] == "attributed" and then["suspects"] == [{"node_id": "b", "rank": 1}], then
         assert not run.cluster.all_events("plan_committed", to_generation=3)
@@ -72,9 +60,9 @@ def test_with_a_standby_the_wrong_replica_is_replaced(tmp_path: Path) -> None:
     ) as run:
         run.cluster.form("a", "b", "s")
         run.assert_bitwise()
-        assert [f["verdict"] for f in found(run)] == ["inconclusive", "attributed"], found(run)
-        assert plan_of(run, 2)["action"] == "restart"
-        plan = plan_of(run, 3)
+        assert [f["verdict"] for f in corruptions(run)] == ["inconclusive", "attributed"], corruptions(run)
+        assert run.plan(2)["action"] == "restart"
+        plan = run.plan(3)
         assert plan["action"] == "replace" and list(plan["active"].values()) == ["s", "b"], plan
         assert plan["quarantined"] == ["a"], plan
 
@@ -95,10 +83,10 @@ def test_a_wrong_layer_is_found_by_replay(tmp_path: Path) -> None:
     with faulty(tmp_path, 64, "--layer", "b", "--at", "30", nnodes="3:4") as run:
         run.cluster.form("a", "b", "c", "s")
         run.assert_bitwise()
-        (fault,) = found(run)
+        (fault,) = corruptions(run)
         assert fault["verdict"] == "attributed" and fault["suspects"] == [{"node_id": "b", "rank": 1}], fault
         assert "outer (Linear)" in fault["detail"], fault
-        plan = plan_of(run, 2)
+        plan = run.plan(2)
         assert plan["action"] == "replace" and plan["quarantined"] == ["b"], plan
         assert 0 < plan["recovery_step"] < 30 and plan["trust"] == "verified", plan
 
@@ -124,12 +112,12 @@ def test_a_standby_decides_which_of_two_nodes_computes_wrongly(tmp_path: Path, w
     with faulty(tmp_path, 64, "--layer", wrong, "--at", "30", nnodes="2:3") as run:
         run.cluster.form("a", "b", "s")
         run.assert_bitwise()
-        first, then = found(run)
-        assert first["verdict"] == "inconclusive" and plan_of(run, 2)["quarantined"] == [], first
-        assert list(plan_of(run, 2)["active"].values()) == ["a", "s"]
+        first, then = corruptions(run)
+        assert first["verdict"] == "inconclusive" and run.plan(2)["quarantined"] == [], first
+        assert list(run.plan(2)["active"].values()) == ["a", "s"]
         assert then["verdict"] == "attributed" and then["suspects"][0]["node_id"] == wrong, then
         if wrong == "a":
-            plan = plan_of(run, 3)
+            plan = run.plan(3)
             assert list(plan["active"].values()) == ["b", "s"] and plan["quarantined"] == ["a"], plan
 
 
@@ -140,9 +128,9 @@ def test_wrong_replicas_of_shards_are_found_by_replay(tmp_path: Path) -> None:
         run.cluster.form("a", "b", "s")
         run.reference = program[:-2]
         run.assert_bitwise()
-        first, then = found(run)
+        first, then = corruptions(run)
         assert first["verdict"] == "inconclusive" and "Linear" in first["detail"], first
-        plan = plan_of(run, 2)
+        plan = run.plan(2)
         assert list(plan["active"].values()) == ["a", "s"] and 0 < plan["recovery_step"] < 30, plan
         assert then["verdict"] == "attributed" and {s["node_id"] for s in then["suspects"]} == {"b"}, then
         armed = [e["reason"] for e in run.cluster.all_events("protection_armed", adapter="vault")]
@@ -155,7 +143,7 @@ def test_two_nodes_that_compute_differently_without_a_standby(tmp_path: Path) ->
     with faulty(tmp_path, 64, "--layer", "b", "--at", "30", "--once", "--marks", "FOLDER", nnodes="2:2") as run:
         run.cluster.form("a", "b")
         run.assert_bitwise()
-        (fault,) = found(run)
+        (fault,) = corruptions(run)
         assert fault["verdict"] == "inconclusive", fault
-        plan = plan_of(run, 2)
+        plan = run.plan(2)
         assert plan["action"] == "restart" and plan["quarantined"] == [] and 0 < plan["recovery_step"] < 30, plan

@@ -11,9 +11,9 @@ import pytest
 
 from tests import environments
 from tests.contract.resume_kit import Nursery, Trial
-from tests.e2e import test_frameworks as pinned
+from tests.e2e import frameworks
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(2 * environments.INSTALL_S)]
+pytestmark = pytest.mark.timeout(2 * environments.INSTALL_S)
 
 
 @pytest.fixture(scope="module")
@@ -22,8 +22,8 @@ def nursery() -> Iterator[Nursery]:
         python = environments.build("current_frameworks")
     except environments.Missing as error:
         pytest.skip(str(error))
-    modules = [*pinned.IMPORTED["with_megatron.py"], *pinned.IMPORTED["with_torchtitan.py"]]
-    with pinned.nursery_with(modules, python) as found:
+    modules = [*frameworks.IMPORTED["with_megatron.py"], *frameworks.IMPORTED["with_torchtitan.py"]]
+    with frameworks.nursery_with(modules, python) as found:
         yield found
 
 
@@ -31,7 +31,7 @@ def nursery() -> Iterator[Nursery]:
     "words", ["with_megatron.py --distributed-optimizer --overlap", "with_torchtitan.py --folder=FOLDER/outputs"]
 )
 def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str) -> None:
-    pinned.test_comes_back_exactly(nursery, tmp_path, words, is_forked=False)
+    frameworks.assert_comes_back_exactly(nursery, tmp_path, words, is_forked=False)
 
 
 @pytest.mark.parametrize(
@@ -46,8 +46,8 @@ def test_comes_back_exactly(nursery: Nursery, tmp_path: Path, words: str) -> Non
     ],
 )
 def test_repeats_a_step(nursery: Nursery, tmp_path: Path, words: str, ranks: int) -> None:
-    pinned.repeat_a_step(Trial(nursery, tmp_path, *words.split(), ranks=ranks, env=pinned.TORCHRUN), files=6)
+    frameworks.repeat_a_step(Trial(nursery, tmp_path, *words.split(), ranks=ranks, env=frameworks.TORCHRUN), files=6)
 
 
 def test_megatrons_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
-    pinned.test_megatron_repeats_a_step_and_its_linear_layers_are_replayed(nursery, tmp_path)
+    frameworks.assert_megatron_is_replayed(nursery, tmp_path)

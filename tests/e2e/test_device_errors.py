@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.contract.test_warm import Pair
+from tests.contract.warm_kit import Pair
 from tests.device import kit
 from tests.e2e.cluster import Cluster
 from tests.messages import mentions

@@ -9,8 +9,6 @@ import pytest
 from tests.device import kit
 from tests.e2e.running import Run
 
-pytestmark = pytest.mark.e2e
-
 STEPS_BETWEEN = 5
 GPU_HANGS = [f"gpu:{at}:{logs}" for logs in ("first", "none", "all") for at in ("forward", "backward", "optimizer")]
 HOST_HANGS = ["host:backward:first", "host:optimizer:none"]
@@ -37,7 +35,7 @@ def assert_named(run: Run, generation: int, rank: int) -> str:
     run.wait_generation(generation + 1)
     started = run.cluster.all_events("generation_started", generation=generation)
     (node,) = {e["node_id"] for e in started if rank in e["ranks"]}
-    plan = run.cluster.all_events("plan_committed", to_generation=generation + 1)[0]
+    plan = run.plan(generation + 1)
     faults = run.cluster.all_events("fault_detected", generation=generation)
     assert plan["failure_class"] == "hang", f"{plan}\n{run.logs()}"
     assert any(fault["failure_class"] == "hang" for fault in faults), run.logs()

@@ -14,9 +14,8 @@ import pytest
 
 from tests.device import kit
 from tests.e2e.cluster import DEBUG
-from tests.e2e.replicas import PROGRAMS, Notes, Run, received_at_entry, training
-
-pytestmark = pytest.mark.e2e
+from tests.e2e.replicas import Notes, Run, received_at_entry, training
+from tests.e2e.running import PROGRAMS
 
 PROGRAM = "device/replicas.py"
 MAX_PEAK = 1.02

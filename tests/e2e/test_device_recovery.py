@@ -16,8 +16,6 @@ from tests.device import kit
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import PROGRAMS, Run, clean_end, ends
 
-pytestmark = pytest.mark.e2e
-
 PROGRAM = PROGRAMS / "device" / "language_model.py"
 STEPS, HOLD_AT, HOLD_AGAIN_AT = 38, 12, 16
 SETTLED = 10

@@ -16,8 +16,6 @@ from tests.device import kit
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import PROGRAMS, Run
 
-pytestmark = pytest.mark.e2e
-
 PROGRAM = PROGRAMS / "device" / "uneven.py"
 WINDOWS = 2
 POLICY = f"detection: {{straggler: {{windows: {WINDOWS}}}}}\ncheckpoint: {{interval_steps: 10}}"

@@ -8,11 +8,8 @@ import uuid
 from contextlib import suppress
 
 import psutil
-import pytest
 
 from tests.e2e.cluster import wait_until
-
-pytestmark = pytest.mark.e2e
 
 TRIALS = ("vault", "capture", "quorum", "directory")
 FAULTS = """

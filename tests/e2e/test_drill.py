@@ -11,9 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.test_quickstart import processes_of
-
-pytestmark = pytest.mark.e2e
+from tests.processes import processes_of
 
 
 def smoke(folder: Path, *options: str) -> dict[str, Any]:

@@ -13,10 +13,7 @@ from lmres.gemini.files.layout import scan
 from tests.contract.files_kit import tree
 from tests.contract.resize_kit import lines
 from tests.contract.resume_kit import COMMON, Life, Nursery
-from tests.contract.test_enable import fixture_nursery  # noqa: F401
 from tests.messages import mentions
-
-pytestmark = pytest.mark.e2e
 
 Start = Callable[..., Life]
 

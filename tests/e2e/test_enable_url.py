@@ -13,17 +13,17 @@ from lmres.gemini.files.layout import run_folder
 from lmres.gemini.files.storage import storage_of
 from tests.messages import mentions
 from tests.s3_gate import Gate, gate_before
-from tests.s3_server import S3Server, logged_in, running_s3
-from tests.unit.adapters.test_enable import Program, again, fixture_new_process, saved  # noqa: F401
-
-pytestmark = pytest.mark.e2e
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    with running_s3(tmp_path_factory.mktemp("s3")) as running:
-        running.warm_up()
-        yield running
+from tests.s3_server import (
+    S3Server,
+    fixture_server,  # noqa: F401
+    logged_in,
+)
+from tests.unit.adapters.enable_kit import (
+    Program,
+    again,
+    fixture_new_process,  # noqa: F401
+    saved,
+)
 
 
 @pytest.fixture

@@ -14,10 +14,9 @@ import psutil
 from lmres.store.api import Range, Txn
 from lmres.system.auth import make_secret
 from tests.contract.etcd_members import client_of, etcd_binary, running_etcd
-from tests.e2e.cluster import DEBUG, PROGRAM, Cluster, cluster, wait_until
-from tests.e2e.hosts import hosts
-from tests.e2e.test_hosts import GLOO, WITHOUT_TORCH, printed_at
-from tests.e2e.test_nodes_die import gone
+from tests.e2e.cluster import DEBUG, PROGRAM, WITHOUT_TORCH, Cluster, cluster, printed_at, wait_until
+from tests.e2e.hosts import GLOO, hosts
+from tests.processes import gone
 
 ETCD = {"store_type": "etcd"}
 DELETE_ALL = """

@@ -14,11 +14,9 @@ from torch import nn
 from lmres.adapters.capture.state import State
 from tests.contract import export_kit as kit
 from tests.contract.export_kit import lmres
+from tests.e2e.frameworks import COLD, PYTHON
 from tests.e2e.running import running
-from tests.e2e.test_frameworks import COLD, PYTHON
 from tests.s3_server import running_s3
-
-pytestmark = pytest.mark.e2e
 
 MEASURED = """
 import sys
@@ -126,7 +124,6 @@ def files_of(folder: Path, *program: str) -> Path:
     return folder / "ck"
 
 
-@pytest.mark.frameworks
 def test_from_pretrained_loads_the_export_of_a_trainer(tmp_path: Path) -> None:
     """The Trainer's own checkpoint of the same step is the reference."""
     files = files_of(tmp_path, "with_transformers.py", "FOLDER", "--no-workers")
@@ -139,7 +136,6 @@ def test_from_pretrained_loads_the_export_of_a_trainer(tmp_path: Path) -> None:
     subprocess.run([PYTHON, "-c", PRETRAINED, *folders], env=env, check=True, timeout=180)
 
 
-@pytest.mark.frameworks
 @pytest.mark.parametrize(
     ("words", "name"),
     [

@@ -15,10 +15,8 @@ from lmres.gemini.protocol.inventory import whole_in_files
 from lmres.rendezvous.protocol.planner.resume import TELL_MS
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
 from tests.e2e.cluster import wait_until
+from tests.e2e.files import assert_continues, assert_refuses, killed_run
 from tests.e2e.running import Run, running
-from tests.e2e.test_state import killed_run
-
-pytestmark = pytest.mark.e2e
 
 RUN = "again"
 
@@ -52,19 +50,6 @@ def next_job(files: Path, program: tuple[str, ...] = ("cycle.py",)) -> Iterator[
         run.cluster.start("a")
         run.cluster.start("b")
         yield run
-
-
-def assert_continues(run: Run, step: int) -> None:
-    run.assert_bitwise()
-    assert {plan["recovery_step"] for plan in run.cluster.all_events("plan_committed", action="start")} == {step}
-
-
-def assert_refuses(run: Run, code: int, *words: str) -> None:
-    nodes = run.cluster.nodes.values()
-    wait_until("the end of both agents", lambda: all(node.process.poll() is not None for node in nodes), 120)
-    assert [node.wait_exit() for node in nodes] == [code, code], run.logs()
-    assert not run.cluster.all_events("generation_started")
-    assert all(word in node.log for word in words for node in nodes), run.logs()
 
 
 def test_a_slow_directory_is_waited_for(files: Path) -> None:

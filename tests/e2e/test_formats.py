@@ -12,8 +12,6 @@ from tests.e2e.running import clean_end, running
 from tests.stored import kit
 from tests.stored.make import PROGRAMS, RANKS, STEP, managed, settings
 
-pytestmark = pytest.mark.e2e
-
 PROGRAM = str(PROGRAMS / "train.py")
 
 

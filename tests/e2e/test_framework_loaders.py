@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.contract.bookmarks_kit import NEAR, STEPS, comes_back, fails_twice, fetched
 from tests.contract.resume_kit import Nursery, Trial
-from tests.contract.test_bookmarks import NEAR, STEPS, comes_back, fails_twice, fetched
-from tests.e2e.test_frameworks import nursery_with
+from tests.e2e.frameworks import nursery_with
 
-pytestmark = [pytest.mark.e2e, pytest.mark.frameworks]
+pytestmark = pytest.mark.frameworks
 
 
 @pytest.fixture(scope="module")

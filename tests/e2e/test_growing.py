@@ -6,13 +6,9 @@ import json
 import re
 from pathlib import Path
 
-import pytest
-
 from tests.e2e.cluster import Node
+from tests.e2e.commands import lmres
 from tests.e2e.running import Run, running
-from tests.e2e.test_cli import lmres
-
-pytestmark = pytest.mark.e2e
 
 POLICY = "recovery: {on_no_standby: shrink, grow_after_s: 1}\n"
 LONG = ("--steps", "100000")

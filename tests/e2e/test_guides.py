@@ -21,9 +21,10 @@ from safetensors import safe_open
 from lmres.drill.cluster import free_port
 from lmres.rendezvous.event_table import COMMON_FIELDS, EVENTS
 from tests.e2e.cluster import wait_until
+from tests.e2e.frameworks import PYTHON
 from tests.e2e.slurm import CONTROLLER, slurm
-from tests.e2e.test_frameworks import PYTHON
-from tests.unit.test_docs import ROOT, blocks
+from tests.pages import blocks
+from tests.repository import ROOT
 
 WAIT_S = 180
 

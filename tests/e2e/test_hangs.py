@@ -17,8 +17,6 @@ from tests.e2e.cluster import Node, wait_until
 from tests.e2e.running import Run, running
 from tests.open_files import open_files
 
-pytestmark = pytest.mark.e2e
-
 TIMEOUT_S = 3.0
 POLICY = "detection: {hang_timeout_s: 3}\n"
 
@@ -62,11 +60,6 @@ def planted_at(tmp_path: Path) -> float:
     return float(path.read_text())
 
 
-def node_of_rank(run: Run, rank: int) -> Node:
-    (name,) = {e["node_id"] for e in run.cluster.all_events("generation_started", generation=1) if rank in e["ranks"]}
-    return run.cluster.nodes[name]
-
-
 def assert_recovered(run: Run) -> None:
     run.assert_bitwise()
     run.assert_lost_at_most(2)
@@ -102,7 +95,7 @@ def assert_hang_is_found(tmp_path: Path, kind: str, at: int, words: tuple[str, .
     with three(tmp_path, "--fault", kind, "--at", str(at)) as run:
         began = planted_at(tmp_path)
         fault = first_fault(run, "hang")
-        victim = node_of_rank(run, 1)
+        victim = run.first_node_of(1)
         assert fault["verdict"] == "attributed"
         assert fault["suspects"] == [{"node_id": victim.name, "rank": 1}]
         for word in words:
@@ -131,7 +124,7 @@ def test_ranks_that_disagree_about_a_collective(tmp_path: Path, kind: str, words
 
         wait_until("the verdict", found, 60)
         fault = found()[0]
-        victim = node_of_rank(run, 1)
+        victim = run.first_node_of(1)
         assert fault["verdict"] == "attributed"
         assert fault["suspects"] == [{"node_id": victim.name, "rank": 1}], fault["detail"]
         for word in words:
@@ -155,7 +148,7 @@ def test_a_stopped_worker_of_a_run_with_one_rank(tmp_path: Path) -> None:
 def test_a_worker_that_continues_in_time_is_left_alone(tmp_path: Path) -> None:
     with three(tmp_path, standby=False) as run:
         run.wait_steps(6)
-        pid = node_of_rank(run, 1).worker_pids(1)[0]
+        pid = run.first_node_of(1).worker_pids(1)[0]
         os.kill(pid, signal.SIGSTOP)
         time.sleep(TIMEOUT_S / 2)
         os.kill(pid, signal.SIGCONT)
@@ -194,7 +187,7 @@ def _bytes(fd: Path) -> bytes:
 def test_a_broken_page_stops_only_the_watch_of_that_rank(tmp_path: Path) -> None:
     with three(tmp_path, epochs=20) as run:
         run.wait_steps(4)
-        victim = node_of_rank(run, 1)
+        victim = run.first_node_of(1)
         with page_of(victim).open("r+b") as page:
             page.write(b"\xff" * 16)
         off = victim.wait_event("protection_off", adapter="scout")
@@ -202,9 +195,9 @@ def test_a_broken_page_stops_only_the_watch_of_that_rank(tmp_path: Path) -> None
         run.wait_steps(4)
         assert run.generation() == 1, run.logs()
         # The other ranks are still watched.
-        os.kill(node_of_rank(run, 2).worker_pids(1)[0], signal.SIGSTOP)
+        os.kill(run.first_node_of(2).worker_pids(1)[0], signal.SIGSTOP)
         fault = first_fault(run, "hang")
-        assert {"node_id": node_of_rank(run, 2).name, "rank": 2} in fault["suspects"], fault
+        assert {"node_id": run.first_node_of(2).name, "rank": 2} in fault["suspects"], fault
         run.wait_generation(2)
         armed = wait_until(
             "armed again",
@@ -241,7 +234,7 @@ def test_a_dead_watch_thread_is_reported_and_training_continues(tmp_path: Path) 
     path = os.pathsep.join([str(where), *filter(None, [os.environ.get("PYTHONPATH")])])
     with three(tmp_path, epochs=20, env={"PYTHONPATH": path}) as run:
         run.wait_steps(4)
-        victim = node_of_rank(run, 1)
+        victim = run.first_node_of(1)
         (where / f"strike-{victim.name}").touch()
         off = victim.wait_event("protection_off", adapter="scout")
         assert off["parts"] == ["hang", "straggler"] and "MemoryError" in off["reason"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,45 +9,18 @@ from typing import Any
 
 import pytest
 
-from lmres.drill.nodes import replace_text
-from tests.e2e.cluster import Node, wait_until
+from tests.e2e.clinic import HEALTH_COMMAND, Clinic
+from tests.e2e.cluster import Node, printed_steps, wait_until
 from tests.e2e.running import Run, running
-
-pytestmark = pytest.mark.e2e
-
-COMMAND = "test ! -e {folder}/$LMRES_NODE_ID || {{ cat {folder}/$LMRES_NODE_ID; exit 1; }}"
-
-
-class Clinic:
-    """Makes hosts unhealthy and healthy again, for the health command to see."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        folder.mkdir()
-
-    def policy(self, command: str = COMMAND, more: str = "") -> str:
-        command = command.format(folder=self.folder)
-        return f"detection: {{health: {{interval_s: 0.2, command: '{command}'}}}}\n{more}"
-
-    def falls_sick(self, name: str, reason: str = "fan 3 stands still") -> None:
-        replace_text(self.folder / name, f"{reason}\n")  # the command must not find an empty file
-
-    def gets_well(self, name: str) -> None:
-        (self.folder / name).unlink()
 
 
 @contextmanager
 def ward(
-    tmp_path: Path, *program: str, command: str = COMMAND, more: str = "", **settings: Any
+    tmp_path: Path, *program: str, command: str = HEALTH_COMMAND, more: str = "", **settings: Any
 ) -> Iterator[tuple[Run, Clinic]]:
     clinic = Clinic(tmp_path / "clinic")
     with running(tmp_path, *program, policy=clinic.policy(command, more), **settings) as run:
         yield run, clinic
-
-
-def printed(node: Node) -> list[int]:
-    """Return the steps that the node's workers have printed, in order."""
-    return [int(m[1]) for m in re.finditer(r"^rank \d+ step (\d+)$", node.log, re.MULTILINE)]
 
 
 def is_unfit(node: Node) -> bool:
@@ -72,10 +44,10 @@ def test_an_active_node_is_replaced_between_two_steps(tmp_path: Path, program: s
         assert plan["active"] == {"0": "a", "1": "s"} and plan["quarantined"] == ["b"]
         run.wait_generation(2)
         run.assert_bitwise()
-        last = printed(b)[-1]
+        last = printed_steps(b)[-1]
         assert plan["recovery_step"] == last, "the last step that was completed"
-        assert printed(s)[0] == last + 1, "and the next one follows it"
-        assert printed(a) == sorted(set(printed(a))), "none was made twice"
+        assert printed_steps(s)[0] == last + 1, "and the next one follows it"
+        assert printed_steps(a) == sorted(set(printed_steps(a))), "none was made twice"
         run.cluster.assert_nothing_left()
 
 
@@ -90,10 +62,10 @@ def test_a_drained_node_is_replaced_without_losing_a_step(tmp_path: Path) -> Non
         plan = b.wait_event("plan_committed", to_generation=2)
         run.wait_generation(2)
         run.assert_bitwise()
-        assert plan["recovery_step"] == max(printed(a))
-        steps = printed(b)
+        assert plan["recovery_step"] == max(printed_steps(a))
+        steps = printed_steps(b)
         assert len(steps) == len(set(steps)) * 2, "each step once by each of its two ranks"
-        assert min(printed(s)) == plan["recovery_step"] + 1
+        assert min(printed_steps(s)) == plan["recovery_step"] + 1
 
 
 def test_an_unfit_standby_is_not_chosen_until_it_is_fit_again(tmp_path: Path) -> None:

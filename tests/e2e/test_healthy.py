@@ -13,8 +13,6 @@ from tests.e2e.cluster import cluster, free_port
 from tests.e2e.forked import start_torchrun
 from tests.e2e.running import PROGRAMS
 
-pytestmark = pytest.mark.e2e
-
 PROGRAM = str(PROGRAMS / "healthy" / "observed.py")
 TARGETS = {target for row in TABLE for target in row.targets}
 MOST_REPLACED = 15

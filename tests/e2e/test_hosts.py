@@ -12,24 +12,13 @@ import psutil
 import pytest
 
 from tests.contract.etcd_members import etcd_binary
-from tests.e2e.cluster import PROGRAM, Node, cluster, wait_until
+from tests.e2e.cluster import PROGRAM, WITHOUT_TORCH, cluster, printed_at, wait_until
 from tests.e2e.endless import tell_to_stop, until_told
-from tests.e2e.hosts import hosts
+from tests.e2e.hosts import GLOO, hosts
 from tests.messages import mentions
 
-GLOO = {"GLOO_SOCKET_IFNAME": "eth0"}  # all hosts here have one name, so gloo can not choose by it
 LMRES = [sys.executable, "-m", "lmres.cli.main"]
 POLICY = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n"
-WITHOUT_TORCH = """heartbeat: {interval_s: 0.3, timeout_s: 3.0}
-checkpoint: {enabled: false}
-workers: {warm: false, preload: false}
-"""
-
-
-def printed_at(node: Node, *generations: int) -> list[float]:
-    """Return when the node's workers of these generations have printed a line (``clock.py``)."""
-    lines = [line.split() for line in node.log_lines()]
-    return [float(words[2]) for words in lines if words[:1] == ["generation"] and int(words[1]) in generations]
 
 
 @pytest.mark.parametrize("store", ["tcp", "etcd"])

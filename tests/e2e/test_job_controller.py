@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.e2e.cluster import wait_until
 from tests.e2e.control_plane import Api, control_plane
-from tests.unit.test_examples import ENDS, manifests
+from tests.kubernetes_kit import POD_ENDS, manifests
 
 CORE, BATCH = "/api/v1/namespaces/default", "/apis/batch/v1/namespaces/default"
 RBAC = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
@@ -83,7 +83,7 @@ def remove_lost_pods(api: Api, folder: Path) -> str:
 def test_the_job_controller_does_what_the_recipe_says(tmp_path: Path) -> None:
     """All cases run side by side, because the controller waits 10 s before it replaces a pod."""
     with control_plane(tmp_path) as api:
-        jobs = {end: Job(api, f"end-{number}") for number, end in enumerate(ENDS)}
+        jobs = {end: Job(api, f"end-{number}") for number, end in enumerate(POD_ENDS)}
         lost, forced, without_store, suspended = others = [Job(api, n) for n in ("lost", "forced", "store", "paused")]
         for job in (*jobs.values(), *others):
             job.run()
@@ -96,7 +96,7 @@ def test_the_job_controller_does_what_the_recipe_says(tmp_path: Path) -> None:
             job.end(job.second, end.code, is_disrupted=end.is_disrupted)
 
         found = {end: wait_until(f"a reaction to {end}", job.reaction) for end, job in jobs.items()}
-        assert found == {end: end.job for end in ENDS}
+        assert found == {end: end.job for end in POD_ENDS}
         assert (lost.reaction(), forced.reaction()) == (None, None), "a pod without a kubelet is not replaced"
         assert without_store.conditions().keys() == {"FailureTarget"}, "and JobSet waits for the condition Failed"
 

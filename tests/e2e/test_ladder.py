@@ -9,8 +9,6 @@ import pytest
 
 from tests.e2e.running import Run, running
 
-pytestmark = pytest.mark.e2e
-
 POLICY = "checkpoint: {interval_steps: 1}\n"
 BROKEN = ["loops:raises", "capture:hangs", "vault:raises", "replay:hangs"]
 BROKEN_WAYS_BACK = [

@@ -14,8 +14,6 @@ from benchmarks.large_start import PROGRAM, builds, own_host, share_read
 from lmres.rendezvous.phases import START_PARTS
 from tests.e2e.cluster import cluster, wait_until
 
-pytestmark = pytest.mark.e2e
-
 COMPILE_S = 400
 SLOW_DATA = """
 import time, torch

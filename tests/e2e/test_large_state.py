@@ -8,11 +8,8 @@ from pathlib import Path
 import pytest
 
 from lmres.cli.main import main
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import printed_steps, wait_until
 from tests.e2e.running import running
-from tests.e2e.test_health import printed
-
-pytestmark = pytest.mark.e2e
 
 ROUND_S = 12
 """Longer than every fixed part of the waits. A capture has two digests."""
@@ -45,6 +42,6 @@ def test_the_lag_is_shown_and_a_drain_loses_no_step(
         assert found["lag_s"] >= found["safe_after_s"] >= ROUND_S and found["lag_steps"] > 1
         assert main(["drain", "a", *options]) == 0
         plan = b.wait_event("plan_committed", to_generation=2)
-        assert plan["recovery_step"] == max(printed(a))
+        assert plan["recovery_step"] == max(printed_steps(a))
         run.wait_generation(2)
         run.assert_bitwise()

@@ -14,9 +14,8 @@ from safetensors.torch import load_file
 
 from lmres.cli.main import main
 from tests.e2e.cluster import wait_until
+from tests.e2e.commands import incidents_in_files
 from tests.e2e.running import Run, clean_end, ends, running
-from tests.e2e.test_reports import incidents_in_files
-from tests.e2e.test_signals import steps
 from tests.messages import mentions
 
 MODES = pytest.mark.parametrize("mode", ["restart", "quorum"])
@@ -52,14 +51,14 @@ def test_a_finished_run_is_in_files_and_later_jobs_know_it(tmp_path: Path, mode:
     torch.testing.assert_close(load_file(out), dict(torch.load(tmp_path / "model.pt")), rtol=0, atol=0)
 
     with job(tmp_path, "same", "--after", "saves", mode=mode) as run:
-        assert codes(run) == [0, 0] and steps(run) == [], run.logs()
+        assert codes(run) == [0, 0] and run.printed() == [], run.logs()
         assert ends(run.folder) == ends(first.folder)
         assert mentions(run.cluster.nodes["a"].log, "has finished")
     with job(tmp_path, "other", "--after", "saves", "--data", "1", mode=mode) as run:
         assert codes(run) == [64, 64] and not ends(run.folder), run.logs()
         assert mentions(run.cluster.nodes["a"].log, f"finished at step {LAST}", "other data", "another --rdzv-id")
     with job(tmp_path, "longer", "--after", "saves", "--epochs", "4", mode=mode) as run:
-        assert codes(run) == [0, 0] and steps(run) == list(range(LAST + 1, 33)), run.logs()
+        assert codes(run) == [0, 0] and sorted(run.printed()) == list(range(LAST + 1, 33)), run.logs()
         assert mode == "quorum" or ends(run.folder) == clean_end(("endings.py", "--epochs", "4"), 2)
     assert newest(tmp_path / "files", capsys).items() >= {"step": 32, "finished": True}.items()
 
@@ -73,16 +72,17 @@ def test_a_failure_after_the_last_step_costs_no_step(tmp_path: Path, mode: str, 
             run.wait_held()
             run.kill_worker(random.Random(0))
         assert codes(run) == [76, 76], run.logs()
-        assert [step for step in steps(run) if step > 12] == list(range(13, LAST + 1)) and steps(run).count(1) == 1
+        assert sorted(step for step in run.printed() if step > 12) == list(range(13, LAST + 1))
+        assert run.printed().count(1) == 1
     assert newest(tmp_path / "files", capsys).items() >= {"step": LAST, "finished": False}.items()
     with job(tmp_path, "mended", mode=mode) as run:
-        assert codes(run) == [0, 0] and steps(run) == [], run.logs()
+        assert codes(run) == [0, 0] and run.printed() == [], run.logs()
         assert mode == "quorum" or ends(run.folder) == clean_end(("endings.py",), 2)
 
 
 def test_an_end_that_works_the_second_time_is_a_recovery(tmp_path: Path) -> None:
     with job(tmp_path, "run", "--after", "raises once") as run:
-        assert codes(run) == [0, 0] and steps(run) == list(range(1, LAST + 1)), run.logs()
+        assert codes(run) == [0, 0] and sorted(run.printed()) == list(range(1, LAST + 1)), run.logs()
         assert ends(run.folder) == clean_end(("endings.py",), 2)
         assert incidents_in_files(run.cluster) == [("recovered", "state", 0)]
 
@@ -98,7 +98,7 @@ def test_a_torn_checkpoint_of_the_program_is_moved_aside(tmp_path: Path, own: st
         run.assert_bitwise()
         (moved,) = run.cluster.all_events("own_checkpoint_torn")
         assert Path(moved["moved_to"]).parent == tmp_path / "lmres-torn" and "step_12" in moved["moved_to"]
-        assert run.generation() == (3 if lost == "node" else 2) and steps(run).count(1) == 1
+        assert run.generation() == (3 if lost == "node" else 2) and run.printed().count(1) == 1
 
 
 def test_no_success_without_rank_0(tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ def test_no_success_without_rank_0(tmp_path: Path) -> None:
         first.kill_node()
         assert second.wait_exit() == 75 and mentions(second.log, "rank 0", "started again"), run.logs()
     with job(tmp_path, "next", "--after", "saves", mode="quorum") as run:
-        assert codes(run) == [0, 0] and steps(run, 1) == [], run.logs()
+        assert codes(run) == [0, 0] and run.printed(1) == [], run.logs()
     assert (tmp_path / "model.pt").exists()
 
 
@@ -127,4 +127,4 @@ def test_a_stop_without_a_directory_sets_the_state_aside(tmp_path: Path, mode: s
             assert not aside and mentions(log, "are lost")
         else:
             assert aside[0]["directory"] in log, log
-            assert newest(Path(aside[0]["directory"]), capsys)["step"] == max(steps(run))
+            assert newest(Path(aside[0]["directory"]), capsys)["step"] == max(run.printed())

@@ -7,18 +7,12 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.cluster import wait_until
+from tests.e2e.commands import lmres, value_of
+from tests.e2e.corruption import REPLAY_POLICY, corruptions
 from tests.e2e.running import running
-from tests.e2e.test_cli import lmres, value_of
-from tests.e2e.test_corruption import found, plan_of
-
-pytestmark = pytest.mark.e2e
 
 PROGRAM = "scout/layouts.py"
 IMPORTED = ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.tensor.parallel")
-POLICY = """
-heartbeat: {interval_s: 0.2, timeout_s: 20.0}
-detection: {hang_timeout_s: 120, corruption: {interval_steps: 2}, straggler: {slowdown: 100}}
-"""
 
 
 @pytest.mark.parametrize(
@@ -35,15 +29,15 @@ def test_a_wrong_kernel_is_named_and_undone(tmp_path: Path, layout: str, nodes: 
     program, nnodes = (PROGRAM, layout, "--backend=eager"), f"{len(nodes)}:{len(nodes) + 1}"
     fault = "--wrong=b", f"--kernel={kernel}", "--at=26"
     with running(
-        tmp_path, *program, *fault, nnodes=nnodes, policy=POLICY, env={"STEP_S": "0.02"}, imported=IMPORTED
+        tmp_path, *program, *fault, nnodes=nnodes, policy=REPLAY_POLICY, env={"STEP_S": "0.02"}, imported=IMPORTED
     ) as run:
         run.cluster.form(*nodes, "s")
         run.reference = program
         run.wait_generation(2)
         run.assert_bitwise()
-        (fault,) = found(run)
+        (fault,) = corruptions(run)
         assert fault["verdict"] == "attributed" and fault["suspects"] == [{"node_id": "b", "rank": 1}], fault
-        plan = plan_of(run, 2)
+        plan = run.plan(2)
         assert plan["quarantined"] == ["b"] and 0 < plan["recovery_step"] <= 26, plan
         checks = {tuple(e["checks"]) for e in run.cluster.all_events("checkpoint_verified")}
         assert checks == ({("state",), ("state", "replay")} if "ddp" in layout else {("replay",)})
@@ -51,7 +45,7 @@ def test_a_wrong_kernel_is_named_and_undone(tmp_path: Path, layout: str, nodes: 
 
 def test_status_says_how_much_of_the_model_is_covered(tmp_path: Path) -> None:
     with running(
-        tmp_path, PROGRAM, "fsdp", nnodes="2:2", policy=POLICY, env={"HOLD_AT": "20"}, imported=IMPORTED
+        tmp_path, PROGRAM, "fsdp", nnodes="2:2", policy=REPLAY_POLICY, env={"HOLD_AT": "20"}, imported=IMPORTED
     ) as run:
         run.cluster.form("a", "b")
         run.wait_held()

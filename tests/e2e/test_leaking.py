@@ -9,8 +9,6 @@ import pytest
 
 from tests.e2e.cluster import cluster
 
-pytestmark = pytest.mark.e2e
-
 PROGRAM = Path(__file__).parent / "programs" / "state" / "leaking.py"
 
 

@@ -4,30 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import shutil
 import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
 
-import psutil
 import pytest
 
 from lmres.cli.main import main
 from lmres.system.container import LEAVE_VARIABLE, STORE_VARIABLE
-from tests.e2e.cluster import Cluster, Node, wait_until
+from tests.e2e.cluster import Cluster, signal_all, wait_until
 from tests.e2e.replicas import training
 from tests.e2e.running import Run, running
 from tests.messages import mentions
 
 LONG = ("epochs.py", "--epochs", "15")
-
-
-def printed(run: Run) -> list[int]:
-    """The steps that rank 0 has said to be done, in the order of the agents' start."""
-    logs = (node.log for node in run.cluster.nodes.values())
-    return [int(m[1]) for log in logs for m in re.finditer(r"^rank 0 step (\d+)$", log, re.MULTILINE)]
 
 
 def to_agents(run: Run) -> None:
@@ -50,14 +42,6 @@ def by_the_operator(run: Run) -> None:
     assert main(["stop", "--rdzv-endpoint", run.cluster.endpoint, "--rdzv-id", run.cluster.run_id]) == 0
 
 
-def signal_all(nodes: list[Node], number: signal.Signals) -> None:
-    """Workers, vaults and the store too, as some schedulers do it."""
-    agents = [psutil.Process(node.process.pid) for node in nodes]
-    for process in [p for agent in agents for p in (agent, *agent.children(recursive=True))]:
-        with contextlib.suppress(psutil.NoSuchProcess):  # it has ended with one that got the signal before
-            process.send_signal(number)
-
-
 def ended(run: Run, how: Callable[[Run], None]) -> int:
     """The run ends in this way in mid-step. Returns its last step."""
     run.cluster.form("a", "b")
@@ -67,7 +51,7 @@ def ended(run: Run, how: Callable[[Run], None]) -> int:
     assert [node.wait_exit(40) for node in nodes] == [1, 1], run.logs()
     assert all(mentions(node.log, "all files", "--rdzv-id") for node in nodes)
     run.cluster.assert_nothing_left()
-    return max(printed(run))
+    return max(run.printed())
 
 
 def test_no_step_is_lost_however_the_job_is_told_to_end(tmp_path: Path) -> None:
@@ -79,12 +63,12 @@ def test_no_step_is_lost_however_the_job_is_told_to_end(tmp_path: Path) -> None:
         crawl = {"CRAWL_AT": str(last + 4)}  # so that steps are left for the next jobs
         with running(tmp_path / how.__name__, *LONG, env=crawl, **settings) as run:
             reached = ended(run, how)
-            assert min(printed(run)) == last + 1, f"{how.__name__}: no step is made again, and none is left out"
+            assert min(run.printed()) == last + 1, f"{how.__name__}: no step is made again, and none is left out"
             last = reached
     with running(tmp_path / "last", *LONG, **settings) as run:
         run.cluster.form("a", "b")
         run.assert_bitwise()
-        assert min(printed(run)) == last + 1
+        assert min(run.printed()) == last + 1
 
 
 def test_workers_that_are_killed_by_the_signal_leave_their_newest_captured_step(tmp_path: Path) -> None:
@@ -94,7 +78,7 @@ def test_workers_that_are_killed_by_the_signal_leave_their_newest_captured_step(
     with running(tmp_path / "two", *LONG, run_id="again", **settings) as run:
         run.cluster.form("a", "b")
         run.assert_bitwise()
-        assert last - 1 <= min(printed(run)) - 1 <= last
+        assert last - 1 <= min(run.printed()) - 1 <= last
 
 
 def test_one_of_three_is_told_to_end_and_comes_back(tmp_path: Path) -> None:
@@ -109,7 +93,7 @@ def test_one_of_three_is_told_to_end_and_comes_back(tmp_path: Path) -> None:
         run.wait_generation(2)
         codes = [node.wait_exit() for node in run.cluster.nodes.values()]
         assert codes == [0, 1, 0, 0], run.logs()
-        steps = printed(run)
+        steps = run.printed()
         assert steps == sorted(set(steps)), "none was made twice"
 
 
@@ -142,11 +126,11 @@ def test_the_stores_host_is_drained_and_then_evicted(tmp_path: Path) -> None:
         run.wait_steps(2)
         signal_all([a], signal.SIGTERM)
         assert codes_in_containers(run.cluster) == [75, 75, 75], run.logs()
-        last = max(printed(run))
+        last = max(run.printed())
     with running(tmp_path / "two", *LONG, env={"STEP_S": "0"}, **settings) as run:
         run.cluster.form("a", "b")
         run.assert_bitwise()
-        assert min(printed(run)) == last + 1
+        assert min(run.printed()) == last + 1
 
 
 @pytest.mark.parametrize("host", ["trains", "is drained"])

@@ -16,8 +16,6 @@ from tests.e2e.cluster import Cluster, Node, cluster, wait_until
 from tests.e2e.running import PROGRAMS, running
 from tests.messages import mentions
 
-pytestmark = pytest.mark.e2e
-
 PROTECTED = "the run is protected"
 MAX_CHARS = 300
 """Of a line, without the test's folder."""

@@ -9,8 +9,6 @@ import pytest
 
 from tests import environments
 
-pytestmark = pytest.mark.e2e
-
 TESTS = (
     "unit/quorum/test_torch_versions.py",
     "contract/quorum/test_lanes.py::test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -20,7 +19,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.e2e.cluster import Node, cluster, free_port, wait_until
+from tests.e2e.cluster import cluster, free_port, wait_until
+from tests.e2e.metrics import target_of
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "grafana"
 
@@ -96,23 +96,6 @@ def queries_of_dashboard(run_id: str) -> list[str]:
     for name, value in values.items():
         found = [query.replace(name, value) for query in found]
     return found
-
-
-def target_of(node: Node) -> str:
-    """Return the address that the agent has logged."""
-    line = wait_until(
-        f"the metrics of {node.name}", lambda: re.search(r"metrics for Prometheus: http://(\S+)/metrics", node.log)
-    )
-    return line.group(1)
-
-
-def shown_role(node: Node) -> str:
-    """Return the role and the slot that the metrics of an agent show."""
-    with urllib.request.urlopen(f"http://{target_of(node)}/metrics", timeout=10) as answer:
-        text = answer.read().decode()
-    role = re.search(r'^lmres_role{.*role="(\w+)".*} 1.0$', text, re.MULTILINE)
-    slot = re.search(r"^lmres_slot{.*} (\d+).0$", text, re.MULTILINE)
-    return " ".join(found.group(1) for found in (role, slot) if found is not None)
 
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is missing: apt-get install prometheus")

@@ -18,8 +18,6 @@ from tests.e2e.hosts import Hosts, hosts
 from tests.e2e.running import Run, running
 from tests.messages import mentions
 
-pytestmark = pytest.mark.e2e
-
 LMRES = [sys.executable, "-m", "lmres.cli.main"]
 DATA = {"GLOO_SOCKET_IFNAME": "data0"}
 OFTEN = "detection: {health: {interval_s: 0.2}}\n"

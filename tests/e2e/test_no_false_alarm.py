@@ -13,8 +13,6 @@ import pytest
 
 from tests.e2e.running import running
 
-pytestmark = pytest.mark.e2e
-
 RUNS = int(os.environ.get("LMRES_CLEAN_RUNS", "5"))
 POLICY = """
 detection:

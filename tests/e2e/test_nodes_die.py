@@ -6,19 +6,11 @@ import os
 import signal
 from pathlib import Path
 
-import psutil
-
 from tests.e2e.cluster import cluster, starts, wait_until
 from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.running import running
 from tests.messages import mentions
-
-
-def gone(pid: int) -> bool:
-    try:
-        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
+from tests.processes import gone
 
 
 def test_a_killed_node_is_replaced_and_comes_back_as_standby(tmp_path: Path) -> None:

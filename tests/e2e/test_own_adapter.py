@@ -6,12 +6,8 @@ import os
 import signal
 from pathlib import Path
 
-import pytest
-
 from tests.e2e.cluster import cluster, free_port, wait_until
 from tests.e2e.forked import start_torchrun
-
-pytestmark = pytest.mark.e2e
 
 PROGRAM = Path(__file__).parents[2] / "examples" / "own_adapter" / "train.py"
 

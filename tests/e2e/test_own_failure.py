@@ -9,10 +9,8 @@ import torch
 
 from lmres.system.torch_names import NEWEST
 from tests.e2e.cluster import cluster
-from tests.e2e.replicas import PROGRAMS, training
-from tests.e2e.running import running
-
-pytestmark = pytest.mark.e2e
+from tests.e2e.replicas import training
+from tests.e2e.running import PROGRAMS, running
 
 OTHER_TORCH = ("tests.e2e.other_torch",)
 FACTS = ("dataloader._BaseDataLoaderIter", torch.__version__, NEWEST)

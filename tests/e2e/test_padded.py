@@ -8,9 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.contract.resume_kit import Nursery, Trial
-from tests.e2e.test_frameworks import TORCHRUN, nursery_with
-
-pytestmark = [pytest.mark.e2e, pytest.mark.frameworks]
+from tests.e2e.frameworks import TORCHRUN, nursery_with
 
 
 @pytest.fixture(scope="module")

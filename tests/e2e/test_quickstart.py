@@ -9,28 +9,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import psutil
-import pytest
-
 from tests.e2e.cluster import wait_until
+from tests.processes import processes_of
+from tests.repository import ROOT
 
-pytestmark = pytest.mark.e2e
-
-ROOT = Path(__file__).resolve().parents[2]
 COMMAND = [sys.executable, str(ROOT / "examples" / "quickstart.py"), "--steps=40", "--timeout-s=90"]
-
-
-def processes_of(folder: Path) -> list[str]:
-    """Return the processes with this folder in their command line or environment, except the demonstration itself."""
-    found = []
-    for process in psutil.process_iter():
-        try:
-            words, values = process.cmdline(), process.environ().values()
-        except (psutil.Error, OSError):
-            continue
-        if any(str(folder) in mark for mark in (*words, *values)) and COMMAND[1] not in words:
-            found.append(f"{process.pid}: {' '.join(words)[:150]}")
-    return found
 
 
 def test_recovers_from_both_failures_and_reports_them(tmp_path: Path) -> None:
@@ -50,7 +33,7 @@ def test_recovers_from_both_failures_and_reports_them(tmp_path: Path) -> None:
     assert re.search(r"process killed: .*SIGKILL", timeline), timeline
     assert re.search(r"node killed: .*node bravo", timeline), timeline
 
-    assert processes_of(folder) == []
+    assert processes_of(folder, but=COMMAND[1]) == []
     assert sorted(path.name for path in folder.iterdir()) == ["alpha", "bravo", "charlie"]
 
 
@@ -60,13 +43,13 @@ def test_ends_its_processes_after_ctrl_c(tmp_path: Path) -> None:
         demo = subprocess.Popen([*COMMAND, f"--folder={folder}"], cwd=ROOT, stdout=output, stderr=output)
     try:
         wait_until("workers that train", lambda: "step" in log_of(folder / "alpha" / "log.txt"))
-        assert processes_of(folder)
+        assert processes_of(folder, but=COMMAND[1])
         demo.send_signal(signal.SIGINT)
         assert demo.wait(60) == 128 + signal.SIGINT
     finally:
         demo.kill()
         demo.wait(10)
-    assert processes_of(folder) == []
+    assert processes_of(folder, but=COMMAND[1]) == []
 
 
 def log_of(path: Path) -> str:

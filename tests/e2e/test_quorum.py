@@ -17,21 +17,13 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from lmres.cli.doctor.run import check_run
 from lmres.cli.main import main
 from lmres.observer.client import RunAddress
+from tests.e2e.clinic import Clinic
 from tests.e2e.cluster import DEBUG, free_port, wait_until, without_numpy
-from tests.e2e.hosts import hosts
+from tests.e2e.hosts import GLOO, hosts
+from tests.e2e.metrics import shown_role
 from tests.e2e.replicas import MORE_STEPS, received_at_entry, training
-from tests.e2e.test_health import Clinic
-from tests.e2e.test_hosts import GLOO
-from tests.e2e.test_metrics import shown_role
 from tests.messages import mentions
-
-pytestmark = pytest.mark.e2e
-
-
-def has_ended(pid: int) -> bool:
-    with contextlib.suppress(psutil.NoSuchProcess):
-        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-    return True
+from tests.processes import gone
 
 
 def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Path) -> None:
@@ -317,7 +309,7 @@ def test_a_replica_that_dies_after_the_others_have_ended_does_not_train_alone(tm
         victim, other, notes = run.pid(slot), run.pid(1 - slot), tmp_path / "notes"
         (notes / f"{slot} saves").touch()
         run.stop()
-        wait_until("the end of the other worker", lambda: has_ended(other))
+        wait_until("the end of the other worker", lambda: gone(other))
         os.kill(victim, signal.SIGKILL)
         (notes / f"{slot} saves").unlink()
         assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]

@@ -5,12 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.e2e.cluster import wait_until
 from tests.e2e.replicas import MORE_STEPS, Run, training
-
-pytestmark = pytest.mark.e2e
 
 FIXED = "checkpoint: {interval_steps: 20}\n"
 PROGRAM = "quorum_wrong.py"
@@ -21,11 +17,6 @@ def findings(run: Run) -> list[dict[str, Any]]:
     found = run.agents.nodes["a"].events("fault_detected")
     assert all(event["failure_class"] == "silent_corruption" for event in found), found
     return found
-
-
-def wait_steps(run: Run, rank: int, steps: int) -> None:
-    before = len(run.notes(rank))
-    wait_until(f"{steps} steps of rank {rank}", lambda: len(run.notes(rank)) >= before + steps)
 
 
 def end_equal(run: Run, ranks: int, shards: int = 1) -> None:
@@ -92,7 +83,7 @@ def test_report_only_names_the_rank_once_and_a_rank_may_evaluate_alone(tmp_path:
         pids = [run.pid(rank) for rank in range(3)]
         (tmp_path / "notes" / "parameter 1").touch()
         wait_until("the finding", lambda: findings(run))
-        wait_steps(run, 1, 2 * MORE_STEPS)
+        run.wait_steps(1, 2 * MORE_STEPS)
         assert [suspect["rank"] for event in findings(run) for suspect in event["suspects"]] == [1]
         assert [run.pid(rank) for rank in range(3)] == pids
         assert not any("replay" in str(event["parts"]) for event in run.agents.all_events("protection_armed"))
@@ -104,7 +95,7 @@ def test_diloco_replicas_are_compared_only_after_an_average(tmp_path: Path) -> N
     with training(tmp_path, *"abc", nnodes="3:4", program=PROGRAM, policy=policy) as run:
         victim = run.pid(2)
         wait_until("a comparison", lambda: run.agents.all_events("protection_armed", parts=["corruption"]))
-        wait_steps(run, 2, 2 * MORE_STEPS)
+        run.wait_steps(2, 2 * MORE_STEPS)
         assert not findings(run)
         (tmp_path / "notes" / "layer 2").touch()
         run.wait_back(2, victim)

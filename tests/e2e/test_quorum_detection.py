@@ -12,8 +12,6 @@ import pytest
 from tests.e2e.cluster import wait_until
 from tests.e2e.replicas import MORE_STEPS, Run, training
 
-pytestmark = pytest.mark.e2e
-
 PROGRAM = "quorum_troubled.py"
 
 
@@ -31,11 +29,6 @@ def pids(run: Run, rank: int) -> set[int]:
     return {note["pid"] for note in run.notes(rank)}
 
 
-def wait_steps(run: Run, count: int) -> None:
-    made = len(run.notes(0))
-    wait_until(f"{count} more steps", lambda: len(run.notes(0)) > made + count)
-
-
 def test_a_slow_replica_is_named_and_the_others_go_on_without_it(tmp_path: Path) -> None:
     policy = "detection: {straggler: {action: replace}}\n"
     with training(tmp_path, "a", "b", "c", nnodes="3:4", program=PROGRAM, policy=policy) as run:
@@ -43,7 +36,7 @@ def test_a_slow_replica_is_named_and_the_others_go_on_without_it(tmp_path: Path)
         node = run.holder(slow)
         plant(tmp_path, "slow", slow)
         wait_until("the quarantine of the slow node", lambda: node.events("agent_parked"))
-        wait_steps(run, MORE_STEPS)
+        run.wait_steps(0, MORE_STEPS + 1)
         run.agents.start("s")
         run.wait_back(2, slow)
         run.end()
@@ -63,7 +56,7 @@ def test_a_replica_that_waits_for_its_data_is_reported_and_not_one_that_comes_ba
             "a straggler", lambda: run.holder(first).events("fault_detected", failure_class="straggler")
         )
         assert "data" in event["detail"] and event["replica"] == 1
-        wait_steps(run, MORE_STEPS)
+        run.wait_steps(0, MORE_STEPS + 1)
         run.end()
         assert faults(run, first)[1:] == [("straggler", "attributed", [(run.holder(slow).name, 1)])]
         assert pids(run, 1) == {slow}

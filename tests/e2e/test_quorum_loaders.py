@@ -11,8 +11,6 @@ import pytest
 from tests.e2e.cluster import wait_until
 from tests.e2e.replicas import training
 
-pytestmark = pytest.mark.e2e
-
 AGE = 400
 NEAR = 120
 

@@ -7,12 +7,8 @@ import shutil
 import signal
 from pathlib import Path
 
-import pytest
-
 from tests.e2e.cluster import wait_until
 from tests.e2e.replicas import training
-
-pytestmark = pytest.mark.e2e
 
 PROGRAM, DYNAMIC = "quorum_managed.py", "quorum: {world: dynamic}\n"
 

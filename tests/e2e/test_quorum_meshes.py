@@ -9,11 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.cluster import DEBUG, wait_until
+from tests.e2e.frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
 from tests.e2e.replicas import Run, received_at_entry, training
-from tests.e2e.test_frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
 from tests.messages import mentions
-
-pytestmark = pytest.mark.e2e
 
 
 def assert_comes_back(run: Run, pids: list[int]) -> None:
@@ -70,7 +68,6 @@ def test_a_replica_with_a_pipeline_comes_back(tmp_path: Path, average: str) -> N
         assert_comes_back(run, pids)
 
 
-@pytest.mark.frameworks
 @pytest.mark.parametrize("tensor", [1, 2], ids=["shards", "tensor"])
 def test_torchtitan_goes_on_without_a_replica(tmp_path: Path, tensor: int) -> None:
     """With shards, the new replica begins at TorchTitan's own checkpoint. Otherwise its state is pre-copied."""

@@ -12,16 +12,13 @@ import torch
 from tests.e2e.cluster import wait_until
 from tests.e2e.replicas import Run, training
 
-pytestmark = pytest.mark.e2e
-
 
 def evaluate(run: Run, folder: Path, result: int) -> None:
     """Let rank 0 get this result, and wait until it has made another step."""
     (folder / "coming").write_text(str(result))
     (folder / "coming").rename(folder / "result")
     wait_until("the evaluation", lambda: not (folder / "result").exists())
-    steps = len(run.notes(0))
-    wait_until("the next step", lambda: run.notes(0)[steps:])
+    run.wait_steps(0, 1)
 
 
 @pytest.mark.parametrize("is_durable", [False, True])

@@ -14,10 +14,8 @@ import pytest
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from tests.e2e.cluster import wait_until
+from tests.e2e.frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
 from tests.e2e.replicas import Run, training
-from tests.e2e.test_frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
-
-pytestmark = pytest.mark.e2e
 
 ROWS, BATCH = 360, 3
 AGE = 130

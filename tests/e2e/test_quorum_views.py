@@ -12,8 +12,6 @@ from lmres.cli.main import main
 from tests.e2e.cluster import wait_until
 from tests.e2e.replicas import training
 
-pytestmark = pytest.mark.e2e
-
 
 def test_the_views_follow_faults_of_each_replica(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with training(tmp_path, "a", "b", "s") as run:

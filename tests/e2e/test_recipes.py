@@ -15,16 +15,15 @@ import psutil
 import pytest
 import yaml
 
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import WITHOUT_TORCH, wait_until
+from tests.e2e.frameworks import BEFORE_IMPORTS, COLD, PYTHON
 from tests.e2e.hosts import Hosts, hosts, ip
 from tests.e2e.pods import Pods
 from tests.e2e.running import PROGRAMS, clean_end
 from tests.e2e.slurm import Slurm, slurm
-from tests.e2e.test_frameworks import BEFORE_IMPORTS, COLD, PYTHON
-from tests.e2e.test_hosts import WITHOUT_TORCH
+from tests.repository import EXAMPLES
 
 pytestmark = pytest.mark.timeout(600)
-EXAMPLES = Path(__file__).parents[2] / "examples"
 START_S = 180
 """These agents are not forked, and import torch at the same time."""
 FORKED = "workers: {preload: true}\n"

@@ -5,17 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.commands import lmres
 from tests.e2e.running import running
-from tests.e2e.test_cli import lmres
-
-pytestmark = pytest.mark.e2e
 
 SELDOM = "checkpoint: {interval_steps: 1000}\n"
-
-
-def steps_of_rank_0(run):
-    lines = [line.split() for node in run.cluster.nodes.values() for line in node.log_lines()]
-    return [int(words[3]) for words in lines if words[:3] == ["rank", "0", "step"]]
 
 
 def test_the_policy_rehearses_once_at_its_step(tmp_path: Path) -> None:
@@ -25,7 +18,7 @@ def test_the_policy_rehearses_once_at_its_step(tmp_path: Path) -> None:
         run.assert_bitwise()
         assert [(e["recovery_step"], e["charged"]) for e in a.events("plan_committed")] == [(0, []), (7, [])]
         assert [(e["exact"], e["steps_lost"]) for e in a.events("recovery_completed")] == [(True, 0)]
-        assert sorted(set(steps_of_rank_0(run))) == list(range(1, 21))
+        assert sorted(set(run.printed())) == list(range(1, 21))
         assert run.cluster.all_events("fault_detected") == []
 
 

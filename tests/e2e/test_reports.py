@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import signal
@@ -12,11 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.cluster import cluster, wait_until
+from tests.e2e.commands import incidents_in_files, lmres, value_of
 from tests.e2e.replicas import training
 from tests.e2e.running import running
-from tests.e2e.test_cli import lmres, value_of
-
-pytestmark = pytest.mark.e2e
 
 
 def alarms(node):
@@ -25,12 +22,6 @@ def alarms(node):
 
 def not_covered(made):
     return " ".join(value_of(made, "status")["not_covered"])
-
-
-def incidents_in_files(made):
-    folders = [str(node.state_dir) for node in made.nodes.values()]
-    found = json.loads(lmres(made, "incidents", "--json", "--events", *folders))["incidents"]
-    return [(i["result"], i["level"], i["steps_lost"]) for i in found]
 
 
 def killed_at_the_hold(run):

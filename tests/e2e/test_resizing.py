@@ -16,11 +16,9 @@ from lmres.gemini.protocol.inventory import whole_in_files
 from tests.contract.resize_kit import Job, draws, lines
 from tests.contract.resume_kit import COMMON, Nursery
 from tests.e2e.cluster import wait_until
+from tests.e2e.frameworks import IMPORTED, TORCHRUN, nursery_with
 from tests.e2e.running import Run, ends, running
-from tests.e2e.test_frameworks import IMPORTED, TORCHRUN, nursery_with
 from tests.stored import kit, make
-
-pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture

@@ -7,12 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.resize_kit import Job
+from tests.contract.resize_kit import IN_SECOND_EPOCH, Job, check_place, steps_with_rows
 from tests.contract.resume_kit import COMMON, Nursery
-from tests.contract.test_resizing_place import IN_SECOND_EPOCH, check_place, steps
-from tests.e2e.test_frameworks import IMPORTED, TORCHRUN, nursery_with
-
-pytestmark = pytest.mark.e2e
+from tests.e2e.frameworks import IMPORTED, TORCHRUN, nursery_with
 
 
 @pytest.mark.parametrize(
@@ -45,8 +42,8 @@ def test_with_a_fixed_total_the_count_goes_on(
 def test_a_trainer_completes_its_epochs_on_more_ranks(tmp_path: Path, trainer: str) -> None:
     with nursery_with(IMPORTED[f"with_{trainer}.py"]) as nursery:
         job = Job(nursery, tmp_path, COMMON / "scheduled_trainers.py", **TORCHRUN)
-        planned = steps(job.trained(2, trainer, str(tmp_path), keep=45))
-        after = steps(job.trained(3, trainer, str(tmp_path), step=45))
+        planned = steps_with_rows(job.trained(2, trainer, str(tmp_path), keep=45))
+        after = steps_with_rows(job.trained(3, trainer, str(tmp_path), step=45))
     assert after[0].rate == pytest.approx(planned[45].rate) and len(after) == 30
     assert after[1].rate == pytest.approx(after[0].rate, rel=0.1) and after[-1].rate > 0
     used = Counter(row for each in (*planned[:45], *after) for row in each.rows)

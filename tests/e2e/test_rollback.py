@@ -9,10 +9,8 @@ import pytest
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import whole_in_files
 from tests.e2e.cluster import wait_until
+from tests.e2e.commands import lmres
 from tests.e2e.running import running
-from tests.e2e.test_cli import lmres
-
-pytestmark = pytest.mark.e2e
 
 PROGRAM = ("spikes.py", "30")
 SPIKE_AT = 14
@@ -69,8 +67,7 @@ def test_the_next_job_continues_from_the_rolled_back_history(tmp_path: Path, end
         lmres(run.cluster, "rollback", str(good))
         if end == "stopped":
             lmres(run.cluster, "stop", "--wait")
-        for node in run.active():
-            node.kill_node()
+        run.kill_job()
     assert any(key.step > SPIKE_AT + 2 for key in in_files(files))
     with running(tmp_path / "second", *PROGRAM, **settings) as run:
         a, _ = run.cluster.form("a", "b")

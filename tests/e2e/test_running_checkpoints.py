@@ -3,15 +3,12 @@
 import json
 from pathlib import Path
 
-import pytest
 import torch
 from safetensors.torch import load_file
 
 from tests.e2e.cluster import wait_until
+from tests.e2e.commands import lmres
 from tests.e2e.running import running
-from tests.e2e.test_cli import lmres
-
-pytestmark = pytest.mark.e2e
 
 
 def test_an_export_is_the_state_of_its_step_and_captures_go_on_afterwards(tmp_path: Path) -> None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import signal
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.cluster import wait_until
+from tests.e2e.frameworks import PYTHON
 from tests.e2e.running import Run
 from tests.e2e.troubled import assert_restored_once, kill_rank, node_of, troubled, wait_held
 
@@ -37,9 +37,8 @@ def test_the_whole_checkpoint_is_written_before_a_recovery(tmp_path: Path, how: 
         assert sorted(file.name for file in (tmp_path / "last").iterdir()) == ["model", "optimizer"]
 
 
-@pytest.mark.frameworks
 def test_save_pretrained_may_work_between_its_files(tmp_path: Path) -> None:
-    python = str(Path(sys.prefix, "frameworks", "bin", "python"))
+    python = str(PYTHON)
     with troubled(tmp_path, "save:transformers", python=python, policy="workers: {warm: false}") as run:
         begin_slow_save(run, tmp_path)
         kill_rank(run, 1)

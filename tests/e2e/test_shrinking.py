@@ -7,12 +7,8 @@ import re
 import signal
 from pathlib import Path
 
-import pytest
-
 from tests.e2e.cluster import Node, wait_until
 from tests.e2e.running import Run, ends, running
-
-pytestmark = pytest.mark.e2e
 
 SHRINK = "recovery: {on_no_standby: shrink}\n"
 

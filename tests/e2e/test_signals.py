@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import itertools
 import os
-import re
 import signal
 from pathlib import Path
 
 import pytest
 
 from lmres.system.linux import END_SIGNALS, USER_SIGNALS
+from tests.e2e.cluster import signal_all
 from tests.e2e.running import Run, clean_end, ends, running
-from tests.e2e.test_leaving import signal_all
 
 PROGRAM = ("endings.py", "--workers", "1")
 STEPS = 24
@@ -32,11 +31,6 @@ def no_signal_is_ignored():
     yield
     for number in ignored:
         signal.signal(number, signal.SIG_IGN)
-
-
-def steps(run: Run, rank: int = 0) -> list[int]:
-    logs = "".join(node.log for node in run.cluster.nodes.values())
-    return sorted(map(int, re.findall(rf"^rank {rank} step (\d+)$", logs, re.MULTILINE)))
 
 
 def job(folder: Path, name: str, mode: str, handler: str, **more):
@@ -63,7 +57,7 @@ def check(tmp_path: Path, mode: str, number: signal.Signals, target: str, handle
     with job(tmp_path, "first", mode, handler, env={"STEP_S": "0.25"}) as run:
         send(run, number, target)
         codes = sorted(node.wait_exit() for node in run.cluster.nodes.values())
-        made, logs = steps(run), run.logs()
+        made, logs = sorted(run.printed()), run.logs()
         assert not run.cluster.all_events("protection_off"), logs
         if handler != "none" and target != "agent":
             assert any(f"handles {number.name}" in node.log for node in run.cluster.nodes.values()), logs
@@ -71,7 +65,7 @@ def check(tmp_path: Path, mode: str, number: signal.Signals, target: str, handle
         assert codes == [1, 1] and not ends(run.folder), logs
         with job(tmp_path, "next", mode, handler) as run:
             codes = [node.wait_exit() for node in run.cluster.form("a", "b")]
-            made, logs = made + steps(run), run.logs()
+            made, logs = made + sorted(run.printed()), run.logs()
         assert codes == [0, 0], logs
     else:
         assert codes == [0, 0] + [int(is_told_to_end(number, target))] * (target == "agent"), logs
@@ -103,7 +97,7 @@ def test_a_signal_that_is_only_for_the_program_changes_nothing(tmp_path: Path) -
         run.reference = PROGRAM
         run.assert_bitwise()
         assert all("handles SIGUSR2" in node.log for node in run.cluster.active(1).values())
-        assert run.generation() == 1 and steps(run) == list(range(1, STEPS + 1))
+        assert run.generation() == 1 and sorted(run.printed()) == list(range(1, STEPS + 1))
 
 
 @pytest.mark.parametrize("way", ["property", "number", "tensor", "limit", "unheeded"])
@@ -144,4 +138,4 @@ def test_a_replica_that_stops_for_the_signal_of_another_has_not_finished(tmp_pat
         run.wait_step(1)
         os.kill(run.cluster.active(1)[1].worker_pids(1)[0], signal.SIGTERM)
         assert [node.wait_exit() for node in nodes] == [0, 0] and "handles SIGTERM" in run.logs()
-        assert set(steps(run)) == set(range(1, STEPS + 1)), run.logs()
+        assert set(run.printed()) == set(range(1, STEPS + 1)), run.logs()

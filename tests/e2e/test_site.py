@@ -9,9 +9,9 @@ import threading
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from tests.e2e.browser import browser
 from tests.e2e.cluster import wait_until
-from tests.e2e.test_watching import browser
-from tests.unit.test_docs import ROOT
+from tests.repository import ROOT
 
 LOADED = "return performance.getEntriesByType('resource').map(each => each.name)"
 FOUND = "return [...document.querySelectorAll('a.md-search-result__link')].map(each => each.href)"

@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.running import running
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 PATIENT = "heartbeat: {interval_s: 2, timeout_s: 60}\ndetection: {hang_timeout_s: 600}\n"
 """So many processes share a few cores."""

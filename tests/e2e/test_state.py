@@ -12,14 +12,11 @@ from typing import Any
 import psutil
 import pytest
 
-from lmres.adapters.enabled.files import complete
-from lmres.gemini.files.layout import scan
 from tests.e2e.cluster import Node, cluster, wait_until, without_numpy
 from tests.e2e.endless import tell_to_stop, until_told
-from tests.e2e.running import Run, ends, running
+from tests.e2e.files import killed_run, wait_for_files
+from tests.e2e.running import ends, running
 from tests.messages import mentions
-
-pytestmark = pytest.mark.e2e
 
 SEEDS = int(os.environ.get("LMRES_STATE_SEEDS", "2"))
 LONG = ("epochs.py", "--epochs", "15")
@@ -121,19 +118,13 @@ def test_a_state_that_the_program_prints_is_printed_once(tmp_path: Path) -> None
 # -- what is lost -----------------------------------------------------------------------------------------------------
 
 
-def wait_for_files(run: Run, directory: Path) -> None:
-    """Wait until one step is in files. The vaults write them in the background."""
-    wait_until("the files of all ranks", lambda: complete(scan(directory, run.cluster.run_id).images, run.ranks))
-
-
 def test_both_nodes_lost_the_files_are_used(tmp_path: Path) -> None:
     policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}, interval_steps: 4, keep: 2}}}}\n"
     with running(tmp_path, *LONG, nnodes="2:4", policy=policy, env={"HOLD_AT": "40"}) as run:
         run.cluster.form("a", "b", "s", "t")
         run.wait_step(9)
         wait_for_files(run, tmp_path / "files")
-        for node in run.active():
-            node.kill_node()
+        run.kill_job()
         run.assert_bitwise()
         plan = run.cluster.all_events("plan_committed", to_generation=2)[-1]
         # A busy machine makes more steps before the second kill.
@@ -154,26 +145,12 @@ def test_one_active_node_has_its_copy_on_the_standby_that_came_after_it(tmp_path
         assert plan["recovery_step"] > 0 and plan["active"] == {"0": "b"}
 
 
-def killed_run(tmp_path: Path, program: str, *, interval_steps: int, steps: int, run_id: str) -> str:
-    """A run of two nodes that dies whole after some steps. Its files stay: the policy that names them."""
-    where = tmp_path / "files"
-    policy = f"checkpoint: {{durable: {{directory: {where}, interval_steps: {interval_steps}, keep: 2}}}}\n"
-    with running(tmp_path, program, nnodes="2:2", policy=policy, run_id=run_id, env={"HOLD_AT": str(steps)}) as run:
-        run.cluster.form("a", "b")
-        run.wait_held()
-        wait_for_files(run, where)
-        for node in run.active():
-            node.kill_node()
-    (tmp_path / "second").mkdir()
-    return policy
-
-
 def test_a_new_run_with_the_same_id_goes_on_from_the_files(tmp_path: Path) -> None:
     policy = killed_run(tmp_path, "epochs.py", interval_steps=5, steps=12, run_id="again")
     with running(tmp_path / "second", "epochs.py", nnodes="2:2", policy=policy, run_id="again") as run:
         run.cluster.form("a", "b")
         run.assert_bitwise()
-        assert run.cluster.all_events("plan_committed", to_generation=1)[0]["recovery_step"] in (5, 10)
+        assert run.plan(1)["recovery_step"] in (5, 10)
 
 
 def test_both_nodes_lost_without_files_is_an_honest_end(tmp_path: Path) -> None:
@@ -181,8 +158,7 @@ def test_both_nodes_lost_without_files_is_an_honest_end(tmp_path: Path) -> None:
     with running(tmp_path, *LONG, nnodes="2:4", policy=policy, env={"HOLD_AT": "40"}) as run:
         run.cluster.form("a", "b", "s", "t")
         run.wait_step(6)
-        for node in run.active():
-            node.kill_node()
+        run.kill_job()
         codes = [run.cluster.nodes[name].wait_exit() for name in ("s", "t")]
         assert codes == [1, 1], run.logs()
         reason = run.cluster.all_events("plan_committed", action="stop")[0]["reason"]

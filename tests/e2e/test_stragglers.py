@@ -15,8 +15,6 @@ from tests.e2e.hosts import hosts
 from tests.e2e.running import Run, running
 from tests.messages import mentions
 
-pytestmark = pytest.mark.e2e
-
 ENV = {"STEP_S": "0"}
 
 
@@ -33,11 +31,6 @@ def verdicts(run: Run) -> list[dict[str, Any]]:
     return sorted(found.values(), key=lambda e: e["time"])
 
 
-def node_of(run: Run, rank: int) -> str:
-    (name,) = {e["node_id"] for e in run.cluster.all_events("generation_started", generation=1) if rank in e["ranks"]}
-    return name
-
-
 @pytest.mark.parametrize(("kind", "words"), [("--compute", "computing"), ("--load", "waiting for its data")])
 def test_a_slow_rank_is_reported_with_its_cause_and_training_continues(tmp_path: Path, kind: str, words: str) -> None:
     with slow(tmp_path, kind, "1") as run:
@@ -45,7 +38,7 @@ def test_a_slow_rank_is_reported_with_its_cause_and_training_continues(tmp_path:
         run.assert_bitwise()
         (found,) = verdicts(run)
         assert (found["failure_class"], found["verdict"]) == ("straggler", "attributed")
-        assert found["suspects"] == [{"node_id": node_of(run, 1), "rank": 1}]
+        assert found["suspects"] == [{"node_id": run.first_node_of(1).name, "rank": 1}]
         assert words in found["detail"] and "3 windows" in found["detail"], found["detail"]
         assert run.generation() == 1
         began = min(e["time"] for e in run.cluster.all_events("training_resumed"))
@@ -89,7 +82,7 @@ def test_ranks_of_a_pipeline_are_compared_within_their_stage(tmp_path: Path, ran
     arguments = () if rank is None else ("--slow", str(rank))
     with running(tmp_path, "scout/pipeline.py", *arguments, nnodes="2:2", nproc=2, env=ENV) as run:
         assert [node.wait_exit() for node in run.cluster.form("a", "b")] == [0, 0], run.logs()
-        expected = [] if rank is None else [[{"node_id": node_of(run, rank), "rank": rank}]]
+        expected = [] if rank is None else [[{"node_id": run.first_node_of(rank).name, "rank": rank}]]
         assert [found["suspects"] for found in verdicts(run)] == expected
 
 

@@ -13,10 +13,8 @@ import pytest
 from lmres.gemini.memory import host_room
 from tests.device import kit
 from tests.e2e.cluster import wait_until
+from tests.e2e.commands import lmres
 from tests.e2e.running import running
-from tests.e2e.test_cli import lmres
-
-pytestmark = pytest.mark.e2e
 
 STATE = 12 << 20
 ALLOWANCE = 2 << 20

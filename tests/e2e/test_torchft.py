@@ -5,17 +5,13 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
-
-import pytest
 
 from tests.e2e.cluster import free_port, wait_until
-from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Notes
+from tests.e2e.frameworks import PYTHON
+from tests.e2e.replicas import MORE_STEPS, Notes
+from tests.e2e.running import PROGRAMS
+from tests.repository import ROOT
 
-pytestmark = pytest.mark.e2e
-
-PYTHON = Path(sys.prefix, "frameworks", "bin", "python")
-ROOT = Path(__file__).parents[2]
 COMPAT = ROOT / "compat" / "torchft"
 
 
@@ -81,7 +77,6 @@ def test_the_first_replica_may_be_lost_too(tmp_path):
         outlive_each_other(tmp_path, variables, 0, program)
 
 
-@pytest.mark.frameworks
 def test_torchtitan_with_its_option_for_torchft(tmp_path):
     with lighthouse() as variables:
         outlive_each_other(tmp_path, variables, 0, PROGRAMS / "state" / "torchtitan_torchft.py", PYTHON)

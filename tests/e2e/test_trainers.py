@@ -7,10 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.frameworks import BEFORE_IMPORTS, COLD, PYTHON
 from tests.e2e.running import running
-from tests.e2e.test_frameworks import BEFORE_IMPORTS, COLD, PYTHON
-
-pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.parametrize("program", ["with_transformers.py", "with_lightning.py"])

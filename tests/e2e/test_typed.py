@@ -14,8 +14,6 @@ from tests.contract.bucket import bucket
 from tests.e2e.cluster import cluster, wait_until
 from tests.e2e.running import running
 
-pytestmark = pytest.mark.e2e
-
 
 def test_a_killed_job_continues_from_a_bucket_that_a_variable_names(tmp_path: Path) -> None:
     policy = "checkpoint: {enabled: yes, durable: {directory: $BUCKET/ck, interval_steps: '5'}}\n"
@@ -26,14 +24,13 @@ def test_a_killed_job_continues_from_a_bucket_that_a_variable_names(tmp_path: Pa
             run.cluster.form("a", "b")
             run.wait_held()
             wait_until("a step in the bucket", lambda: whole_in_files(scan(place / "ck", "again").images))
-            for node in run.active():
-                node.kill_node()
+            run.kill_job()
         step = max(whole_in_files(scan(place / "ck", "again").images)).step
         (tmp_path / "second").mkdir()
         with running(tmp_path / "second", "epochs.py", env=env, **job) as run:
             run.cluster.form("a", "b")
             run.assert_bitwise()
-            assert run.cluster.all_events("plan_committed", to_generation=1)[0]["recovery_step"] == step
+            assert run.plan(1)["recovery_step"] == step
 
 
 def test_agents_and_commands_meet_at_a_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

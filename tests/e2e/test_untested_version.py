@@ -12,8 +12,6 @@ import pytest
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import running
 
-pytestmark = pytest.mark.e2e
-
 GONE = "torchtitan.components.optim.optimizer"
 
 

@@ -9,10 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.contract.workers_kit import gone
 from tests.e2e import cluster as e2e
-
-pytestmark = pytest.mark.e2e
+from tests.processes import gone
 
 PROGRAM = """
 import sys

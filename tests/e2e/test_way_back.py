@@ -10,8 +10,6 @@ from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import whole_in_files
 from tests.e2e.running import running
 
-pytestmark = pytest.mark.e2e
-
 
 def with_files(folder, **more):
     policy = f"checkpoint: {{durable: {{directory: {folder / 'files'}, interval_steps: 50}}}}\n"

@@ -9,9 +9,7 @@ import pytest
 
 from tests.contract.resume_kit import Trial
 from tests.device import kit
-from tests.e2e.test_frameworks import nursery_with
-
-pytestmark = pytest.mark.e2e
+from tests.e2e.frameworks import nursery_with
 
 PYTHON = Path(sys.prefix, "torchao", "bin", "python")
 

@@ -15,8 +15,6 @@ from tests.e2e.cluster import cluster, wait_until
 from tests.e2e.replicas import training
 from tests.e2e.running import running
 
-pytestmark = pytest.mark.e2e
-
 SCRIPT = """#!/bin/bash
 export PYTHONPATH=/src
 {before}

@@ -8,7 +8,8 @@ import signal
 import statistics
 
 from tests.e2e.cluster import DEBUG, Cluster, wait_until
-from tests.e2e.replicas import MORE_STEPS, PROGRAMS, Run, received_at_entry
+from tests.e2e.replicas import MORE_STEPS, Run, received_at_entry
+from tests.e2e.running import PROGRAMS
 from tests.gpu.part import Options, options, row
 
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import re
-import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -16,33 +15,11 @@ from lmres.policy.schema import parse_policy
 from lmres.policy.strict_yaml import read_section
 from lmres.rendezvous.options import parse_options, split_conf
 from tests import reference
+from tests.pages import PAGES, blocks, commands, page_name
+from tests.repository import ROOT
 
 MOST_WORDS = 25_000
 MOST_README_LINES = 150
-ROOT = Path(__file__).parents[2]
-PAGES = sorted(
-    path
-    for folder in ("docs", "lmres", "examples", "tests")
-    for path in (ROOT / folder).rglob("*.md")
-    if not path.is_relative_to(ROOT / "tests" / "golden")
-)
-PAGES[:0] = sorted(ROOT.glob("*.md"))
-
-
-def name(page: Path) -> str:
-    return str(page.relative_to(ROOT))
-
-
-def blocks(page: Path) -> Iterator[tuple[str, str]]:
-    """Yield the language and the text of each code block."""
-    yield from re.findall(r"^```(\w*)\n(.*?)^```", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-
-
-def commands(page: Path, program: str) -> Iterator[list[str]]:
-    """Yield the arguments of each complete call of the program in code blocks."""
-    for line in (line for _, block in blocks(page) for line in block.replace("\\\n", " ").splitlines()):
-        if line.startswith(f"{program} ") and "..." not in line:
-            yield shlex.split(line, comments=True)[1:]
 
 
 def anchors(page: Path) -> set[str]:
@@ -51,7 +28,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", title.lower()).strip().replace(" ", "-") for title in titles}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
+@pytest.mark.parametrize("page", PAGES, ids=page_name)
 def test_links_lead_somewhere(page: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text(encoding="utf-8")):
         if not target.startswith(("http:", "https:")):
@@ -61,7 +38,7 @@ def test_links_lead_somewhere(page: Path) -> None:
             assert not anchor or anchor in anchors(found), target
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
+@pytest.mark.parametrize("page", PAGES, ids=page_name)
 def test_commands_are_accepted(page: Path) -> None:
     for words in commands(page, "lmres"):
         build_parser().parse_args(words)
@@ -81,14 +58,14 @@ def test_commands_are_accepted(page: Path) -> None:
             )
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
+@pytest.mark.parametrize("page", PAGES, ids=page_name)
 def test_policies_are_valid(page: Path) -> None:
     for language, text in blocks(page):
         if language == "yaml" and "schema_version" in text:
             if "faults:" in text:
-                read_section(text, Campaign, source=name(page), version="schema_version")
+                read_section(text, Campaign, source=page_name(page), version="schema_version")
             else:
-                parse_policy(text, source=name(page))
+                parse_policy(text, source=page_name(page))
 
 
 def count_words(pages: Iterable[Path]) -> int:

@@ -6,22 +6,17 @@ import json
 import shutil
 import subprocess
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import jsonschema
 import pytest
-import yaml
 
 from lmres.policy.load import load_policy
 from lmres.system.container import leave_code
+from tests.kubernetes_kit import POD_ENDS, PodEnd, manifests
+from tests.repository import EXAMPLES
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
 SCHEMAS = json.loads(Path(__file__).with_name("kubernetes_schemas.json").read_text())
-
-
-def manifests(name: str) -> dict[str, Any]:
-    """Return the objects in a file, by kind."""
-    return {found["kind"]: found for found in yaml.safe_load_all((EXAMPLES / "kubernetes" / name).read_text())}
 
 
 def pod_and_job(jobset: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -54,33 +49,6 @@ def test_the_state_is_saved_before_the_pod_is_killed() -> None:
     assert policy.checkpoint.durable.directory in mounts
 
 
-class PodEnd(NamedTuple):
-    """``is_disrupted``: the pod was evicted, or its host was lost. ``job``: the reason for which the Job then ends, or
-    ``replaced``. ``jobset``: what JobSet does then."""
-
-    code: int
-    is_disrupted: bool
-    job: str
-    jobset: str = ""
-
-
-ENDS = (
-    PodEnd(0, False, "SuccessPolicy"),
-    PodEnd(1, False, "PodFailurePolicy", "FailJobSet"),  # lmres stop
-    PodEnd(64, False, "PodFailurePolicy", "FailJobSet"),
-    PodEnd(76, False, "PodFailurePolicy", "FailJobSet"),
-    PodEnd(75, False, "MaxFailedIndexesExceeded", "RestartJobSet"),
-    PodEnd(75, True, "MaxFailedIndexesExceeded", "RestartJobSet"),  # the store's pod is evicted
-    PodEnd(69, False, "replaced"),
-    PodEnd(137, False, "replaced"),  # out of memory
-    PodEnd(137, True, "replaced"),
-    PodEnd(143, False, "replaced"),  # kubectl delete pod
-    PodEnd(143, True, "replaced"),
-    PodEnd(1, True, "replaced"),
-)
-"""``tests/e2e/test_job_controller.py`` checks the same table with the real Job controller."""
-
-
 def jobset_of(name: str) -> dict[str, Any]:
     found = manifests(name)
     return dict((found["JobSet"] if "JobSet" in found else found["TrainingRuntime"]["spec"]["template"])["spec"])
@@ -102,7 +70,7 @@ def job_reaction(job: dict[str, Any], end: PodEnd) -> str:
     return "replaced"
 
 
-@pytest.mark.parametrize("end", ENDS, ids=lambda end: f"{end.code}{'-disrupted' * end.is_disrupted}")
+@pytest.mark.parametrize("end", POD_ENDS, ids=lambda end: f"{end.code}{'-disrupted' * end.is_disrupted}")
 @pytest.mark.parametrize("name", ["jobset.yaml", "trainer.yaml"])
 def test_what_follows_the_end_of_a_pod(name: str, end: PodEnd) -> None:
     jobset = jobset_of(name)

@@ -11,7 +11,8 @@ import pytest
 
 from lmres.adapters.interpose.table import TABLE
 from lmres.policy.schema import Policy
-from tests.unit.test_docs import PAGES, ROOT, name
+from tests.pages import PAGES, page_name
+from tests.repository import ROOT
 
 GUIDE = ROOT / "lmres" / "README.md"
 MOST_FUNCTIONS = 8
@@ -110,7 +111,7 @@ def is_name(text: str) -> bool:
     return any(resolves(".".join([start, *rest])) for start in starts)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=name)
+@pytest.mark.parametrize("page", PAGES, ids=page_name)
 def test_files_and_names_in_backticks_exist(page: Path) -> None:
     files = {text for text in quoted(page) if FILE.fullmatch(text)}
     names = {text for text in quoted(page) - files if DOTTED.fullmatch(text)} - PATCHED

@@ -14,10 +14,11 @@ from lmres.errors import AGENT_EXITS, ExitCode
 from lmres.rendezvous.event_table import EVENTS
 from lmres.rendezvous.options import KEYS, STORE_KEYS, VARIABLES, WORKER_VARIABLES
 from tests import reference
-from tests.unit.test_docs import ROOT, name
+from tests.pages import page_name
+from tests.repository import ROOT
 
 
-@pytest.mark.parametrize("page", reference.PAGES, ids=name)
+@pytest.mark.parametrize("page", reference.PAGES, ids=page_name)
 def test_a_page_is_current(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     assert text == reference.renewed(text), "renew it: bash tests/fix.sh, or python -m tests.reference"

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.unit.test_docs import ROOT
+from tests.repository import ROOT
 
 
 def test_each_broken_link_fails_the_build(tmp_path: Path) -> None:

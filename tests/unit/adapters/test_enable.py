@@ -9,9 +9,8 @@ import sys
 import threading
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -23,58 +22,15 @@ from lmres.adapters.enabled.rounds import LoopRounds
 from lmres.adapters.session import Session
 from lmres.errors import ConfigError
 from lmres.gemini.files import write
-from lmres.gemini.files.layout import run_folder, scan
+from lmres.gemini.files.layout import run_folder
 from tests.contract.durable_kit import make
 from tests.messages import mentions
-
-
-@pytest.fixture(autouse=True)
-def fixture_new_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Let each test begin like a new process."""
-    monkeypatch.setattr(Session, "enabled", None)
-    monkeypatch.setattr(torch.amp.GradScaler, "step", torch.amp.GradScaler.step)
-    monkeypatch.delenv("WORLD_SIZE", raising=False)
-    files.say.cache_clear()
-    yield
-    if Session.enabled is not None:
-        Session.enabled.detach()
-
-
-class Program:
-    """A small program. ``train`` runs its loop from the step where the session begins."""
-
-    def __init__(self, place: Path) -> None:
-        torch.manual_seed(1)
-        self.model = torch.nn.Linear(4, 2)
-        self.optimizer = torch.optim.Adam(self.model.parameters())
-        self.schedule = torch.optim.lr_scheduler.StepLR(self.optimizer, 2)
-        self.session = lmres.enable(self.model, self.optimizer, place)
-        self.session.add_state("schedule", self.schedule)
-
-    def train(self, last: int) -> None:
-        for _ in range(self.session.step, last):
-            loss = self.model(torch.randn(3, 4)).square().sum()
-            self.optimizer.zero_grad()
-            loss.backward()
-            self.session.checkpoint()
-            self.optimizer.step()
-            self.schedule.step()
-
-    def state(self) -> list[Any]:
-        return [self.model.weight.tolist(), self.schedule.state_dict(), torch.get_rng_state().tolist()]
-
-
-def again(place: Path) -> Program:
-    """Start the program again, once its last state is written."""
-    assert Session.enabled is not None
-    Session.enabled._files.wait()  # type: ignore[attr-defined]
-    Session.enabled.detach()
-    return Program(place)
-
-
-def saved(place: Path) -> list[int]:
-    return [copy.step for copy in scan(place, RUN).images]
-
+from tests.unit.adapters.enable_kit import (
+    Program,
+    again,
+    fixture_new_process,  # noqa: F401
+    saved,
+)
 
 # -- arguments
 

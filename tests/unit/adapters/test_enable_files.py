@@ -13,7 +13,12 @@ from lmres.adapters.enabled import files
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.files import layout
 from tests.contract.files_kit import clone, rewrite, tree
-from tests.unit.adapters.test_enable import Program, again, fixture_new_process, saved  # noqa: F401
+from tests.unit.adapters.enable_kit import (
+    Program,
+    again,
+    fixture_new_process,  # noqa: F401
+    saved,
+)
 
 
 @pytest.fixture

@@ -1,0 +1,102 @@
+"""Start the same worker cold and from a fork server."""
+
+from __future__ import annotations
+
+import os
+import sys
+import textwrap
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lmres.adapters.bootstrap import bootstrap_env
+from lmres.rendezvous.workers.fork_server_link import ForkedChild
+from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers.warm_start import ForkServer
+from tests.contract.workers_kit import BOUND_S, Watched, until
+from tests.processes import gone
+
+SOME = ("json", "decimal", "multiprocessing", "logging", "concurrent.futures")
+
+
+@dataclass(frozen=True)
+class Ran:
+    status: int
+    out: str
+    err: str
+    reports: list[str]
+
+
+class Pair:
+    """Workers that are started with a fork server, and the callbacks of the server."""
+
+    def __init__(self, folder: Path, modules: tuple[str, ...] = SOME, **options: Any) -> None:
+        self.folder = folder
+        self.token = os.urandom(8).hex()
+        self.spawned: list[int] = []
+        self.gone: list[int] = []
+        self.server = ForkServer(
+            token_length=len(self.token), on_spawn=self.spawned.append, on_gone=self.gone.append,
+            **{"min_available_bytes": 0, **options},
+        )  # fmt: skip
+        self.server.learn(modules)
+        self.server.start()
+        self.watched = Watched(token=self.token, prepare_env=bootstrap_env, forks=self.server)
+        self.program = folder / "program"
+        self.program.mkdir()
+
+    def write(self, name: str, text: str) -> str:
+        file = self.program / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(textwrap.dedent(text))
+        return str(file)
+
+    def launch(self, *args: str, env: dict[str, str] | None = None) -> WorkerProcess:
+        full = {"PYTHONPATH": "", "OMP_NUM_THREADS": "1", "RANK": "0", "PYTHONHASHSEED": "7", **(env or {})}
+        with (self.folder / "out").open("w") as out, (self.folder / "err").open("w") as err:
+            return self.watched.launch(sys.executable, "-u", *args, env=full, stdout=out, stderr=err)
+
+    def finish(self, worker: WorkerProcess) -> Ran:
+        if "exception" in self.reports(worker):
+            worker.release()
+        status = worker.wait(BOUND_S)
+        until(lambda: "exit" in self.watched.order, "the exit is seen")
+        order, self.watched.order[:] = self.watched.order[:-1], []
+        order = [kind for kind in order if kind != "settled"]  # the monitor adds that one, not the worker
+        return Ran(status, (self.folder / "out").read_text(), (self.folder / "err").read_text(), order)
+
+    def reports(self, worker: WorkerProcess) -> list[str]:
+        until(lambda: "holding" in self.watched.order or worker.exit_status() is not None, "the worker's end")
+        return self.watched.order
+
+    def warm_up(self) -> None:
+        self.server.refill()
+        try:
+            until(lambda: self.server.ready and not self.server._wanted, "the fork server is ready")
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {self.server._logged} {(self.folder / 'err').read_text()}") from None
+
+    def both(self, *args: str, env: dict[str, str] | None = None) -> tuple[Ran, Ran]:
+        """Run the same launch cold and then warm."""
+        cold = self.finish(self.launch(*args, env=env))
+        self.warm_up()
+        worker = self.launch(*args, env=env)
+        assert forked(worker), f"it started cold: {self.server._logged}"
+        return cold, self.finish(worker)
+
+    def is_warm(self, *args: str, env: dict[str, str] | None = None) -> bool:
+        """Run the launch again, and return whether its worker was forked."""
+        worker = self.launch(*args, env=env)
+        self.finish(worker)
+        return forked(worker)
+
+    def close(self) -> None:
+        self.watched.close()
+        self.server.close()
+        assert self.server.pid is None
+        assert all(gone(pid) for pid in self.spawned)
+
+
+def forked(worker: WorkerProcess) -> bool:
+    """Return whether the worker came from the fork server."""
+    return isinstance(worker._child, ForkedChild)

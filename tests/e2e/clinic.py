@@ -1,0 +1,27 @@
+"""A health command whose answer the test decides."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from lmres.drill.nodes import replace_text
+
+HEALTH_COMMAND = "test ! -e {folder}/$LMRES_NODE_ID || {{ cat {folder}/$LMRES_NODE_ID; exit 1; }}"
+
+
+class Clinic:
+    """Makes hosts unhealthy and healthy again, for the health command to see."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        folder.mkdir()
+
+    def policy(self, command: str = HEALTH_COMMAND, more: str = "") -> str:
+        command = command.format(folder=self.folder)
+        return f"detection: {{health: {{interval_s: 0.2, command: '{command}'}}}}\n{more}"
+
+    def falls_sick(self, name: str, reason: str = "fan 3 stands still") -> None:
+        replace_text(self.folder / name, f"{reason}\n")  # the command must not find an empty file
+
+    def gets_well(self, name: str) -> None:
+        (self.folder / name).unlink()
