@@ -1,4 +1,4 @@
-"""The open files of another process."""
+"""The open files of a process."""
 
 from __future__ import annotations
 
@@ -13,3 +13,8 @@ def open_files(pid: int) -> dict[Path, str]:
         with contextlib.suppress(OSError):  # closed since it was listed
             found[entry] = str(entry.readlink())
     return found
+
+
+def descriptors() -> int:
+    """Return the number of open descriptors of this process."""
+    return len(list(Path("/proc/self/fd").iterdir()))

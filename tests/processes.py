@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+import signal
+from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
@@ -27,3 +31,13 @@ def processes_of(folder: Path, *, but: str | None = None) -> list[str]:
         if any(str(folder) in mark for mark in (*words, *values)) and but not in words:
             found.append(f"{process.pid}: {' '.join(words)[:150]}")
     return found
+
+
+@contextlib.contextmanager
+def stopped(pid: int) -> Iterator[None]:
+    """Let the process stand still in this block."""
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)

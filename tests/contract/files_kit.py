@@ -51,3 +51,10 @@ def unanswered(*files: Path) -> Iterator[None]:
     finally:
         for fd in fds:
             os.close(fd)
+
+
+def flip_bit(path: Path, at: int) -> None:
+    """Change one bit of the byte at this place."""
+    data = bytearray(path.read_bytes())
+    data[at] ^= 1
+    path.write_bytes(data)

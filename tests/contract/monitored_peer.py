@@ -6,7 +6,9 @@ import threading
 
 from lmres.rendezvous.agent.peer_monitor import PeerMonitor
 from lmres.rendezvous.protocol.records import Member
-from tests.contract.test_peer_monitor import RUN, member
+from tests.samples import member_of
+
+RUN = "contract"
 
 
 def main() -> None:
@@ -18,6 +20,10 @@ def main() -> None:
     mine.follow(me, members)
     print(mine.port, flush=True)
     threading.Event().wait(60)
+
+
+def member(name: str, port: int, *, incarnation: str = "", address: str = "127.0.0.1") -> Member:
+    return member_of(name, incarnation=incarnation or f"{name}.1", address=address, pulse_port=port)
 
 
 if __name__ == "__main__":

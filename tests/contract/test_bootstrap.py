@@ -17,7 +17,8 @@ import pytest
 
 from lmres.adapters.bootstrap import ONPATH, bootstrap_env
 from lmres.rendezvous.workers.process import WorkerProcess
-from tests.contract.workers_kit import BOUND_S, Watched, read_when_there, until
+from tests.contract.workers_kit import Watched, read_when_there
+from tests.waiting import BOUND_S, until
 
 CRASH = "class Broken(Exception): pass\nraise Broken('the first cause')\n"
 

@@ -20,16 +20,13 @@ from lmres.gemini.files.write import mark_set_aside
 from lmres.gemini.protocol.inventory import Key
 from tests.contract.bucket import bucket
 from tests.contract.durable_kit import RUN, check_whole, make
+from tests.contract.files_kit import tree
 
 
 @pytest.fixture
 def place(tmp_path: Path) -> Iterator[Path]:
     with bucket(tmp_path / "bucket") as mounted:
         yield mounted
-
-
-def contents(folder: Path) -> dict[Path, bytes]:
-    return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 def steps(folder: Path) -> list[int]:
@@ -49,7 +46,7 @@ def test_a_bucket_gets_the_same_files_as_a_disk(tmp_path: Path, monkeypatch: pyt
             pruned = prune(folder, RUN, {(30, 1)})
             assert (pruned.removed, pruned.problems) == ((Key(20, 1),), ())
         assert steps(place) == [30, 10]
-        assert contents(place) == contents(tmp_path / "disk")
+        assert tree(place) == tree(tmp_path / "disk")
 
 
 def write_and_die(folder: Path, calls: int) -> None:
@@ -80,7 +77,7 @@ def test_what_a_killed_writer_leaves_is_no_snapshot_and_no_damage(place: Path, c
     assert steps(place / "written again") == [10]
     check_whole(place / "written again")
     assert prune(place / "removed", RUN, {(20, 1)}).removed == (Key(10, 1),)
-    assert contents(place / "removed") == {}
+    assert tree(place / "removed") == {}
 
 
 def test_a_manifest_that_is_cut_later_is_damage(place: Path) -> None:
@@ -95,14 +92,14 @@ def test_writing_again_keeps_good_files_and_replaces_bad_ones(place: Path) -> No
     made = make()
     with pytest.raises(DurableError):
         made.write(place, log=bytes(len(made.log)))
-    assert contents(place) == {}
+    assert tree(place) == {}
     log = made.write(place) / "rank-000000.log"
-    before = contents(place)
+    before = tree(place)
     made.write(place, shared=b"")  # it is not read
     log.unlink()
     log.write_bytes(bytes(len(made.log)))
     made.write(place)
-    assert contents(place) == before
+    assert tree(place) == before
 
 
 def test_the_probe_of_a_disk(tmp_path: Path) -> None:

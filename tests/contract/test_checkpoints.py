@@ -15,6 +15,7 @@ from lmres.cli.main import main
 from lmres.gemini.files import layout
 from tests.contract import export_kit as kit
 from tests.contract.export_kit import lmres
+from tests.contract.files_kit import flip_bit
 from tests.stored import kit as stored
 
 
@@ -25,12 +26,6 @@ def state():
 
 def contents(folder: Path) -> dict[Path, object]:
     return {path: path.is_file() and (path.read_bytes(), path.stat().st_mtime_ns) for path in folder.rglob("*")}
-
-
-def flip(path: Path, at: int) -> None:
-    data = bytearray(path.read_bytes())
-    data[at] ^= 1
-    path.write_bytes(data)
 
 
 def exported(tmp_path: Path, *arguments: object) -> tuple[str, int]:
@@ -115,11 +110,11 @@ def test_a_name_for_torch_load_is_refused(tmp_path, state):
 
 
 HARMS = {
-    "a bit of a weight": ("rank-000000.safetensors", lambda path: flip(path, -1)),
-    "a bit of the header": ("rank-000000.safetensors", lambda path: flip(path, 20)),
-    "a bit of an own part": ("rank-000001.own", lambda path: flip(path, -1)),
-    "a bit of a log": ("rank-000001.log", lambda path: flip(path, 0)),
-    "a bit of a manifest": ("rank-000001.json", lambda path: flip(path, 100)),
+    "a bit of a weight": ("rank-000000.safetensors", lambda path: flip_bit(path, -1)),
+    "a bit of the header": ("rank-000000.safetensors", lambda path: flip_bit(path, 20)),
+    "a bit of an own part": ("rank-000001.own", lambda path: flip_bit(path, -1)),
+    "a bit of a log": ("rank-000001.log", lambda path: flip_bit(path, 0)),
+    "a bit of a manifest": ("rank-000001.json", lambda path: flip_bit(path, 100)),
     "the manifest of another rank": ("rank-000001.json", lambda p: shutil.copy(p.with_name("rank-000000.json"), p)),
     "a short file": ("rank-000000.safetensors", lambda path: path.write_bytes(path.read_bytes()[:-1])),
     "a missing file": ("rank-000001.own", Path.unlink),
@@ -144,7 +139,7 @@ def test_verify_names_each_damaged_file(tmp_path, state, harm, capsys):
 @pytest.mark.parametrize("form", ["safetensors", "dcp"])
 @pytest.mark.parametrize("at", [3, 20, 200, -1], ids=["length", "header", "names", "last byte"])
 def test_a_damaged_step_is_not_exported(tmp_path, state, form, at):
-    flip(kit.save(tmp_path / "ck", state) / "rank-000000.safetensors", at)
+    flip_bit(kit.save(tmp_path / "ck", state) / "rank-000000.safetensors", at)
     before = contents(tmp_path)
     lmres("export", tmp_path / "ck", "--to", tmp_path / "new" / "out", "--format", form, code=75)
     assert contents(tmp_path) == before

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import json
 import multiprocessing
 import os
 import random
@@ -19,7 +18,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import xxhash
 
 from lmres.errors import DurableError, VaultError
 from lmres.gemini.files import write as durable_write
@@ -27,6 +25,7 @@ from lmres.gemini.files.layout import prune, read_part, run_folder, scan
 from lmres.gemini.protocol.inventory import Key
 from tests.contract.disk_kit import small_disk
 from tests.contract.durable_kit import RUN, Made, check_whole, make
+from tests.contract.files_kit import flip_bit, rewrite
 
 KILLS = 50
 
@@ -363,19 +362,13 @@ def test_a_directory_that_is_a_file(tmp_path: Path) -> None:
 # -- what lies there is not believed blindly
 
 
-def corrupt(path: Path, at: int) -> None:
-    data = bytearray(path.read_bytes())
-    data[at] ^= 1
-    path.write_bytes(data)
-
-
 @pytest.mark.parametrize("name", ["shared", "own", "log"])
 def test_a_flipped_byte_is_found_by_the_digest(tmp_path: Path, name: str) -> None:
     made = make()
     done = made.write(tmp_path)
     assert done is not None
     kind = "log" if name == "log" else "safetensors"
-    corrupt(done / f"rank-000000.{kind}", len(made.own) + 5 if name == "shared" else 5)
+    flip_bit(done / f"rank-000000.{kind}", len(made.own) + 5 if name == "shared" else 5)
     (found,) = scan(tmp_path, RUN).images
     for each in ("shared", "own", "log"):
         into = memoryview(bytearray(found.part(each).length))
@@ -401,14 +394,6 @@ def test_any_changed_byte_of_a_manifest_is_noticed(tmp_path: Path) -> None:
     assert found.images == () and "is not valid" in found.problems[0]
 
 
-def _said(path: Path, **changed: object) -> None:
-    """Change a manifest on purpose, with a correct check sum."""
-    said = {**json.loads(path.read_bytes()), **changed}
-    said.pop("check")
-    said["check"] = xxhash.xxh3_64_hexdigest(json.dumps(said, sort_keys=True).encode())
-    path.write_text(json.dumps(said))
-
-
 @pytest.mark.parametrize(
     ("changed", "why"),
     [
@@ -431,7 +416,7 @@ def test_invalid_manifests_are_skipped_and_reported(tmp_path: Path, changed: dic
     make(rank=1).write(tmp_path)
     done = make().write(tmp_path)
     assert done is not None
-    _said(done / "rank-000000.json", **changed)
+    rewrite(done / "rank-000000.json", **changed)
     found = scan(tmp_path, RUN)
     assert [image.rank for image in found.images] == [1]
     (problem,) = found.problems

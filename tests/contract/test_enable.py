@@ -19,8 +19,8 @@ from lmres.drill.cluster import free_port
 from lmres.gemini.files.layout import run_folder, scan
 from tests.contract.bucket import bucket
 from tests.contract.resume_kit import COMMON, Nursery, Trial
-from tests.contract.vault_kit import until
 from tests.messages import mentions
+from tests.waiting import until
 
 PAGE = Path(__file__).parents[2] / "docs" / "state.md"
 RANKS = 2

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.contract import export_kit as kit
+from tests.repository import ROOT
 
 LAYOUTS = ("ddp", "fsdp2", "three", "hsdp", "tensor parallel", "fsdp2 and tensor parallel")
 
@@ -20,7 +21,7 @@ LAYOUTS = ("ddp", "fsdp2", "three", "hsdp", "tensor parallel", "fsdp2 and tensor
 def run_group(folder: Path) -> None:
     env = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     command = [sys.executable, "-m", "tests.contract.export_group", str(folder)]
-    with subprocess.Popen(command, env=env, cwd=Path(__file__).parents[2], start_new_session=True) as group:
+    with subprocess.Popen(command, env=env, cwd=ROOT, start_new_session=True) as group:
         try:
             assert group.wait(200) == 0
         finally:

@@ -6,7 +6,6 @@ import errno
 import json
 import os
 import shutil
-from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
@@ -23,18 +22,13 @@ from lmres.gemini.protocol.restore import RestoreChoice, choose
 from lmres.policy.schema import parse_policy
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, setting_aside
+from tests.contract.controller_kit import FIRST, SECOND, Agent
 from tests.contract.durable_kit import TOPOLOGY, make, part
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
-from tests.contract.test_vault_controller import FIRST, SECOND, Agent
-from tests.contract.vault_kit import BOUND_S, RUN, Group, Node, capture, check_whole, restore, until
+from tests.contract.vault_kit import RUN, Node, capture, group_of, node_of, restore, restored_whole
+from tests.waiting import BOUND_S, until
 
 SIZE = 1 << 20
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
 
 
 def write(files: Path, step: int, origin: int = 1, *, history: int = 0, ranks: tuple[int, ...] = (0, 1)) -> Path:
@@ -78,17 +72,8 @@ def listed(agent: Agent) -> Holdings:
     return until(lambda: (held := agent.safe.holdings) and not held.unlisted and held, "the files are listed")
 
 
-def node_of(stack: ExitStack, folder: Path, files: Path, **options: Any) -> Node:
-    node = Node(folder, **{"durable_directory": str(files), "durable_every": 1, "durable_keep": 2, **options})
-    stack.callback(node.close)
-    return node
-
-
-def worker_of(stack: ExitStack, node: Node, generation: int, rank: int = 0) -> WorkerVault:
-    worker = node.connect(rank, generation)
-    stack.callback(worker.close)
-    worker.reserve(shared_bytes=SIZE, own_bytes=4096)
-    return worker
+def writing_node(stack: ExitStack, folder: Path, files: Path, **options: Any) -> Node:
+    return node_of(stack, folder, **{"durable_directory": str(files), "durable_every": 1, "durable_keep": 2, **options})
 
 
 def train(node: Node, worker: WorkerVault, *steps: int) -> None:
@@ -115,11 +100,11 @@ def test_a_slow_directory_is_reported_as_unlisted_and_then_with_its_files(stack:
 
 def test_memory_is_reported_and_captures_go_on_while_the_directory_is_silent(stack: ExitStack, tmp_path: Path) -> None:
     folder = write(tmp_path / "files", 10)
-    node = node_of(stack, tmp_path, tmp_path / "files", durable_every=None)
+    node = writing_node(stack, tmp_path, tmp_path / "files", durable_every=None)
     with unanswered(folder / "rank-000000.json"):
         for generation in (2, 3, 4):
             node.assign(generation, 0)
-            capture(worker_of(stack, node, generation), 1)
+            capture(node.reserving(0, generation, SIZE), 1)
             until(lambda: node.safe_step() == 1, "step 1 is safe")
             assert [copy.key for copy in node.vault.freeze(generation)] == [(1, generation)]
             assert node.vault.unlisted
@@ -163,7 +148,7 @@ def test_a_vault_of_a_large_run_opens_only_the_files_that_it_needs(stack: ExitSt
         image = replace(each.image, shared=made[0].image.shared, has=has, topology=topology)
         replace(each, image=image, shared=made[0].shared).write(files, run_id=RUN)
     folder = layout.step_folder(layout.run_folder(files, RUN), Key(10, 1))
-    node = node_of(stack, tmp_path, files)
+    node = writing_node(stack, tmp_path, files)
     with unanswered(*(folder / layout.manifest_name(rank) for rank in range(8, 23))):
         assert node.vault.freeze(0, lists_all=False) == ()
         restore(node, 2, (), (10, 1), (23,))
@@ -244,11 +229,11 @@ def test_manifests_of_the_versions_1_and_2_are_read(stack: ExitStack, tmp_path: 
         (folder / f"rank-00000{rank}.json").write_text(json.dumps(fields))
         (folder / f"rank-00000{rank}.{name}").write_text(data)
         (folder / f"rank-00000{rank}.log").write_text("log")
-    node = node_of(stack, tmp_path, tmp_path / "files")
+    node = writing_node(stack, tmp_path, tmp_path / "files")
     copies = node.vault.freeze(0)
     assert [(copy.key, copy.for_all) for copy in copies] == [((7, 1), True)]
     restore(node, 2, copies, (7, 1), (1,))
-    found = worker_of(stack, node, 2, rank=1).await_restore(BOUND_S)
+    found = node.reserving(1, 2, SIZE).await_restore(BOUND_S)
     assert found is not None
     assert (bytes(found.shared), bytes(found.own)) == (b"shared", b"own")
 
@@ -261,10 +246,10 @@ def test_files_of_other_histories_are_not_touched_and_displace_none(stack: ExitS
     for step, origin, history in ((1, 1, 0), (2, 2, 2), (500, 2, 2), (600, 2, 2)):
         write(files, step, origin, history=history)
     before = tree(files)
-    node = node_of(stack, tmp_path, files)
+    node = writing_node(stack, tmp_path, files)
     node.vault.freeze(0)
     node.assign(3, 0)
-    train(node, worker_of(stack, node, 3), 1, 2, 3, 4)
+    train(node, node.reserving(0, 3, SIZE), 1, 2, 3, 4)
     until(lambda: {key for key in keys(files) if key[1] == 3} == {(3, 3), (4, 3)}, "its own old steps are removed")
     node.vault.freeze(3)
     node.vault.save(4, 3, (0,))
@@ -275,14 +260,14 @@ def test_files_of_other_histories_are_not_touched_and_displace_none(stack: ExitS
 def test_a_history_is_pruned_across_jobs(stack: ExitStack, tmp_path: Path) -> None:
     files = tmp_path / "files"
     for job in range(1, 5):
-        node = node_of(stack, tmp_path / str(job), files)
+        node = writing_node(stack, tmp_path / str(job), files)
         copies = node.vault.freeze(0)
         if job == 1:
             node.assign(job, 0)
         else:
             restore(node, job, copies, (job - 1, job - 1), (0,))
             until(lambda node=node: node.told("restored"), "it is restored")
-        train(node, worker_of(stack, node, job), job)
+        train(node, node.reserving(0, job, SIZE), job)
         until(lambda: len(keys(files)) <= 2, "old steps are removed")
         node.close()
     assert keys(files) == {(3, 3), (4, 4)}
@@ -290,12 +275,12 @@ def test_a_history_is_pruned_across_jobs(stack: ExitStack, tmp_path: Path) -> No
 
 def test_steps_that_were_rolled_back_displace_none(stack: ExitStack, tmp_path: Path) -> None:
     files = tmp_path / "files"
-    node = node_of(stack, tmp_path, files, durable_keep=3)
+    node = writing_node(stack, tmp_path, files, durable_keep=3)
     node.assign(1, 0)
-    train(node, worker_of(stack, node, 1), 1, 20, 21)
+    train(node, node.reserving(0, 1, SIZE), 1, 20, 21)
     restore(node, 2, node.vault.freeze(1), (1, 1), (0,))
     until(lambda: node.told("restored"), "it is restored")
-    worker = worker_of(stack, node, 2)
+    worker = node.reserving(0, 2, SIZE)
     train(node, worker, 2, 3, 4)
     until(lambda: keys(files) == {(2, 2), (3, 2), (4, 2), (20, 1), (21, 1)}, "only step 1 is removed")
     train(node, worker, 22)
@@ -329,7 +314,7 @@ def test_a_new_job_continues_from_the_saved_step_and_from_a_banned_one_last(stac
         return chosen(Holdings(node_id="n0", incarnation="i", generation=0, address="a", port=1, copies=copies))
 
     def end_with(step: int) -> None:
-        node = node_of(stack, tmp_path / str(step), files)
+        node = writing_node(stack, tmp_path / str(step), files)
         node.vault.freeze(0)
         node.vault.save(step, 1, (0,))
         assert until(lambda: node.told("saved"), "it is saved")[0]["problem"] == ""
@@ -349,13 +334,13 @@ def test_a_new_job_continues_from_the_saved_step_and_from_a_banned_one_last(stac
 
 def test_steps_that_are_set_aside_displace_none(stack: ExitStack, tmp_path: Path) -> None:
     files = tmp_path / "files"
-    node = node_of(stack, tmp_path, files, durable_keep=3)
+    node = writing_node(stack, tmp_path, files, durable_keep=3)
     node.assign(1, 0)
-    train(node, worker_of(stack, node, 1), 1, 2, 3)
+    train(node, node.reserving(0, 1, SIZE), 1, 2, 3)
     mark_set_aside(files, RUN, Key(3, 1))
     restore(node, 2, node.vault.freeze(1), (3, 1), (0,))
     until(lambda: node.told("restored"), "it is restored")
-    train(node, worker_of(stack, node, 2), 4, 5)
+    train(node, node.reserving(0, 2, SIZE), 4, 5)
     until(lambda: keys(files) == {(2, 1), (3, 1), (4, 2), (5, 2)}, "only step 1 is removed")
 
 
@@ -396,12 +381,10 @@ def test_a_state_that_is_given_up_is_written_and_a_new_job_continues_from_it(
     assert (event["event"], event["step"], event["problem"]) == ("checkpoint_set_aside", 7, "")
     assert Path(event["folder"]).parents[1] == Path(event["directory"]) == directory
     assert layout.prune(directory, RUN, {(9, 1)}).removed == ()
-    node = node_of(stack, tmp_path / "next", directory)
+    node = writing_node(stack, tmp_path / "next", directory)
     restore(node, 5, node.vault.freeze(0), (7, 1), (0,))
-    worker = worker_of(stack, node, 5)
-    found = worker.await_restore(BOUND_S)
-    assert found is not None
-    check_whole(found, 0, worker.log)
+    worker = node.reserving(0, 5, SIZE)
+    restored_whole(worker)
 
 
 def events_in(folder: Path) -> list[dict[str, Any]]:
@@ -419,11 +402,9 @@ def order(files: Path, *ranks: int, within_s: float = BOUND_S) -> SetAside:
 
 
 def test_copies_of_a_lost_host_are_set_aside_while_the_next_generation_begins(stack: ExitStack, tmp_path: Path) -> None:
-    group = Group(tmp_path, 2)
-    stack.callback(group.close)
+    group = group_of(stack, tmp_path, 2)
     group.assign(1, world_size=2)
     for worker in group.workers(1, 16 * SIZE):
-        stack.callback(worker.close)
         capture(worker, 1, size=16 * SIZE)
     group.until_safe(1)
     node = group.nodes[0]
@@ -431,7 +412,7 @@ def test_copies_of_a_lost_host_are_set_aside_while_the_next_generation_begins(st
     node.vault.freeze(1)
     node.vault.set_aside(order(tmp_path / "files", 0, 1))
     node.assign(2, 0)
-    worker = worker_of(stack, node, 2)
+    worker = node.reserving(0, 2, SIZE)
     for step in (2, 3, 4):
         capture(worker, step)
     assert until(lambda: node.told("set_aside"), "it is set aside")[0]["problem"] == ""
@@ -445,13 +426,13 @@ def test_copies_of_a_lost_host_are_set_aside_while_the_next_generation_begins(st
 def test_a_failure_to_set_aside_is_reported_and_captures_go_on(
     stack: ExitStack, tmp_path: Path, ranks: tuple[int, ...], within_s: float, why: str
 ) -> None:
-    node = node_of(stack, tmp_path, tmp_path / "files", durable_every=None)
+    node = writing_node(stack, tmp_path, tmp_path / "files", durable_every=None)
     node.assign(1, 0)
-    capture(worker_of(stack, node, 1), 1)
+    capture(node.reserving(0, 1, SIZE), 1)
     node.vault.freeze(1)
     node.vault.set_aside(order(tmp_path / "files", *ranks, within_s=within_s))
     node.assign(2, 0)
-    capture(worker_of(stack, node, 2), 1)
+    capture(node.reserving(0, 2, SIZE), 1)
     (told,) = node.told("set_aside")
     assert why in told["problem"]
 
@@ -461,8 +442,7 @@ def test_a_failure_to_set_aside_is_reported_and_captures_go_on(
 
 def test_the_last_finite_state_is_written_and_stays(stack: ExitStack, tmp_path: Path) -> None:
     files = tmp_path / "files"
-    group = Group(tmp_path, 2, durable_directory=str(files), durable_every=100)
-    stack.callback(group.close)
+    group = group_of(stack, tmp_path, 2, durable_directory=str(files), durable_every=100)
     group.assign(1, world_size=2)
     workers = [stack.enter_context(closing(worker)) for worker in group.workers(1)]
     for worker in workers:

@@ -18,12 +18,12 @@ from lmres.rendezvous.agent import worker_group
 from lmres.rendezvous.workers import device_memory
 from lmres.rendezvous.workers.device_memory import DeviceMemory, held_bytes
 from lmres.scout.health.probes.gpus import GpuMemory, Gpus
-from tests.contract.test_health import Nvml
-from tests.contract.test_worker_group import SLEEPER, Harness, harness  # noqa: F401
+from tests.contract.agent_kit import SLEEPER, Harness
+from tests.contract.nvml_kit import Nvml
 from tests.contract.warm_kit import Pair
-from tests.contract.workers_kit import BOUND_S, until
 from tests.messages import mentions
-from tests.unit.scout.test_device_errors import MESSAGES, STACK, WATCHDOG
+from tests.unit.scout.device_messages import MESSAGES, STACK, WATCHDOG
+from tests.waiting import BOUND_S, until
 
 GIB = 1 << 30
 ROOT = str(Path(__file__).parents[2])
@@ -135,7 +135,7 @@ ctypes.CDLL("libstdc++.so.6")._ZSt21__throw_runtime_errorPKc(sys.argv[2].encode(
     ids=["assert", "ecc", "timeout", "other"],
 )
 def test_an_uncaught_cpp_exception_is_judged_by_its_message(
-    harness: Harness,  # noqa: F811
+    harness: Harness,
     tmp_path: Path,
     source: str,
     message: str,

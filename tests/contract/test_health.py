@@ -18,18 +18,10 @@ from lmres.scout.health.probes.readers import CannotRead, KernelLog
 from lmres.scout.health.probes.run import CheckedHost, look_once
 from lmres.scout.health.probes.site_command import SiteCommand
 from lmres.scout.health.verdict import Gpu, Reading, gpu_base, gpu_reading
+from tests.contract.nvml_kit import Nvml, NvmlError
+from tests.waiting import eventually
 
 BOUND_S = 20.0
-
-
-def until(condition: Callable[[], Any]) -> Any:
-    end = time.monotonic() + BOUND_S
-    while time.monotonic() < end:
-        found = condition()
-        if found:
-            return found
-        time.sleep(0.01)
-    raise AssertionError("it did not come")
 
 
 # -- readers ----------------------------------------------------------------------------------------------------------
@@ -91,7 +83,7 @@ def test_the_kernels_log(tmp_path: Path) -> None:
         Path("/dev/kmsg").write_text(f"<7>{mark}\n")
     except OSError:
         pytest.skip("it may be read only")
-    assert mark in until(log.lines)
+    assert mark in eventually(log.lines)
     log.close()
     with pytest.raises(CannotRead):
         KernelLog(tmp_path / "missing")
@@ -109,60 +101,7 @@ def test_both_clocks_run_equally() -> None:
 # -- devices ----------------------------------------------------------------------------------------------------------
 
 
-class NvmlError(Exception):
-    def __init__(self, value: int) -> None:
-        super().__init__(f"error {value}")
-        self.value = value
-
-
-class Nvml(SimpleNamespace):
-    """Behaves like NVML. ``lost``: devices that no longer answer."""
-
-    NVML_ERROR_GPU_IS_LOST, NVML_ERROR_RESET_REQUIRED = 15, 16
-    NVML_MEMORY_ERROR_TYPE_UNCORRECTED, NVML_VOLATILE_ECC = 1, 0
-    NVML_TEMPERATURE_GPU, NVML_TEMPERATURE_THRESHOLD_SLOWDOWN = 0, 1
-    NVMLError = NvmlError
-
-    def __init__(self, count: int) -> None:
-        super().__init__(count=count, lost=set(), links={0: 1, 1: 0})
-
-    def nvmlInit(self) -> None:
-        if self.count < 0:
-            raise NvmlError(9)
-
-    def nvmlShutdown(self) -> None: ...
-
-    def nvmlDeviceGetCount(self) -> int:
-        return int(self.count)
-
-    def nvmlDeviceGetHandleByIndex(self, index: int) -> int:
-        if index in self.lost:
-            raise NvmlError(self.NVML_ERROR_GPU_IS_LOST)
-        return index
-
-    def nvmlDeviceGetUUID(self, device: int) -> str:
-        return f"GPU-{device}abc"
-
-    def nvmlDeviceGetName(self, device: int) -> str:
-        return "H200"
-
-    def nvmlDeviceGetTotalEccErrors(self, device: int, kind: int, counter: int) -> int:
-        if device == 1:
-            raise NvmlError(3)
-        return 0
-
-    def nvmlDeviceGetRemappedRows(self, device: int) -> tuple[int, int, int, int]:
-        return 0, 0, 0, 0
-
-    def nvmlDeviceGetNvLinkState(self, device: int, link: int) -> int:
-        if link not in self.links:
-            raise NvmlError(2)
-        return int(self.links[link])
-
-    def nvmlDeviceGetTemperature(self, device: int, sensor: int) -> int:
-        return 40
-
-    # An older package has no nvmlDeviceGetTemperatureThreshold.
+# An older package has no nvmlDeviceGetTemperatureThreshold.
 
 
 def test_devices_as_nvml_shows_them() -> None:
@@ -296,7 +235,7 @@ def test_a_hanging_command_is_killed_with_its_children(tmp_path: Path) -> None:
     with pytest.raises(CannotRead, match="within 1 s"):
         run(command, timeout_s=1.0)
     for pid in map(int, pids.read_text().split()):
-        until(lambda pid=pid: not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
+        eventually(lambda pid=pid: not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
 
 
 def test_a_child_that_keeps_the_pipe_open_does_not_block() -> None:
@@ -313,10 +252,10 @@ def test_background_processes_of_the_command_end_with_the_watch(tmp_path: Path) 
     note = tmp_path / "pid"
     command = SiteCommand(f"setsid sh -c 'echo $$ > {note}; exec sleep 60' & sleep 0.5", timeout_s=BOUND_S)
     assert command.run() == (0, "")
-    pid = int(until(lambda: note.exists() and note.read_text()))
+    pid = int(eventually(lambda: note.exists() and note.read_text()))
     assert psutil.pid_exists(pid)
     command.close()
-    until(lambda: not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
+    eventually(lambda: not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
     with pytest.raises(CannotRead, match="shutting down"):
         command.run()
 

@@ -19,8 +19,9 @@ from lmres.scout.health.probes import readers
 from lmres.scout.health.probes import run as health
 from lmres.scout.health.probes.readers import CannotRead
 from lmres.scout.health.verdict import Judge, MemoryReading
-from tests.contract.test_worker_group import ME, context, eventually
+from tests.contract.agent_kit import ME, context
 from tests.messages import mentions
+from tests.waiting import eventually
 
 
 class Events:

@@ -3,73 +3,29 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-import tests
 from lmres.errors import StateError, VaultError
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.budget import memory_factor
-from lmres.system.daemon import start_detached
-from tests.contract import slow_vault
-from tests.contract.steady_vault import HOST_BYTES
-from tests.contract.vault_kit import BOUND_S, Group, Node, capture, check_whole, restore, until, wait_grant
+from tests.contract.slow_vault_kit import (
+    OWN,
+    SIZE,
+    fixture_stack,  # noqa: F401
+    gate,
+    limit_of,
+    reached,
+    started,
+    train,
+)
+from tests.contract.vault_kit import Group, Node, capture, check_whole, restore, restored_whole, wait_grant
+from tests.waiting import BOUND_S, until
 
-SIZE = 2 << 20
-OWN = 64 << 10
 LONG_ROUND_S = 0.5
-
-
-@pytest.fixture
-def stack(monkeypatch: pytest.MonkeyPatch) -> Iterator[ExitStack]:
-    def start(_: str, arguments: list[str], *, libraries: list[Any], **more: Any) -> Any:
-        return start_detached(slow_vault.__name__, arguments, libraries=[*libraries, tests], **more)
-
-    monkeypatch.setattr("lmres.gemini.client.agent.start_detached", start)
-    with ExitStack() as stack:
-        yield stack
-
-
-def started(stack: ExitStack, folder: Path, *, standbys: int = 1, **options: Any) -> tuple[Group, WorkerVault]:
-    """Return one rank's vault, with a standby that holds its copies."""
-    group = Group(folder, 1, copies=1 + standbys, standbys=standbys, **options)
-    stack.callback(group.close)
-    group.assign(1)
-    worker = connect(stack, group.nodes[0], 1)
-    worker.reserve(shared_bytes=SIZE, own_bytes=OWN)
-    return group, worker
-
-
-def connect(stack: ExitStack, node: Node, generation: int) -> WorkerVault:
-    worker = node.connect(0, generation)
-    stack.callback(worker.close)
-    return worker
-
-
-def train(group: Group, worker: WorkerVault, *steps: int) -> None:
-    for step in steps:
-        capture(worker, step, size=SIZE)
-        group.until_safe(step)
-
-
-def limit_of(buffers: float) -> float:
-    return buffers * (SIZE + OWN) / HOST_BYTES
-
-
-@contextmanager
-def gate(node: Node, name: str) -> Iterator[None]:
-    (node.folder / name).touch()
-    yield
-    (node.folder / name).unlink()
-    (node.folder / f"{name}-reached").unlink(missing_ok=True)
-
-
-def reached(node: Node, name: str) -> None:
-    until((node.folder / f"{name}-reached").exists, f"{node.name} waits for its {name}")
 
 
 def slow_round(group: Group, worker: WorkerVault, step: int) -> None:
@@ -172,8 +128,8 @@ def test_a_standby_restores_into_the_buffers_of_its_copies(stack: ExitStack, tmp
     restore(standby, 2, standby.vault.freeze(1), (2, 1), (0,))
     until(lambda: standby.told("restored"), "the state is restored")
     assert standby.status()["allocated_bytes"] - before < SIZE
-    worker = connect(stack, standby, 2)
-    check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+    worker = standby.connect(0, 2)
+    restored_whole(worker)
 
 
 def test_a_restore_that_lacks_memory_drops_the_other_step(stack: ExitStack, tmp_path: Path) -> None:
@@ -187,8 +143,8 @@ def test_a_restore_that_lacks_memory_drops_the_other_step(stack: ExitStack, tmp_
     until(lambda: len(standby.status()["replicas"]) == 2, "the standby holds two steps")
     owner.close()
     restore(standby, 2, standby.vault.freeze(1), (2, 1), (0,))
-    worker = connect(stack, standby, 2)
-    check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+    worker = standby.connect(0, 2)
+    restored_whole(worker)
 
 
 def newcomer(stack: ExitStack, folder: Path, *files: str) -> tuple[Node, Any]:
@@ -203,7 +159,7 @@ def newcomer(stack: ExitStack, folder: Path, *files: str) -> tuple[Node, Any]:
 
     def begin(generation: int) -> WorkerVault:
         restore(node, generation, copies, (1, 1), (0,), sources=(group.nodes[0].peer,))
-        return connect(stack, node, generation)
+        return node.connect(0, generation)
 
     return node, begin
 
@@ -214,7 +170,7 @@ def test_a_restore_waits_for_memory(stack: ExitStack, tmp_path: Path) -> None:
     with pytest.raises(VaultError, match="did not arrive"):
         worker.await_restore(0.3)
     (node.folder / "tight").unlink()
-    check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+    restored_whole(worker)
 
 
 def test_a_restore_without_memory_does_not_blame_the_state(stack: ExitStack, tmp_path: Path) -> None:
@@ -224,7 +180,7 @@ def test_a_restore_without_memory_does_not_blame_the_state(stack: ExitStack, tmp
     assert not isinstance(raised.value, StateError), "the agent would ban the step"
     (node.folder / "tight").unlink()
     worker = begin(3)
-    check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+    restored_whole(worker)
 
 
 def test_a_restore_reports_progress_and_only_progress(stack: ExitStack, tmp_path: Path) -> None:
@@ -253,8 +209,8 @@ def test_a_second_failure_during_a_long_restore_keeps_the_local_state(stack: Exi
         restore(node, 2, copies, (1, 1), (0,))
         reached(node, "digest")
         restore(node, 3, copies, (1, 1), (0,))
-    worker = connect(stack, node, 3)
-    check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+    worker = node.connect(0, 3)
+    restored_whole(worker)
 
 
 def test_slow_writes_take_the_memory_that_the_formula_says(stack: ExitStack, tmp_path: Path) -> None:

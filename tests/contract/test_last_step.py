@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from lmres.cli.main import main
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from tests.contract.test_checkpoints import lmres, main
-from tests.contract.test_saving import SIZE, on_disk, saved, writing
-from tests.contract.vault_kit import RUN, Group, capture, until, wait_grant
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
+from tests.contract.export_kit import lmres
+from tests.contract.saving_kit import on_disk, saved, writing
+from tests.contract.vault_kit import RUN, SIZE, capture, group_of, wait_grant
+from tests.waiting import until
 
 
 def insist(worker: WorkerVault, step: int) -> bool:
@@ -27,12 +22,9 @@ def insist(worker: WorkerVault, step: int) -> bool:
 
 
 def test_a_step_behind_the_gate_becomes_safe_and_training_goes_on(stack: ExitStack, tmp_path: Path) -> None:
-    group = Group(tmp_path, 2)
-    stack.callback(group.close)
+    group = group_of(stack, tmp_path, 2)
     group.assign(1, world_size=2)
     workers = group.workers(1)
-    for worker in workers:
-        stack.callback(worker.close)
     step = 0
     while (gate := max(worker.gate for worker in workers)) < step + 4:  # the ranks never capture the same step
         step = max(step + 1, gate)

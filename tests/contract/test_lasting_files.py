@@ -6,11 +6,13 @@ import itertools
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.contract.test_large_state import gate, reached, stack
-from tests.contract.test_periodic_files import Replicas
-from tests.contract.vault_kit import until
-
-__all__ = ["stack"]
+from tests.contract.slow_vault_kit import (
+    Replicas,
+    fixture_stack,  # noqa: F401
+    gate,
+    reached,
+)
+from tests.waiting import until
 
 
 def test_by_time_all_hosts_write_the_same_steps_with_one_shared_part(stack: ExitStack, tmp_path: Path) -> None:

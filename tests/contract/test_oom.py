@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from lmres.scout.health.probes.oom import GROUP, HOST, KERNEL, OomWatch
-from tests.contract.test_worker_group import Harness, eventually
+from tests.contract.agent_kit import Harness
+from tests.waiting import eventually
 
 EATER = "import os\nopen({procs!r}, 'w').write(str(os.getpid()))\nx = bytearray(400 << 20)\nimport time; time.sleep(60)"
 V2, V1 = Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/memory")

@@ -6,16 +6,15 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from lmres.adapters.runtime import page
 from lmres.rendezvous.protocol.records import Paused
 from lmres.rendezvous.workers import progress
-from tests.contract.test_worker_group import Harness, eventually
+from tests.contract.agent_kit import Harness
+from tests.waiting import eventually
 
 ROOT = str(Path(__file__).parents[2])
 PROGRAM = """
@@ -51,16 +50,6 @@ time.sleep({linger_s})
 
 def test_both_sides_of_the_page_mean_the_same_word() -> None:
     assert page.GROUPS_AT + 8 <= page.PAUSE_AT <= page.GROUP_AT - 8
-
-
-@pytest.fixture
-def harness() -> Iterator[Harness]:
-    made = Harness()
-    yield made
-    made.worker_group.stop()
-    made.worker_group.join_stop(10)
-    made.worker_group.close()
-    assert made.errors == []
 
 
 def start(harness: Harness, rank: int, **how: Any) -> Any:

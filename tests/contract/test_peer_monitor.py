@@ -12,9 +12,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,30 +23,9 @@ from lmres.rendezvous.protocol.records import Member
 from lmres.system.auth import Secret
 from lmres.system.framing import FrameReader, frame
 from lmres.system.handshake import PEERS, shake_hands
-
-RUN = "contract"
-ROOT = Path(__file__).parents[2]
-
-
-def member(name: str, port: int, *, incarnation: str = "", address: str = "127.0.0.1") -> Member:
-    return Member(
-        node_id=name,
-        incarnation=incarnation or f"{name}.1",
-        address=address,
-        host=name,
-        boot_id=name,
-        pid=1,
-        pid_start=1,
-        failure_domain=name,
-        pulse_port=port,
-    )
-
-
-def wait_until(what: str, condition: Callable[[], object], timeout_s: float = 20.0) -> None:
-    end = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < end, f"waited {timeout_s:.0f} s for: {what}"
-        time.sleep(0.005)
+from tests.contract.monitored_peer import RUN, member
+from tests.repository import ROOT
+from tests.waiting import eventually
 
 
 class Group:
@@ -75,7 +53,7 @@ class Group:
             if one in self.nodes:
                 incarnation = self.members[other].incarnation
                 node = self.nodes[one]
-                wait_until(f"{one} is connected to {other}", lambda n=node, i=incarnation: i in n.connected)
+                eventually(lambda n=node, i=incarnation: i in n.connected, f"{one} is connected to {other}")
 
     def broken(self, name: str) -> list[str]:
         return [p.incarnation for p in self.nodes[name].parted if not p.back]
@@ -87,7 +65,7 @@ def group() -> Iterator[Group]:
     yield made
     for node in made.nodes.values():
         node.close()
-    wait_until("all threads have ended", lambda: all(t.name != "lmres-peers" for t in threading.enumerate()))
+    eventually(lambda: all(t.name != "lmres-peers" for t in threading.enumerate()), "all threads have ended")
 
 
 @pytest.fixture
@@ -158,14 +136,14 @@ class Relay:
 def test_a_killed_peer_is_told_of_by_all_that_were_connected(group: Group, peer: subprocess.Popen[bytes]) -> None:
     peer.kill()
     for name in "ab":
-        wait_until(f"{name} has noticed", lambda n=name: group.broken(n) == ["p.1"])
+        eventually(lambda n=name: group.broken(n) == ["p.1"], f"{name} has noticed")
     number = group.nodes["a"].parted[0].number
     group.meet()  # it is not yet declared lost: what was told stands
     time.sleep(1.0)
     assert [b.number for b in group.nodes["a"].parted] == [number], "told once"
     del group.members["p"]
     group.meet()
-    wait_until("its loss is known, and no more told", lambda: not group.broken("a") and not group.broken("b"))
+    eventually(lambda: not group.broken("a") and not group.broken("b"), "its loss is known, and no more told")
     group.linked("ab")
 
 
@@ -183,7 +161,7 @@ def test_who_leaves_says_goodbye(group: Group) -> None:
     group.linked("ab", "bc", "ca")
     group.nodes["b"].close()
     for name in "ac":
-        wait_until(f"{name} has heard it", lambda n=name: "b.1" not in group.nodes[n].connected)
+        eventually(lambda n=name: "b.1" not in group.nodes[n].connected, f"{name} has heard it")
     time.sleep(0.5)  # they call again, and nobody listens
     assert not group.broken("a") and not group.broken("c")
 
@@ -213,12 +191,12 @@ def test_a_way_that_stays_broken_is_told_of_until_it_is_back(group: Group) -> No
     a.follow(group.members["a"], (group.members["a"], through))
     group.linked("ab")
     relay.shut()
-    wait_until("a has noticed", lambda: group.broken("a") == ["b.1"])
+    eventually(lambda: group.broken("a") == ["b.1"], "a has noticed")
     first = a.parted[0].number
     relay.open_again()
-    wait_until("a is connected again", lambda: not group.broken("a") and "b.1" in a.connected)
+    eventually(lambda: not group.broken("a") and "b.1" in a.connected, "a is connected again")
     relay.shut()
-    wait_until("a has noticed again", lambda: group.broken("a") == ["b.1"])
+    eventually(lambda: group.broken("a") == ["b.1"], "a has noticed again")
     assert a.parted[0].number > first
 
 
@@ -239,7 +217,7 @@ def test_another_incarnation_at_the_same_place_is_not_the_one_that_was_known(gro
     # The same process registers anew: it says goodbye under the old name, and is met under the new one.
     group.members["b"] = replace(group.members["b"], incarnation="b.2")
     b.follow(group.members["b"], tuple(group.members.values()))
-    wait_until("the old connections are closed", lambda: "b.1" not in a.connected)
+    eventually(lambda: "b.1" not in a.connected, "the old connections are closed")
     assert not a.parted
     a.follow(group.members["a"], tuple(group.members.values()))
     group.linked("ab")
@@ -250,7 +228,7 @@ def test_two_connections_each_in_a_larger_ring(group: Group) -> None:
         group.add(name)
     group.meet()
     group.linked("ab", "ac", "bc", "bd", "ga", "gb", "fg", "fa")
-    wait_until("four connections each", lambda: all(len(n.connected) == 4 for n in group.nodes.values()))
+    eventually(lambda: all(len(n.connected) == 4 for n in group.nodes.values()), "four connections each")
     for name in "bc":
         group.nodes.pop(name).close()
         del group.members[name]
@@ -321,7 +299,7 @@ def test_only_agents_that_know_the_secret_are_heard(group: Group, caplog: pytest
     group.add("y")
     group.meet()
     group.linked("ab")
-    wait_until("strangers are reported", lambda: "secret_file" in caplog.text)
+    eventually(lambda: "secret_file" in caplog.text, "strangers are reported")
     assert {i for name in "ab" for i in group.nodes[name].connected} == {"a.1", "b.1"}
 
 
@@ -344,4 +322,4 @@ def test_at_rest_nothing_wakes_it(group: Group) -> None:
         loops: list[Any] = [node._loop for node in group.nodes.values()]
         return all(timer.cancelled() for loop in loops for timer in list(loop._scheduled))
 
-    wait_until("no timer is left", rests)
+    eventually(rests, "no timer is left")

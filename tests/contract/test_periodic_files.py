@@ -7,60 +7,29 @@ import signal
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import CHUNK_BYTES, write_image
-from lmres.gemini.memory import Segment, digest_of
-from lmres.gemini.protocol.inventory import Key, StatePart
+from lmres.gemini.memory import Segment
+from lmres.gemini.protocol.inventory import Key
 from lmres.rendezvous.agent.reporting.reporter import AgentReporter
-from tests.contract.test_large_state import OWN, SIZE, connect, gate, limit_of, reached, stack, started, train
-from tests.contract.vault_kit import BOUND_S, RUN, Group, Node, capture, check_whole, restore, until
-from tests.unit.gemini.test_set_aside import copy as copy_of
-
-__all__ = ["stack"]
-SMALL = 1 << 16
-
-
-class Replicas:
-    """Hosts with two ranks each, which all have the same shared part. The last host has rank 0."""
-
-    def __init__(self, stack: ExitStack, folder: Path, hosts: int, **options: Any) -> None:
-        self.files = folder / "files"
-        self.options = {"durable_directory": str(self.files), "durable_every": 2, "durable_keep": 1, **options}
-        self.group = Group(folder, hosts, copies=1, **self.options)
-        stack.callback(self.group.close)
-        self.hub, self.writer = self.group.nodes[0], self.group.nodes[-1]
-        ranks = {n: (2 * (hosts - 1 - n), 2 * (hosts - 1 - n) + 1) for n in range(hosts)}
-        self.group.assign(1, ranks_of=ranks, world_size=2 * hosts)
-        self.workers: list[WorkerVault] = []
-        for n, node in enumerate(self.group.nodes):
-            for rank in ranks[n]:
-                self.workers.append(node.connect(rank, 1))
-                stack.callback(self.workers[-1].close)
-                self.workers[-1].reserve(shared_bytes=SMALL, own_bytes=4096)
-
-    def train(self, *steps: int) -> None:
-        for step in steps:
-            for worker in self.workers:
-                capture(worker, step, size=SMALL, alike=True)
-            self.group.until_safe(step)
-
-    def in_files(self) -> list[int | None]:
-        return [(node.status()["durable"]["newest"] or [None])[0] for node in self.group.nodes]
-
-    def until_in_files(self, step: int) -> None:
-        until(lambda: set(self.in_files()) == {step}, f"step {step} is in files")
-
-    def written(self) -> dict[int, list[int]]:
-        found: dict[int, list[int]] = {}
-        for copy in layout.scan(self.files, RUN).images:
-            found.setdefault(copy.step, []).append(copy.rank)
-        return found
+from tests.contract.slow_vault_kit import (
+    OWN,
+    SIZE,
+    Replicas,
+    fixture_stack,  # noqa: F401
+    gate,
+    limit_of,
+    reached,
+    started,
+    train,
+)
+from tests.contract.vault_kit import RUN, check_whole, node_of, restore, restored_whole
+from tests.samples import copy_of, part_of
+from tests.waiting import BOUND_S, until
 
 
 def test_a_step_has_its_shared_part_once_and_counts_only_with_it(stack: ExitStack, tmp_path: Path) -> None:
@@ -78,11 +47,9 @@ def test_a_step_has_its_shared_part_once_and_counts_only_with_it(stack: ExitStac
         os.kill(run.writer.vault.pid, signal.SIGKILL)
     assert run.written() == {4: [2, 3], 2: [0, 1, 2, 3]}
 
-    new = Node(tmp_path, "new", **run.options)
-    stack.callback(new.close)
+    new = node_of(stack, tmp_path, "new", **run.options)
     restore(new, 2, (), (2, 1), (3,))
     worker = new.connect(3, 2)
-    stack.callback(worker.close)
     check_whole(worker.await_restore(BOUND_S), 3, worker.log, alike=True)
 
 
@@ -143,8 +110,8 @@ def test_a_store_that_never_answers_stops_no_capture_and_no_recovery(
         until(lambda: node.told("problem"), "the silence is reported")
         worker.close()
         restore(node, 2, node.vault.freeze(1), (7, 1), (0,))
-        worker = connect(stack, node, 2)
-        check_whole(worker.await_restore(BOUND_S), 0, worker.log)
+        worker = node.connect(0, 2)
+        restored_whole(worker)
         worker.reserve(shared_bytes=SIZE, own_bytes=OWN)
         train(group, worker, 8, 9, 10)
     until(lambda: node.told("files_back"), "files are written again")
@@ -181,10 +148,6 @@ def test_a_write_goes_on_from_a_copy_when_its_memory_is_reused(tmp_path: Path) -
     assert (folder / "rank-000000.safetensors").read_bytes() == data
 
 
-def part_of(content: bytes) -> StatePart:
-    return StatePart(digest=digest_of(memoryview(content)), length=len(content))
-
-
 def memory_with(stack: ExitStack, content: bytes) -> int:
     segment = Segment(len(content))
     stack.callback(segment.close)
@@ -202,7 +165,7 @@ def test_a_slot_that_is_being_written_is_not_granted_after_a_restart(stack: Exit
         worker.close()
         node.vault.freeze(1)
         group.assign(2)
-        worker = connect(stack, node, 2)
+        worker = node.connect(0, 2)
         worker.reserve(shared_bytes=SIZE, own_bytes=OWN)
         train(group, worker, 1)
     train(group, worker, 2, 3)

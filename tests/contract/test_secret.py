@@ -16,8 +16,9 @@ from lmres.store.tcp.client import TcpStore
 from lmres.system.auth import Secret, make_secret, read_secret
 from lmres.system.handshake import STORE, Handshake
 from tests.contract.store_servers import LONG_MS, read_to_end, running_server
-from tests.contract.vault_kit import Group, capture, until
+from tests.contract.vault_kit import Group, capture
 from tests.memory_store import MemoryStore
+from tests.waiting import until
 
 READ = Txn(success=(Range(prefix="/"),))
 WRITE = Txn(success=(Put(key="/a", value="1"),))

@@ -16,13 +16,15 @@ from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks
 from lmres.gemini.protocol.messages import Prepare, SetAside
 from lmres.gemini.reading import FilesSource
 from lmres.gemini.vault.restoring import DurableFiles
-from tests.contract.test_large_state import stack
-from tests.contract.test_periodic_files import SMALL, part_of
-from tests.contract.vault_kit import BOUND_S, RUN, Group, Node, capture, check_whole, restore, until
+from tests.contract.slow_vault_kit import (
+    SMALL,
+    fixture_stack,  # noqa: F401
+)
+from tests.contract.vault_kit import RUN, capture, check_whole, group_of, node_of, restore
+from tests.samples import copy_of, part_of
 from tests.stored.make import HERE
-from tests.unit.gemini.test_set_aside import copy as copy_of
+from tests.waiting import BOUND_S, until
 
-__all__ = ["stack"]
 KEY, RANKS, STAGE = Key(7, 1), 320, 32
 HOST = tuple(range(RANKS - 8, RANKS))
 LAST_STAGE = RANKS - STAGE
@@ -111,14 +113,13 @@ def test_the_stored_manifest_of_version_4_is_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize("how", ["periodic", "stop", "set aside"])
 def test_vaults_name_the_writer_and_restore_from_it(stack: ExitStack, tmp_path: Path, how: str) -> None:
     files = tmp_path / "files"
-    group = Group(tmp_path, 2, copies=1, durable_directory=str(files), durable_every=1 if how == "periodic" else None)
-    stack.callback(group.close)
+    group = group_of(
+        stack, tmp_path, 2, copies=1, durable_directory=str(files), durable_every=1 if how == "periodic" else None
+    )
     ranks = (20, 21)
     group.assign(1, ranks_of={n: (rank,) for n, rank in enumerate(ranks)}, world_size=22)
     for node, rank in zip(group.nodes, ranks, strict=True):
-        worker = node.connect(rank, 1)
-        stack.callback(worker.close)
-        worker.reserve(shared_bytes=SMALL, own_bytes=4096)
+        worker = node.reserving(rank, 1, SMALL)
         capture(worker, 1, size=SMALL, alike=True)
     group.until_safe(1)
     for node, rank in zip(group.nodes, ranks, strict=True):
@@ -130,9 +131,7 @@ def test_vaults_name_the_writer_and_restore_from_it(stack: ExitStack, tmp_path: 
     until(lambda: len(layout.scan(files, RUN).images) == 2, "both ranks are in files")
     assert layout.scan(files, RUN, [21]).writers == {20}
 
-    new = Node(tmp_path, "new", durable_directory=str(files))
-    stack.callback(new.close)
+    new = node_of(stack, tmp_path, "new", durable_directory=str(files))
     restore(new, 2, (), (1, 1), (21,))
     worker = new.connect(21, 2)
-    stack.callback(worker.close)
     check_whole(worker.await_restore(BOUND_S), 21, worker.log, alike=True)

@@ -15,7 +15,7 @@ from torch.distributed.elastic.multiprocessing import SignalException, api
 from lmres.assembly import EXTENSIONS
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.handler import LmresHandler
-from lmres.rendezvous.options import parse_options
+from tests.unit import options_kit
 
 TOLD = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 
@@ -89,13 +89,11 @@ def test_a_signal_that_nohup_ignores_stays_ignored() -> None:
 
 def test_a_signal_ends_an_agent_that_waits_for_the_store(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        options = parse_options(
+        options = options_kit.options(
+            {"state_dir": str(tmp_path / "state"), "timeout": "10"},
             endpoint=f"127.0.0.1:{silent.getsockname()[1]}",
-            run_id="run",
             min_nodes=1,
             max_nodes=2,
-            local_addr=None,
-            config={"state_dir": str(tmp_path / "state"), "timeout": "10"},
         )
         handler = LmresHandler(options, None, EXTENSIONS)
         events = handler._node.events

@@ -32,8 +32,8 @@ from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.reading import FilesSource
 from tests.contract import vault_kit
 from tests.contract.durable_kit import RUN, check_whole, make
-from tests.contract.test_saving import saved, training
-from tests.contract.test_vault_copies import Group
+from tests.contract.saving_kit import saved, training
+from tests.contract.vault_kit import group_of
 from tests.s3_gate import gate_before
 from tests.s3_server import (
     S3Server,
@@ -192,15 +192,13 @@ def test_vaults_save_to_a_bucket_and_others_restore_from_it(server: S3Server, tm
             node.vault.save(1, 1, (rank,), sharing=(1,))
             assert saved(node) == ""
         group.close()
-        again = Group(tmp_path / "two", 2, copies=1, **files)
-        stack.callback(again.close)
+        again = group_of(stack, tmp_path / "two", 2, copies=1, **files)
         vault_kit.until(lambda: all(node.vault.freeze(0) for node in again.nodes), "the vaults have read the bucket")
         copies = sum(again.freeze(0), ())
         for rank, node in enumerate(again.nodes):
             hub = None if rank == 0 else again.nodes[0].peer
             vault_kit.restore(node, 5, copies, (1, 1), (rank,), hub=hub, members=("n0", "n1"))
             worker = node.connect(rank, 5)
-            stack.callback(worker.close)
             restored = worker.await_restore(vault_kit.BOUND_S)
             assert restored is not None and restored.source == "durable"
             vault_kit.check_whole(restored, rank, worker.log, alike=True)

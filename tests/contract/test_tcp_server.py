@@ -22,8 +22,10 @@ from lmres.store.limits import TxnRejected
 from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
 from lmres.system.handshake import STORE, WireProtocol
-from tests.contract.store_servers import LONG_MS, OPENING, RunningServer, eventually, read_to_end, running_server
+from tests.contract.store_servers import LONG_MS, OPENING, RunningServer, read_to_end, running_server
 from tests.open_files import open_files
+from tests.processes import gone, stopped
+from tests.waiting import eventually
 
 READ_ALL = Txn(success=(Range(prefix=""),))
 HELLO = OPENING + wire.encode_frame({"op": "hello", "client_id": "raw", "role": "observer"})
@@ -144,17 +146,10 @@ def test_the_server_outlives_the_process_that_started_it(tmp_path: Path) -> None
         parent.wait(LONG_S)
         put(store, "y")
         store.bye(timeout_ms=LONG_MS)
-        eventually(lambda: _gone(pid))
+        eventually(lambda: gone(pid))
     finally:
         parent.kill()
         parent.communicate(timeout=LONG_S)
-
-
-def _gone(pid: int) -> bool:
-    try:
-        return "Z" in Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except FileNotFoundError:
-        return True
 
 
 def test_a_killed_client_counts_as_one_that_left_without_a_bye(tmp_path: Path) -> None:
@@ -220,16 +215,13 @@ def test_calls_to_a_frozen_server_time_out_and_later_ones_succeed(tmp_path: Path
             target=lambda: woken.append(waiting.wait(("y",), after_revision=revision, timeout_ms=LONG_MS))
         )
         waiter.start()
-        os.kill(server.process.pid, signal.SIGSTOP)
-        try:
+        with stopped(server.process.pid):
             for attempt in (store, server.client("b")):
                 started = time.monotonic()
                 with pytest.raises(StoreUnavailable, match="within 400 ms"):
                     attempt.transact(READ_ALL, timeout_ms=400)
                 assert time.monotonic() - started > 0.3
             time.sleep(2.0)
-        finally:
-            os.kill(server.process.pid, signal.SIGCONT)
         put(store, "y")
         put(idle, "z")
         waiter.join(LONG_S)

@@ -22,19 +22,9 @@ from lmres.gemini.protocol.messages import Await, GetPart, PartFollows
 from lmres.gemini.vault.replication.transfer import CHUNK_BYTES, Puller, PullLimits
 from lmres.gemini.wire.channel import pack
 from lmres.system.handshake import PARTS, shake_hands
-from tests.contract.transfer_kit import (
-    BOUND_S,
-    RUN,
-    Liar,
-    Parts,
-    Proxy,
-    guards_hold,
-    memory,
-    noise,
-    open_files,
-    serving,
-    until,
-)
+from tests.contract.transfer_kit import RUN, Liar, Parts, Proxy, guards_hold, memory, noise, serving
+from tests.open_files import descriptors
+from tests.waiting import BOUND_S, until
 
 MB = 1 << 20
 LENGTH = 24 * MB + 5
@@ -185,7 +175,7 @@ def test_a_killed_server_ends_the_pull_in_bounded_time() -> None:
         port, part = near.recv()
         with Proxy(port, itertools.repeat(1 << 40), pace_s=0.01) as proxy:
             killer = threading.Thread(
-                target=lambda: (until("bytes flow", lambda: proxy.forwarded > 2 * MB), process.kill())
+                target=lambda: (until(lambda: proxy.forwarded > 2 * MB, "bytes flow"), process.kill())
             )
             killer.start()
             began = time.monotonic()
@@ -206,9 +196,9 @@ def test_a_restarted_server_is_used_again(parts: Parts) -> None:
         port = server.port
         puller = Puller("127.0.0.1", port, run_id=RUN, limits=PullLimits(attempts=1))
         puller.pull(part, into)
-    until("the port is free", lambda: server.connections == 0)
+    until(lambda: server.connections == 0, "the port is free")
     into[:MB] = bytes(MB)
-    listener = until("the port can be used again", lambda: _listen(port))
+    listener = until(lambda: _listen(port), "the port can be used again")
     with serving(parts, listener=listener), puller:
         puller.pull(part, into)  # its kept connection has ended, which is no failed attempt
         assert into[:MB] == data
@@ -342,7 +332,7 @@ def test_invalid_clients_cost_only_their_connection(parts: Parts, words: bytes, 
             with contextlib.suppress(ConnectionResetError):
                 assert sock.recv(100) == b""
         pull(server.port, part)
-        until("all are gone", lambda: server.connections == 0)
+        until(lambda: server.connections == 0, "all are gone")
 
 
 def test_a_client_that_requests_but_does_not_read_is_disconnected(parts: Parts) -> None:
@@ -350,8 +340,8 @@ def test_a_client_that_requests_but_does_not_read_is_disconnected(parts: Parts) 
     with serving(parts, stall_s=0.3) as server, socket.create_connection(("127.0.0.1", server.port)) as sock:
         shake_hands(sock, PARTS, None)
         sock.sendall(pack(GetPart(run_id=RUN, digest=part.digest, start=0, length=LENGTH)) * 4)
-        until("it is held", lambda: not parts.all_released())
-        until("it is dropped", lambda: server.connections == 0)
+        until(lambda: not parts.all_released(), "it is held")
+        until(lambda: server.connections == 0, "it is dropped")
         assert parts.all_released()
 
 
@@ -379,9 +369,9 @@ def test_closing_the_server_ends_everything_in_bounded_time(parts: Parts) -> Non
         for sock in socks[:3]:
             shake_hands(sock, PARTS, None)
             sock.sendall(pack(GetPart(run_id=RUN, digest=part.digest, start=0, length=LENGTH)))
-        until("all are served", lambda: server.connections == 4)
+        until(lambda: server.connections == 4, "all are served")
         server.close()
-        until("all threads have ended", lambda: not parts_threads(), 4)
+        until(lambda: not parts_threads(), "all threads have ended", 4)
         for sock in socks:
             sock.close()
     with pytest.raises(TransferError):
@@ -405,7 +395,7 @@ def test_closing_the_puller_ends_its_pulls(parts: Parts) -> None:
     part = parts.add(noise(LENGTH))
     with serving(parts) as server, Proxy(server.port, itertools.repeat(1 << 40), pace_s=0.02) as proxy:
         puller = Puller("127.0.0.1", proxy.port, run_id=RUN)
-        closer = threading.Thread(target=lambda: (until("bytes flow", lambda: proxy.forwarded > MB), puller.close()))
+        closer = threading.Thread(target=lambda: (until(lambda: proxy.forwarded > MB, "bytes flow"), puller.close()))
         closer.start()
         with pytest.raises(TransferError, match="was ended"):
             puller.pull(part, memory(LENGTH))
@@ -418,7 +408,7 @@ def test_a_failed_pull_holds_neither_memory_nor_descriptors(parts: Parts) -> Non
     part = parts.add(noise(LENGTH))
     kept: list[BaseException] = []
     with serving(parts) as server, Proxy(server.port, itertools.repeat(1000)) as proxy:
-        before = open_files()
+        before = descriptors()
         view = memory(LENGTH)
         try:
             pull(proxy.port, part, view, limits=QUICK)
@@ -429,4 +419,4 @@ def test_a_failed_pull_holds_neither_memory_nor_descriptors(parts: Parts) -> Non
         underlying.close()  # raises if a view of it is still open
         assert kept
         proxy.close()
-        until("descriptors are back", lambda: (gc.collect(), open_files() <= before)[1])
+        until(lambda: (gc.collect(), descriptors() <= before)[1], "descriptors are back")

@@ -8,7 +8,7 @@ import random
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -18,28 +18,22 @@ from lmres.gemini.client.agent import Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.messages import VaultOptions
 from tests.contract.vault_kit import (
-    BOUND_S,
     RUN,
+    SIZE,
     Node,
     capture,
     check_whole,
     kill,
+    node_of,
     open_segments,
     resident_bytes,
     restore,
+    restored_whole,
     start_writer,
-    until,
     wait_grant,
 )
-
-SIZE = 4 << 20
-
-
-@pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
-    node = Node(tmp_path)
-    yield node
-    node.close()
+from tests.processes import stopped
+from tests.waiting import BOUND_S, until
 
 
 def test_a_new_worker_gets_the_last_snapshot_without_copying(node: Node) -> None:
@@ -55,10 +49,8 @@ def test_a_new_worker_gets_the_last_snapshot_without_copying(node: Node) -> None
     worker.close()
     restore(node, 2, copies, (5, 1), (0,))
     with contextlib.closing(node.connect(0, 2)) as again:
-        found = again.await_restore(BOUND_S)
-        assert found is not None
+        found = restored_whole(again)
         assert (found.step, found.origin, found.source) == (5, 1, "local")
-        check_whole(found, 0, again.log)
         assert found.shared.readonly
         assert found.own.readonly
         until(lambda: node.told("restored"), "the agent gets the event")
@@ -70,8 +62,7 @@ def test_a_new_worker_gets_the_last_snapshot_without_copying(node: Node) -> None
 
 def test_the_slot_of_the_safe_key_is_never_granted(node: Node) -> None:
     node.assign(1, 0)
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=SIZE, own_bytes=64)
+    worker = node.reserving(0, 1, SIZE, own=64)
     for step in range(1, 20):
         grant = wait_grant(worker)
         state = node.status()["ranks"]["0"]
@@ -79,7 +70,6 @@ def test_the_slot_of_the_safe_key_is_never_granted(node: Node) -> None:
             assert sorted(state["slots"]) == ["granted", "sealed"]
         capture(worker, step, size=SIZE, own=64, grant=grant)
     until(lambda: node.safe_step() == 19, "step 19 is safe")
-    worker.close()
 
 
 def test_a_worker_killed_while_it_writes_never_leaves_a_torn_snapshot(node: Node) -> None:
@@ -105,10 +95,8 @@ def test_a_worker_killed_while_it_writes_never_leaves_a_torn_snapshot(node: Node
         key = newest
         restore(node, generation, copies, key, (0,))
         with contextlib.closing(node.connect(0, generation)) as reader:
-            found = reader.await_restore(BOUND_S)
-            assert found is not None
+            found = restored_whole(reader)
             assert (found.step, found.origin, found.source) == (*key, "local")
-            check_whole(found, 0, reader.log)
         first = key[0] + 1
     assert torn_grants > 10
     assert key is not None
@@ -117,8 +105,7 @@ def test_a_worker_killed_while_it_writes_never_leaves_a_torn_snapshot(node: Node
 
 def test_memory_after_many_captures_grew_by_less_than_one_buffer(node: Node) -> None:
     node.assign(1, 0)
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=SIZE, own_bytes=4096)
+    worker = node.reserving(0, 1, SIZE)
     for step in range(1, 4):
         capture(worker, step, size=SIZE)
     until(lambda: node.safe_step() == 3, "step 3 is safe")
@@ -130,59 +117,46 @@ def test_memory_after_many_captures_grew_by_less_than_one_buffer(node: Node) -> 
     assert node.status()["memory_bytes"] - held < 4096 * 2
     assert resident_bytes(node.vault.pid) - resident < SIZE
     assert len(list(Path(f"/proc/{node.vault.pid}/fd").iterdir())) == descriptors
+
+
+def test_a_refusal_for_lack_of_memory_has_the_numbers(stack: ExitStack, tmp_path: Path) -> None:
+    node = node_of(stack, tmp_path, memory_limit_fraction=0.0001)
+    node.assign(1, 0)
+    worker = node.reserving(0, 1, 1 << 30)
+    until(lambda: node.told("refused"), "the agent gets the event")
+    reason = node.told("refused")[0]["reason"]
+    assert "2.00 GiB" in reason and "memory_limit_fraction 0.0001" in reason
+    assert worker.poll_grant() is None, "training continues without protection"
     worker.close()
+    again = node.reserving(0, 1, 4096)
+    capture(again, 1, size=4096)
+    until(lambda: node.safe_step() == 1, "what fits is kept")
 
 
-def test_a_refusal_for_lack_of_memory_has_the_numbers(tmp_path: Path) -> None:
-    node = Node(tmp_path, memory_limit_fraction=0.0001)
-    try:
-        node.assign(1, 0)
-        worker = node.connect(0, 1)
-        worker.reserve(shared_bytes=1 << 30, own_bytes=4096)
-        until(lambda: node.told("refused"), "the agent gets the event")
-        reason = node.told("refused")[0]["reason"]
-        assert "2.00 GiB" in reason and "memory_limit_fraction 0.0001" in reason
-        assert worker.poll_grant() is None, "training continues without protection"
-        worker.close()
-        again = node.connect(0, 1)
-        again.reserve(shared_bytes=4096, own_bytes=4096)
-        capture(again, 1, size=4096)
-        until(lambda: node.safe_step() == 1, "what fits is kept")
-        again.close()
-    finally:
-        node.close()
-
-
-def test_a_lower_limit_frees_all_but_the_newest_snapshot(tmp_path: Path) -> None:
+def test_a_lower_limit_frees_all_but_the_newest_snapshot(stack: ExitStack, tmp_path: Path) -> None:
     """As after the kernel has killed the worker because memory ran out."""
-    node = Node(tmp_path, anchors=True, memory_limit_fraction=0.9)
-    try:
-        node.assign(1, 0)
-        worker = node.connect(0, 1)
-        worker.reserve(shared_bytes=SIZE, own_bytes=4096)
-        for step in (1, 2, 3):
-            capture(worker, step, size=SIZE)
-        copies = node.vault.freeze(1)
-        worker.close()
-        held = node.status()["memory_bytes"]
-        node.vault.limit(1e-6)
-        restore(node, 2, copies, (3, 1), (0,))
-        again = node.connect(0, 2)
-        assert again.await_restore(BOUND_S) is not None
-        again.reserve(shared_bytes=SIZE, own_bytes=4096)
-        until(lambda: node.told("refused"), "the agent is told that nothing more is kept")
-        assert node.status()["memory_bytes"] < held / 3
-        assert [copy.step for copy in node.vault.freeze(2)] == [3]
-        assert again.poll_grant() is None, "training continues without protection"
-        again.close()
-    finally:
-        node.close()
+    node = node_of(stack, tmp_path, anchors=True, memory_limit_fraction=0.9)
+    node.assign(1, 0)
+    worker = node.reserving(0, 1, SIZE)
+    for step in (1, 2, 3):
+        capture(worker, step, size=SIZE)
+    copies = node.vault.freeze(1)
+    worker.close()
+    held = node.status()["memory_bytes"]
+    node.vault.limit(1e-6)
+    restore(node, 2, copies, (3, 1), (0,))
+    again = node.connect(0, 2)
+    assert again.await_restore(BOUND_S) is not None
+    again.reserve(shared_bytes=SIZE, own_bytes=4096)
+    until(lambda: node.told("refused"), "the agent is told that nothing more is kept")
+    assert node.status()["memory_bytes"] < held / 3
+    assert [copy.step for copy in node.vault.freeze(2)] == [3]
+    assert again.poll_grant() is None, "training continues without protection"
 
 
 def test_a_larger_part_gets_new_memory_and_old_snapshots_stay(node: Node) -> None:
     node.assign(1, 0)
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=4096, own_bytes=4096)
+    worker = node.reserving(0, 1, 4096)
     capture(worker, 1, size=4096)
     until(lambda: node.safe_step() == 1, "step 1 is safe")
     worker.reserve(shared_bytes=4096, own_bytes=1 << 20)
@@ -191,13 +165,11 @@ def test_a_larger_part_gets_new_memory_and_old_snapshots_stay(node: Node) -> Non
     capture(worker, 2, size=4096, own=1 << 20, grant=grant)
     capture(worker, 3, size=4096, own=1 << 20)
     until(lambda: node.safe_step() == 3, "step 3 is safe")
-    worker.close()
 
 
 def test_a_sealed_snapshot_outlives_its_worker(node: Node) -> None:
     node.assign(1, 0)
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=SIZE, own_bytes=4096)
+    worker = node.reserving(0, 1, SIZE)
     capture(worker, 1, size=SIZE)
     worker.close()
     assert [copy.step for copy in node.vault.freeze(1)] == [1]
@@ -205,20 +177,17 @@ def test_a_sealed_snapshot_outlives_its_worker(node: Node) -> None:
 
 def test_a_withdrawn_snapshot_is_dropped(node: Node) -> None:
     node.assign(1, 0, members=("n0", "other"))
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=4096, own_bytes=4096)
+    worker = node.reserving(0, 1, 4096)
     capture(worker, 1, size=4096)
     capture(worker, 2, size=4096)
     worker.withdraw(2)
     wait_grant(worker)
     assert [copy.step for copy in node.vault.freeze(1)] == [1]
-    worker.close()
 
 
 def test_restoring_an_older_step_drops_the_newer_one_and_its_log(node: Node) -> None:
     node.assign(1, 0, members=("n0", "other"))  # no key becomes safe, so both snapshots stay
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=4096, own_bytes=4096)
+    worker = node.reserving(0, 1, 4096)
     capture(worker, 1, size=4096)
     capture(worker, 2, size=4096)
     copies = node.vault.freeze(1)
@@ -226,21 +195,17 @@ def test_restoring_an_older_step_drops_the_newer_one_and_its_log(node: Node) -> 
     worker.close()
     restore(node, 2, copies, (1, 1), (0,))
     again = node.connect(0, 2)
-    found = again.await_restore(BOUND_S)
-    assert found is not None
-    check_whole(found, 0, again.log)
+    restored_whole(again)
     assert [copy.step for copy in node.vault.freeze(2)] == [1]
     node.assign(2, 0, safe=(1, 1))
     again.reserve(shared_bytes=4096, own_bytes=4096)
     capture(again, 2, size=4096)
     until(lambda: node.status()["safe"] == [2, 2], "step 2 of the new generation is safe")
-    again.close()
 
 
 def test_a_snapshot_with_a_flipped_byte_is_refused_with_a_reason(node: Node) -> None:
     node.assign(1, 0)
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=SIZE, own_bytes=4096)
+    worker = node.reserving(0, 1, SIZE)
     capture(worker, 1, size=SIZE)
     copies = node.vault.freeze(1)
     worker.close()
@@ -253,13 +218,11 @@ def test_a_snapshot_with_a_flipped_byte_is_refused_with_a_reason(node: Node) -> 
         again.await_restore(BOUND_S)
     until(lambda: node.told("problem"), "the agent gets the event")
     assert node.vault.freeze(2) == ()
-    again.close()
 
 
 def test_a_dead_vault_is_noticed_at_once(node: Node) -> None:
     node.assign(1, 0)
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=4096, own_bytes=4096)
+    worker = node.reserving(0, 1, 4096)
     wait_grant(worker)
     os.kill(node.vault.pid, signal.SIGKILL)
     with pytest.raises(VaultAway):
@@ -269,16 +232,13 @@ def test_a_dead_vault_is_noticed_at_once(node: Node) -> None:
     with pytest.raises(VaultError, match="gone"):
         until(lambda: node.status() and False, "the agent notices it")
     until(lambda: node.told("gone"), "the agent gets the event")
-    worker.close()
 
 
 def test_a_stopped_vault_does_not_block_a_worker(node: Node) -> None:
     node.assign(1, 0)
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=4096, own_bytes=4096)
+    worker = node.reserving(0, 1, 4096)
     grant = wait_grant(worker)
-    os.kill(node.vault.pid, signal.SIGSTOP)
-    try:
+    with stopped(node.vault.pid):
         capture(worker, 1, size=4096, grant=grant)
         assert worker.poll_grant() is None
         with pytest.raises(VaultError, match=r"within 0\.2 s"):
@@ -287,30 +247,20 @@ def test_a_stopped_vault_does_not_block_a_worker(node: Node) -> None:
             worker.withdraw(5)
         with pytest.raises(VaultAway):
             worker.poll_grant()
-    finally:
-        os.kill(node.vault.pid, signal.SIGCONT)
-    worker.close()
 
 
 def test_a_worker_that_left_during_the_handshake_does_not_block_the_next_one(node: Node) -> None:
     node.assign(1, 0)
-    os.kill(node.vault.pid, signal.SIGSTOP)
-    try:
-        with pytest.raises(VaultError, match="welcome"):
-            WorkerVault.connect(node.path, rank=0, generation=1, timeout_s=0.1)
-    finally:
-        os.kill(node.vault.pid, signal.SIGCONT)
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=4096, own_bytes=4096)
+    with stopped(node.vault.pid), pytest.raises(VaultError, match="welcome"):
+        WorkerVault.connect(node.path, rank=0, generation=1, timeout_s=0.1)
+    worker = node.reserving(0, 1, 4096)
     capture(worker, 1, size=4096)
     until(lambda: node.safe_step() == 1, "step 1 is safe")
-    worker.close()
 
 
 def test_the_vault_outlives_its_agent_and_is_adopted(node: Node) -> None:
     node.assign(1, 0)
-    worker = node.connect(0, 1)
-    worker.reserve(shared_bytes=4096, own_bytes=4096)
+    worker = node.reserving(0, 1, 4096)
     capture(worker, 1, size=4096)
     pid = node.vault.pid
     node.vault.release()
@@ -319,19 +269,17 @@ def test_the_vault_outlives_its_agent_and_is_adopted(node: Node) -> None:
     assert node.vault.adopted
     assert node.vault.pid == pid
     assert max(copy.step for copy in node.vault.freeze(1)) == 2
-    worker.close()
 
 
 def test_without_an_agent_the_vault_ends(tmp_path: Path) -> None:
     node = Node(tmp_path, linger_s=0.5)
     process = node.vault._process
     node.assign(1, 0)
-    worker = node.connect(0, 1)
+    node.connect(0, 1)
     node.vault.release()
     assert process is not None
     assert process.wait(BOUND_S) == 0
     assert not node.path.exists()
-    worker.close()
 
 
 def test_an_ended_vault_leaves_only_its_log(tmp_path: Path) -> None:
@@ -344,7 +292,6 @@ def test_an_ended_vault_leaves_only_its_log(tmp_path: Path) -> None:
     assert [entry.name for entry in node.folder.iterdir()] == ["vault.log"]
     with pytest.raises(VaultError):
         until(lambda: worker.poll_grant() and False, "the worker notices it")
-    worker.close()
 
 
 def test_a_vault_of_another_run_is_not_adopted(node: Node) -> None:
@@ -387,12 +334,10 @@ def test_a_worker_may_connect_before_its_assignment(node: Node) -> None:
     node.assign(1, 0)
     late = threading.Timer(0.3, lambda: node.assign(2, 0))
     late.start()
-    worker = node.connect(0, 2)
-    worker.reserve(shared_bytes=4096, own_bytes=4096)
+    worker = node.reserving(0, 2, 4096)
     capture(worker, 1, size=4096)
     until(lambda: node.status()["safe"] == [1, 2], "step 1 is safe")
     late.join()
-    worker.close()
 
 
 def test_a_forked_child_neither_disturbs_nor_outlives_the_worker(node: Node) -> None:
@@ -401,8 +346,7 @@ def test_a_forked_child_neither_disturbs_nor_outlives_the_worker(node: Node) -> 
     ready, child_says = os.pipe()
     worker_pid = os.fork()
     if worker_pid == 0:
-        worker = node.connect(0, 1)
-        worker.reserve(shared_bytes=4096, own_bytes=4096)
+        worker = node.reserving(0, 1, 4096)
         capture(worker, 1, size=4096)
         wait_grant(worker)
         raw = os.dup(worker._connection._sock.fileno())
@@ -430,8 +374,7 @@ def test_a_forked_child_neither_disturbs_nor_outlives_the_worker(node: Node) -> 
 def test_late_writes_of_an_old_worker_do_no_harm(node: Node) -> None:
     """The next generation is prepared while the old workers are still being stopped."""
     node.assign(1, 0)
-    old = node.connect(0, 1)
-    old.reserve(shared_bytes=SIZE, own_bytes=4096)
+    old = node.reserving(0, 1, SIZE)
     capture(old, 1, size=SIZE)
     until(lambda: node.safe_step() == 1, "step 1 is safe")
     late = wait_grant(old)
@@ -450,20 +393,15 @@ def test_late_writes_of_an_old_worker_do_no_harm(node: Node) -> None:
     copies = node.vault.freeze(2)
     restore(node, 3, copies, (4, 2), (0,))
     again = node.connect(0, 3)
-    found = again.await_restore(BOUND_S)
-    assert found is not None
-    check_whole(found, 0, again.log)
+    found = restored_whole(again)
     for worker in (old, new, again):
         worker.close()
 
 
-def test_a_long_folder_name(tmp_path: Path) -> None:
-    node = Node(tmp_path / ("x" * 120))
-    try:
-        node.assign(1, 0)
-        node.connect(0, 1).close()
-    finally:
-        node.close()
+def test_a_long_folder_name(stack: ExitStack, tmp_path: Path) -> None:
+    node = node_of(stack, tmp_path / ("x" * 120))
+    node.assign(1, 0)
+    node.connect(0, 1).close()
 
 
 def test_the_process_is_small_and_private(node: Node) -> None:

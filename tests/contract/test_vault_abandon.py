@@ -9,7 +9,8 @@ from lmres.gemini.client.hold import StepHold
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Doubt, Key, newest_first
 from lmres.gemini.protocol.messages import Prepare
-from tests.contract.vault_kit import RUN, Node, capture, until
+from tests.contract.vault_kit import RUN, Node, capture
+from tests.waiting import until
 
 
 def test_a_new_job_would_take_the_step_that_only_memory_had_and_not_the_abandoned_one(tmp_path: Path) -> None:

@@ -11,27 +11,24 @@ from typing import Any
 
 import pytest
 
-import tests
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.memory import digest_of
 from lmres.gemini.protocol.budget import memory_factor
-from lmres.gemini.protocol.inventory import Holdings
 from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.protocol.restore import RestoreChoice, choose
-from lmres.system.daemon import start_detached
 from tests.contract import steady_vault
 from tests.contract.vault_kit import (
-    BOUND_S,
     Node,
+    kernel_bytes,
     kill,
     log_bytes,
     own_bytes,
+    replace_vault,
     shared_bytes,
     start_writer,
-    until,
     wait_grant,
 )
-from tests.open_files import open_files
+from tests.waiting import BOUND_S, until
 
 SIZE = 2 << 20
 OWN = 4096
@@ -118,17 +115,7 @@ class Hosts:
         if lose is not None:
             self.nodes[lose].close()
             self.nodes[lose] = self.start(f"new{self.generation}")
-        holdings = [
-            Holdings(
-                node_id=node.name,
-                incarnation="i",
-                generation=self.generation,
-                address="127.0.0.1",
-                port=node.vault.port,
-                copies=node.vault.freeze(self.generation),
-            )
-            for node in self.nodes
-        ]
+        holdings = [node.holdings(self.generation) for node in self.nodes]
         slots = {n: node.name for n, node in enumerate(self.nodes)}
         found = choose(holdings, slots=slots, local_world_size=self.local, topology="t")
         assert isinstance(found, RestoreChoice), found
@@ -160,23 +147,9 @@ class Hosts:
             each.close()
 
 
-def kernel_bytes(node: Node) -> int:
-    """Return the bytes of all pages in the vault's shared memory."""
-    files = {}
-    for entry, target in open_files(node.vault.pid).items():
-        with contextlib.suppress(FileNotFoundError):
-            if "memfd:" in target:
-                found = entry.stat()
-                files[found.st_ino] = found.st_blocks * 512
-    return sum(files.values())
-
-
 @pytest.fixture
 def hosts_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Hosts]]:
-    def start(_: str, arguments: list[str], *, libraries: list[Any], **more: Any) -> Any:
-        return start_detached(steady_vault.__name__, arguments, libraries=[*libraries, tests], **more)
-
-    monkeypatch.setattr("lmres.gemini.client.agent.start_detached", start)
+    replace_vault(monkeypatch, steady_vault.__name__)
     with contextlib.ExitStack() as stack:
         yield lambda *given, **options: stack.enter_context(contextlib.closing(Hosts(tmp_path, *given, **options)))
 

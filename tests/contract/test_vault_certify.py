@@ -2,39 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.inventory import Copy
-from tests.contract.test_vault_copies import Group
-from tests.contract.vault_kit import log_bytes, own_bytes, restore, shared_bytes, until, wait_grant
+from tests.contract.vault_kit import Group, group_of, log_bytes, own_bytes, restore, shared_bytes, wait_grant
+from tests.waiting import until
 
 SIZE = 1 << 20
 PARTS = 2
 
 
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
-
-
-def group_of(stack: ExitStack, folder: Path, count: int, **options: Any) -> Group:
-    group = Group(folder, count, **{"compare": "hold", **options})
-    stack.callback(group.close)
-    return group
-
-
-def workers_of(stack: ExitStack, group: Group, generation: int) -> list[WorkerVault]:
-    workers = group.workers(generation, SIZE)
-    for worker in workers:
-        stack.callback(worker.close)
-    return workers
+def comparing(stack: ExitStack, folder: Path, count: int, **options: Any) -> Group:
+    return group_of(stack, folder, count, **{"compare": "hold", **options})
 
 
 def capture(worker: WorkerVault, step: int, *, flip: bool = False, all_finite: bool = True) -> None:
@@ -74,9 +56,9 @@ def trusts(copies: tuple[Copy, ...], step: int) -> set[str]:
 
 
 def test_a_key_with_a_flipped_bit_is_reported_and_never_safe(stack: ExitStack, tmp_path: Path) -> None:
-    group = group_of(stack, tmp_path, 3)
+    group = comparing(stack, tmp_path, 3)
     group.assign(1)
-    workers = workers_of(stack, group, 1)
+    workers = group.workers(1, SIZE)
     for step in (1, 2):
         step_of_all(workers, step)
         group.until_safe(step)
@@ -93,9 +75,9 @@ def test_a_key_with_a_flipped_bit_is_reported_and_never_safe(stack: ExitStack, t
 
 
 def test_in_report_mode_a_key_that_differs_is_safe_but_not_verified(stack: ExitStack, tmp_path: Path) -> None:
-    group = group_of(stack, tmp_path, 2, compare="report")
+    group = comparing(stack, tmp_path, 2, compare="report")
     group.assign(1)
-    workers = workers_of(stack, group, 1)
+    workers = group.workers(1, SIZE)
     step_of_all(workers, 1)
     group.until_safe(1)
     step_of_all(workers, 2, 1)
@@ -105,18 +87,18 @@ def test_in_report_mode_a_key_that_differs_is_safe_but_not_verified(stack: ExitS
 
 
 def test_a_state_that_is_not_finite_is_not_verified(stack: ExitStack, tmp_path: Path) -> None:
-    group = group_of(stack, tmp_path, 2)
+    group = comparing(stack, tmp_path, 2)
     group.assign(1)
-    workers = workers_of(stack, group, 1)
+    workers = group.workers(1, SIZE)
     step_of_all(workers, 1, all_finite=False)
     group.until_safe(1)
     assert group.nodes[0].status()["verified"] is None
 
 
 def test_repeated_steps_show_who_was_wrong(stack: ExitStack, tmp_path: Path) -> None:
-    group = group_of(stack, tmp_path, 2)
+    group = comparing(stack, tmp_path, 2)
     group.assign(1)
-    workers = workers_of(stack, group, 1)
+    workers = group.workers(1, SIZE)
     step_of_all(workers, 1)
     group.until_safe(1)
     step_of_all(workers, 2, 0)
@@ -128,7 +110,7 @@ def test_repeated_steps_show_who_was_wrong(stack: ExitStack, tmp_path: Path) -> 
         peers = (group.nodes[1 - n].peer,)
         hub = None if n == 0 else group.nodes[0].peer
         restore(node, 2, copies[n], (1, 1), (n,), peers=peers, hub=hub, members=("n0", "n1") if n == 0 else ())
-    workers = workers_of(stack, group, 2)
+    workers = group.workers(2, SIZE)
     step_of_all(workers, 2)
     group.until_safe(2)
     found = until(lambda: group.nodes[0].told("corruption")[1:], "the answer")[0]
@@ -144,9 +126,9 @@ def until_anchor(group: Group) -> list[int]:
 
 
 def test_a_key_certified_by_replay_is_kept_by_every_vault(stack: ExitStack, tmp_path: Path) -> None:
-    group = group_of(stack, tmp_path, 2, anchors=True)
+    group = comparing(stack, tmp_path, 2, anchors=True)
     group.assign(1)
-    workers = workers_of(stack, group, 1)
+    workers = group.workers(1, SIZE)
     step = 0
     for part in (0, 1, 0, 1):
         step += 1
@@ -166,9 +148,9 @@ def test_a_key_certified_by_replay_is_kept_by_every_vault(stack: ExitStack, tmp_
 
 
 def test_a_wrong_replay_trusts_the_anchor(stack: ExitStack, tmp_path: Path) -> None:
-    group = group_of(stack, tmp_path, 3, anchors=True)
+    group = comparing(stack, tmp_path, 3, anchors=True)
     group.assign(1)
-    workers = workers_of(stack, group, 1)
+    workers = group.workers(1, SIZE)
     for step, part in enumerate((0, 1, 0, 1), start=1):
         replay_of_all(workers, step, part)
         step_of_all(workers, step)
@@ -182,13 +164,11 @@ def test_a_wrong_replay_trusts_the_anchor(stack: ExitStack, tmp_path: Path) -> N
 
 
 def test_captures_continue_without_memory_for_kept_keys(stack: ExitStack, tmp_path: Path) -> None:
-    group = group_of(stack, tmp_path, 1, anchors=True, copies=1, memory_limit_fraction=0.003)
+    group = comparing(stack, tmp_path, 1, anchors=True, copies=1, memory_limit_fraction=0.003)
     node = group.nodes[0]
     limit = node.status()["memory_limit_bytes"]
     group.assign(1)
-    worker = node.connect(0, 1)
-    stack.callback(worker.close)
-    worker.reserve(shared_bytes=limit // 3, own_bytes=4096)
+    worker = node.reserving(0, 1, limit // 3)
     for step in (1, 2, 3):
         capture(worker, step)
         group.until_safe(step)

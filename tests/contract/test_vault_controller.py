@@ -2,106 +2,29 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from lmres.errors import VaultAway, VaultError
+from lmres.errors import VaultError
 from lmres.gemini.client import agent as vault
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
-from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Holdings
-from lmres.policy.schema import Policy, parse_policy
+from lmres.policy.schema import parse_policy
 from lmres.rendezvous.agent import vault_controller
-from lmres.rendezvous.agent.vault_controller import VaultController
-from lmres.rendezvous.protocol.plan import ActiveNode, Plan
-from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.rounds import Save
 from lmres.rendezvous.protocol.vault_orders import VaultPlan
 from lmres.system import backoff
-from tests.contract.test_worker_group import context
-from tests.contract.vault_kit import BOUND_S, RUN, Node, capture, check_whole, until
+from tests.contract.controller_kit import FIRST, SECOND, Agent
+from tests.contract.vault_kit import RUN, Node, capture, capture_again, check_whole
 from tests.messages import mentions
-
-ME = Member(
-    node_id="n0",
-    incarnation="i0",
-    address="127.0.0.1",
-    host="h",
-    boot_id="b",
-    pid=1,
-    pid_start=1,
-    failure_domain="n0",
-)
-FIRST = Plan(
-    plan_id="p1",
-    generation=1,
-    from_generation=0,
-    action="start",
-    failure_class="none",
-    active=(ActiveNode(slot=0, node_id="n0", incarnation="i0"),),
-    standby=(),
-    quarantined=(),
-    reason="",
-    recovery_source={"0": "none"},
-    dismissed={},
-    origin=1,
-)
-SECOND = replace(
-    FIRST, plan_id="p2", generation=2, from_generation=1, action="restart", recovery_step=1, recovery_origin=1, origin=2
-)
-
-
-class Agent:
-    """Stands for the agent of n0."""
-
-    def __init__(self, folder: Path, policy: Policy | None = None) -> None:
-        self.folder = folder
-        folder.mkdir()
-        self.told: list[str] = []
-        me: Any = SimpleNamespace(me=ME)
-        self.safe = VaultController(
-            context(policy=policy or Policy(), run_id=RUN, agent=me, state_dir=folder),
-            on_event=lambda kind, fields: self.told.append(kind),
-        )
-        self.safe.start()
-        until(lambda: self.safe._supervisor.vault, "the vault is there")
-
-    def pid(self) -> int:
-        return self.vault().pid
-
-    def vault(self) -> Vault:
-        return until(lambda: self.safe._supervisor.vault, "there is a vault")  # type: ignore[no-any-return]
-
-    def kill_vault(self) -> None:
-        os.kill(self.pid(), signal.SIGKILL)
-        until(lambda: "gone" in self.told, "the agent hears of it")
-
-    def begin(self, vault_plan: VaultPlan) -> WorkerVault:
-        """A worker of the plan."""
-        self.safe.begin(vault_plan)
-        self.settle()
-        path = self.folder / SOCKET_NAME
-        return WorkerVault.connect(path, rank=0, generation=vault_plan.plan.origin, run_id=RUN, timeout_s=BOUND_S)
-
-    def settle(self) -> None:
-        """All orders so far are carried out."""
-        done: list[bool] = []
-        self.safe._orders.put(lambda: done.append(True))
-        until(lambda: done, "the orders are carried out")
-
-    def copies_wanted(self) -> int:
-        self.settle()
-        return int(self.vault().status()["copies"]["wanted"])
+from tests.waiting import BOUND_S, until
 
 
 @pytest.fixture
@@ -144,8 +67,7 @@ def held_by(other: Node, generation: int = 0) -> Holdings:
 
 def keep_step_1(other: Node) -> Holdings:
     other.assign(1, 0)
-    worker = other.connect(0, 1)
-    worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
+    worker = other.reserving(0, 1, 1 << 20)
     capture(worker, 1)
     until(lambda: other.safe_step() == 1, "step 1 is safe")
     worker.close()
@@ -251,19 +173,6 @@ def test_a_vault_that_dies_cannot_save_and_that_is_said(agent: Agent) -> None:
     agent.kill_vault()
     agent.safe.save(Save(step=1, origin=1, ranks=(0,)))
     assert until(lambda: agent.safe.saved, "it is said what became of it").problem
-
-
-def capture_again(worker: WorkerVault, step: int) -> None:
-    """As a program does that goes on whatever became of the vault."""
-
-    def once() -> bool:
-        with contextlib.suppress(VaultAway):
-            if worker.poll_grant() is not None:
-                capture(worker, step)
-                return True
-        return False
-
-    until(once, f"step {step} is captured")
 
 
 def stop(pid: int) -> None:

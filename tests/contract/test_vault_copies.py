@@ -6,42 +6,27 @@ import fcntl
 import os
 import signal
 import time
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from lmres.errors import StateError, VaultError
-from lmres.gemini.protocol.messages import Prepare
 from tests.contract import vault_kit
 from tests.contract.vault_kit import (
-    BOUND_S,
+    SIZE,
     Group,
-    Node,
     capture,
-    check_whole,
+    group_of,
+    node_of,
     open_segments,
     own_bytes,
     restore,
-    until,
+    restored_whole,
     wait_grant,
 )
-
-SIZE = 4 << 20
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
-
-
-def group_of(stack: ExitStack, folder: Path, count: int, **options: Any) -> Group:
-    group = Group(folder, count, **options)
-    stack.callback(group.close)
-    return group
+from tests.processes import stopped
+from tests.waiting import BOUND_S, until
 
 
 @pytest.mark.parametrize("last", [7, 8])
@@ -54,14 +39,10 @@ def test_an_unchanged_part_outlives_the_snapshot_it_came_with(
     group.assign(1)
     workers = group.workers(1)
     for step in range(1, last + 1):
-        for worker in workers:
-            capture(worker, step, size=SIZE)
-        group.until_safe(step)
+        group.advance(workers, step)
     for rank, (_, peer) in enumerate(zip(group.nodes, reversed(group.nodes), strict=True)):
         held = {(copy.rank, copy.step): copy.has for copy in peer.vault.freeze(1)}
         assert held[rank, last] == ("shared", "own", "log")
-    for worker in workers:
-        worker.close()
 
 
 def test_vaults_that_captured_different_steps_meet_at_the_gate(stack: ExitStack, tmp_path: Path) -> None:
@@ -69,9 +50,7 @@ def test_vaults_that_captured_different_steps_meet_at_the_gate(stack: ExitStack,
     group = group_of(stack, tmp_path, 2)
     group.assign(1)
     early, late = workers = group.workers(1)
-    for worker in workers:
-        capture(worker, 1, size=SIZE)
-    group.until_safe(1)
+    group.advance(workers, 1)
     for step in (2, 3, 4, 5):  # each kills the one before, and three misses make a gate
         capture(workers[step % 2], step, size=SIZE)
     gate = until(lambda: early.gate, "a gate")
@@ -81,11 +60,7 @@ def test_vaults_that_captured_different_steps_meet_at_the_gate(stack: ExitStack,
     until(lambda: early.gate > gate, "the next gate")
     for worker in workers:
         wait_grant(worker)
-    for worker in workers:
-        capture(worker, early.gate, size=SIZE)
-    group.until_safe(early.gate)
-    for worker in workers:
-        worker.close()
+    group.advance(workers, early.gate)
 
 
 def group_that_captured(stack: ExitStack, tmp_path: Path) -> Group:
@@ -93,9 +68,7 @@ def group_that_captured(stack: ExitStack, tmp_path: Path) -> Group:
     group = group_of(stack, tmp_path, 2)
     group.assign(1)
     workers = group.workers(1)
-    for worker in workers:
-        capture(worker, 1, size=SIZE)
-    group.until_safe(1)
+    group.advance(workers, 1)
     for worker in workers:
         worker.close()
     return group
@@ -122,10 +95,8 @@ def test_a_lost_host_is_restored_from_its_peer(stack: ExitStack, tmp_path: Path)
     restore(survivors[0], 2, copies, (7, 1), (1,), sources=peers, hub=survivors[1].peer, members=())
     for rank, node in ((0, survivors[1]), (1, survivors[0])):
         worker = node.connect(rank, 2)
-        found = worker.await_restore(BOUND_S)
-        assert found is not None
+        found = restored_whole(worker)
         assert found.source == ("peer" if rank == 0 else "local")
-        check_whole(found, rank, worker.log)
         worker.close()
 
 
@@ -150,16 +121,12 @@ def test_parts_that_the_other_vault_has_are_not_sent(stack: ExitStack, tmp_path:
     for worker in workers:
         worker.close()
     # The host of rank 0 is new: its shared part comes from the snapshot of rank 1.
-    node = Node(tmp_path, "n9")
-    stack.callback(node.close)
+    node = node_of(stack, tmp_path, "n9")
     only_own = tuple(c for c in copies[1] if c.rank == 0)
     restore(node, 2, only_own, (10, 1), (0,), sources=(group.nodes[1].peer,))
     worker = node.connect(0, 2)
-    found = worker.await_restore(BOUND_S)
-    assert found is not None
+    found = restored_whole(worker, alike=True)
     assert found.source == "replica"
-    check_whole(found, 0, worker.log, alike=True)
-    worker.close()
 
 
 def test_only_new_bytes_of_a_log_are_sent(stack: ExitStack, tmp_path: Path) -> None:
@@ -177,8 +144,6 @@ def test_only_new_bytes_of_a_log_are_sent(stack: ExitStack, tmp_path: Path) -> N
         pulled = group.nodes[0].status()["pulled_bytes"]
         assert pulled - before <= 1 << 20
         before = pulled
-    for worker in workers:
-        worker.close()
 
 
 def test_a_damaged_copy_of_a_peer_is_not_used(stack: ExitStack, tmp_path: Path) -> None:
@@ -187,9 +152,7 @@ def test_a_damaged_copy_of_a_peer_is_not_used(stack: ExitStack, tmp_path: Path) 
     group.assign(1)
     workers = group.workers(1)
     for step in (1, 2):
-        for worker in workers:
-            capture(worker, step, size=SIZE)
-        group.until_safe(step)
+        group.advance(workers, step)
     for node in group.nodes:
         until(lambda node=node: node.told("durable"), f"{node.name} has written step 2")
     os.kill(group.nodes[0].vault.pid, signal.SIGKILL)
@@ -200,16 +163,12 @@ def test_a_damaged_copy_of_a_peer_is_not_used(stack: ExitStack, tmp_path: Path) 
     for fd in open_segments(group.nodes[1].vault.pid, SIZE):
         os.pwrite(fd, b"\xff", SIZE // 2)
         os.close(fd)
-    node = Node(tmp_path, "n9", durable_directory=str(tmp_path / "files"), durable_every=2, durable_keep=2)
-    stack.callback(node.close)
+    node = node_of(stack, tmp_path, "n9", durable_directory=str(tmp_path / "files"), durable_every=2, durable_keep=2)
     in_memory = tuple(c for c in copies if c.place == "memory")
     restore(node, 2, in_memory, (2, 1), (0,), sources=(group.nodes[1].peer,))
     worker = node.connect(0, 2)
-    found = worker.await_restore(BOUND_S)
-    assert found is not None
+    found = restored_whole(worker)
     assert found.source == "durable"
-    check_whole(found, 0, worker.log)
-    worker.close()
 
 
 def test_without_any_source_the_error_names_what_was_tried(stack: ExitStack, tmp_path: Path) -> None:
@@ -218,8 +177,7 @@ def test_without_any_source_the_error_names_what_was_tried(stack: ExitStack, tmp
     for fd in open_segments(group.nodes[1].vault.pid, SIZE):
         os.pwrite(fd, b"\xff", SIZE // 2)
         os.close(fd)
-    node = Node(tmp_path, "n9")
-    stack.callback(node.close)
+    node = node_of(stack, tmp_path, "n9")
     os.kill(group.nodes[0].vault.pid, signal.SIGKILL)
     restore(node, 2, copies, (1, 1), (0,), sources=tuple(n.peer for n in group.nodes))
     worker = node.connect(0, 2)
@@ -230,16 +188,13 @@ def test_without_any_source_the_error_names_what_was_tried(stack: ExitStack, tmp
     assert "n0 at 127.0.0.1" in str(error.value)
     (problem,) = until(lambda: node.told("problem"), "the agent gets the event")
     assert problem["rank"] == 0
-    worker.close()
 
 
 def test_after_a_missed_capture_its_key_is_dead_and_captures_continue(stack: ExitStack, tmp_path: Path) -> None:
     group = group_of(stack, tmp_path, 3, copies=1)
     group.assign(1)
     workers = group.workers(1, 4096)
-    for worker in workers:
-        capture(worker, 1, size=4096)
-    group.until_safe(1)
+    group.advance(workers, 1, 4096)
     for worker in workers[:2]:
         capture(worker, 2, size=4096)  # rank 2 misses step 2
     step = 3
@@ -254,8 +209,6 @@ def test_after_a_missed_capture_its_key_is_dead_and_captures_continue(stack: Exi
         assert step < 1000
     group_safe = group.nodes[0].safe_step()
     assert group_safe >= 3
-    for worker in workers:
-        worker.close()
 
 
 def test_the_group_agrees_on_one_interval_and_reports_the_overhead(stack: ExitStack, tmp_path: Path) -> None:
@@ -277,83 +230,61 @@ def test_a_key_is_not_safe_before_its_copies_exist(stack: ExitStack, tmp_path: P
     group = group_of(stack, tmp_path, 2)
     group.assign(1)
     workers = group.workers(1)
-    os.kill(group.nodes[1].vault.pid, signal.SIGSTOP)
-    try:
+    with stopped(group.nodes[1].vault.pid):
         capture(workers[0], 1, size=SIZE)
         time.sleep(0.3)
         assert group.nodes[0].safe_step() == -1
-    finally:
-        os.kill(group.nodes[1].vault.pid, signal.SIGCONT)
     capture(workers[1], 1, size=SIZE)
     group.until_safe(1)
-    for worker in workers:
-        worker.close()
 
 
 def test_an_unreachable_peer_is_excluded_and_reported_once(stack: ExitStack, tmp_path: Path) -> None:
     group = group_of(stack, tmp_path, 1, standbys=1)
     group.assign(1)
     (worker,) = group.workers(1)
-    capture(worker, 1, size=SIZE)
-    group.until_safe(1)
+    group.advance([worker], 1)
     standby = group.nodes[1]
     assert [(c.rank, c.step) for c in standby.vault.freeze(1)] == [(0, 1)]
     os.kill(standby.vault.pid, signal.SIGKILL)
-    capture(worker, 2, size=SIZE)
-    group.until_safe(2)
+    group.advance([worker], 2)
     assert [(f["held"], f["wanted"]) for f in group.nodes[0].told("copies")] == [(1, 2)]
     assert "n1" in group.nodes[0].told("copies")[0]["reason"]
-    capture(worker, 3, size=SIZE)
-    group.until_safe(3)
-    worker.close()
+    group.advance([worker], 3)
 
 
 def test_an_unreachable_hub_only_stops_captures(stack: ExitStack, tmp_path: Path) -> None:
     group = group_of(stack, tmp_path, 2, copies=1)
     group.assign(1)
     workers = group.workers(1, 4096)
-    for worker in workers:
-        capture(worker, 1, size=4096)
-    group.until_safe(1)
-    os.kill(group.nodes[0].vault.pid, signal.SIGSTOP)
-    try:
+    group.advance(workers, 1, 4096)
+    with stopped(group.nodes[0].vault.pid):
         capture(workers[1], 2, size=4096)
         time.sleep(0.2)
         assert workers[1].poll_grant() is None
         until(lambda: not group.nodes[1].status()["hub_connected"], "the hub counts as unreachable")
-    finally:
-        os.kill(group.nodes[0].vault.pid, signal.SIGCONT)
     capture(workers[0], 2, size=4096)
     group.until_safe(2)
-    for worker in workers:
-        worker.close()
 
 
 def test_a_peer_without_memory_is_excluded(stack: ExitStack, tmp_path: Path) -> None:
-    big = Node(tmp_path, "n0")
-    stack.callback(big.close)
-    small = Node(tmp_path, "n1", memory_limit_fraction=0.0001)
-    stack.callback(small.close)
+    big = node_of(stack, tmp_path, "n0")
+    small = node_of(stack, tmp_path, "n1", memory_limit_fraction=0.0001)
     small.assign(1, hub=big.peer, members=())
     big.assign(1, 0, peers=(small.peer,))
-    worker = big.connect(0, 1)
-    worker.reserve(shared_bytes=64 << 20, own_bytes=64)
+    worker = big.reserving(0, 1, 64 << 20, own=64)
     capture(worker, 1, size=64 << 20, own=64)
     until(lambda: big.safe_step() == 1, "step 1 is safe without a copy")
     assert "memory_limit_fraction" in big.told("copies")[0]["reason"]
-    worker.close()
 
 
 def test_a_restored_snapshot_is_copied_again(stack: ExitStack, tmp_path: Path) -> None:
     group = group_of(stack, tmp_path, 1, copies=1)
     group.assign(1)
     (worker,) = group.workers(1)
-    capture(worker, 1, size=SIZE)
-    group.until_safe(1)
+    group.advance([worker], 1)
     (copies,) = group.freeze(1)
     worker.close()
-    node = Node(tmp_path, "n9")
-    stack.callback(node.close)
+    node = node_of(stack, tmp_path, "n9")
     node.assign(2, hub=group.nodes[0].peer, members=())
     restore(group.nodes[0], 2, copies, (1, 1), (0,), peers=(node.peer,))
     until(
@@ -361,20 +292,17 @@ def test_a_restored_snapshot_is_copied_again(stack: ExitStack, tmp_path: Path) -
     )
 
 
-def test_a_vault_remembers_its_files_across_assignments(tmp_path: Path) -> None:
+def test_a_vault_remembers_its_files_across_assignments(stack: ExitStack, tmp_path: Path) -> None:
     """A new standby changes the assignment, but not which files exist."""
-    node = Node(tmp_path, durable_directory=str(tmp_path / "files"), durable_every=1, durable_keep=2)
-    try:
-        node.assign(1, 0, 1)
-        workers = [node.connect(rank, 1) for rank in (0, 1)]
-        for worker in workers:
-            worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
-            capture(worker, 1)
-        until(lambda: node.status()["durable"]["newest"], "step 1 is in files")
-        node.assign(1, 0, 1)
-        assert node.status()["durable"]["newest"] == [1, 1]
-    finally:
-        node.close()
+    node = node_of(stack, tmp_path, durable_directory=str(tmp_path / "files"), durable_every=1, durable_keep=2)
+    node.assign(1, 0, 1)
+    workers = [node.connect(rank, 1) for rank in (0, 1)]
+    for worker in workers:
+        worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
+        capture(worker, 1)
+    until(lambda: node.status()["durable"]["newest"], "step 1 is in files")
+    node.assign(1, 0, 1)
+    assert node.status()["durable"]["newest"] == [1, 1]
 
 
 def test_files_outlive_all_vaults_and_old_ones_are_removed(stack: ExitStack, tmp_path: Path) -> None:
@@ -383,9 +311,7 @@ def test_files_outlive_all_vaults_and_old_ones_are_removed(stack: ExitStack, tmp
     group.assign(1)
     workers = group.workers(1)
     for step in range(1, 10):
-        for worker in workers:
-            capture(worker, step, size=SIZE)
-        group.until_safe(step)
+        group.advance(workers, step)
         if step % 2 == 0:
             until(
                 lambda step=step: all(n.told("durable") and n.told("durable")[-1]["step"] == step for n in group.nodes),
@@ -405,10 +331,8 @@ def test_files_outlive_all_vaults_and_old_ones_are_removed(stack: ExitStack, tmp
     for rank, node in enumerate(again.nodes):
         restore(node, 5, copies, key, (rank,), hub=None if rank == 0 else again.nodes[0].peer, members=("n0", "n1"))
         worker = node.connect(rank, 5)
-        found = worker.await_restore(BOUND_S)
-        assert found is not None
+        found = restored_whole(worker)
         assert (found.step, found.source) == (8, "durable")
-        check_whole(found, rank, worker.log)
         worker.close()
 
 
@@ -419,37 +343,21 @@ def test_a_disk_problem_never_stops_captures_and_is_reported_once(stack: ExitSta
     group.assign(1)
     (worker,) = group.workers(1)
     for step in range(1, 10):
-        capture(worker, step, size=SIZE)
-        group.until_safe(step)
+        group.advance([worker], step)
     until(lambda: group.nodes[0].told("problem"), "the agent gets the event")
     assert len(group.nodes[0].told("problem")) == 1
     assert group.nodes[0].status()["durable"]["problem"]
-    worker.close()
 
 
 def test_a_dead_source_does_not_block_a_restore(stack: ExitStack, tmp_path: Path) -> None:
     group = group_that_captured(stack, tmp_path)
     copies = group.nodes[1].vault.freeze(1)
     os.kill(group.nodes[0].vault.pid, signal.SIGSTOP)
-    node = Node(tmp_path, "n9")
-    stack.callback(node.close)
+    node = node_of(stack, tmp_path, "n9")
     try:
-        manifests = tuple(c for c in copies if c.rank == 0)
-        node.vault.prepare(
-            Prepare(
-                generation=2,
-                step=1,
-                origin=1,
-                ranks=(0,),
-                sources=tuple(n.peer for n in group.nodes),
-                manifests=manifests,
-            )
-        )
-        node.assign(2, 0, safe=(1, 1))
+        restore(node, 2, copies, (1, 1), (0,), sources=tuple(n.peer for n in group.nodes))
         worker = node.connect(0, 2)
-        found = worker.await_restore(BOUND_S)
-        assert found is not None
-        check_whole(found, 0, worker.log)
+        restored_whole(worker)
         worker.close()
     finally:
         os.kill(group.nodes[0].vault.pid, signal.SIGCONT)
@@ -459,25 +367,21 @@ def test_a_host_that_is_no_longer_active_is_still_a_source(stack: ExitStack, tmp
     group = group_of(stack, tmp_path, 1, copies=1, standbys=1)
     group.assign(1)
     (worker,) = group.workers(1)
-    capture(worker, 1, size=SIZE)
-    group.until_safe(1)
+    group.advance([worker], 1)
     worker.close()
     copies = group.nodes[0].vault.freeze(1)
     old, new = group.nodes
     old.assign(2, safe=(1, 1), hub=new.peer, members=())
     restore(new, 2, copies, (1, 1), (0,), sources=(old.peer,))
     again = new.connect(0, 2)
-    found = again.await_restore(BOUND_S)
-    assert found is not None
+    found = restored_whole(again)
     assert found.source == "peer"
-    check_whole(found, 0, again.log)
     held = old.status()["memory_bytes"]
     again.reserve(shared_bytes=SIZE, own_bytes=4096)
     capture(again, 2, size=SIZE)
     until(lambda: new.safe_step() == 2, "step 2 is safe")
     until(lambda: old.status()["memory_bytes"] < held - SIZE, "the old host has freed the memory")
     assert old.vault.freeze(2) == ()
-    again.close()
 
 
 def test_a_new_restore_cancels_the_current_one(stack: ExitStack, tmp_path: Path) -> None:
@@ -485,14 +389,11 @@ def test_a_new_restore_cancels_the_current_one(stack: ExitStack, tmp_path: Path)
     group = group_of(stack, tmp_path, 2)
     group.assign(1)
     workers = group.workers(1, 64 << 20)
-    for worker in workers:
-        capture(worker, 1, size=64 << 20)
-    group.until_safe(1)
+    group.advance(workers, 1, 64 << 20)
     copies = group.nodes[1].vault.freeze(1)
     for worker in workers:
         worker.close()
-    node = Node(tmp_path, "n9")
-    stack.callback(node.close)
+    node = node_of(stack, tmp_path, "n9")
     restore(node, 2, copies, (1, 1), (0,), sources=(group.nodes[0].peer,))
     os.kill(group.nodes[0].vault.pid, signal.SIGSTOP)
     stack.callback(os.kill, group.nodes[0].vault.pid, signal.SIGCONT)
@@ -501,43 +402,34 @@ def test_a_new_restore_cancels_the_current_one(stack: ExitStack, tmp_path: Path)
     with pytest.raises(VaultError):
         first.await_restore(BOUND_S)
     second = node.connect(0, 3)
-    found = second.await_restore(BOUND_S)
-    assert found is not None
-    check_whole(found, 0, second.log)
-    first.close()
-    second.close()
+    restored_whole(second)
 
 
 def test_an_announcement_before_the_assignment_is_kept(stack: ExitStack, tmp_path: Path) -> None:
     group = group_of(stack, tmp_path, 1, standbys=1)
     active, standby = group.nodes
     active.assign(1, 0, peers=(standby.peer,))
-    worker = active.connect(0, 1)
-    worker.reserve(shared_bytes=SIZE, own_bytes=4096)
+    worker = active.reserving(0, 1, SIZE)
     capture(worker, 1, size=SIZE)
     until(lambda: active.status()["copies"]["peers"]["n1"]["up"], "the vaults are connected")
     time.sleep(0.2)
     assert active.safe_step() == -1
     standby.assign(1, hub=active.peer, members=())
     until(lambda: active.safe_step() == 1, "step 1 is safe")
-    worker.close()
 
 
 def test_copies_of_a_withdrawn_snapshot_are_marked(stack: ExitStack, tmp_path: Path) -> None:
     group = group_of(stack, tmp_path, 1, standbys=1)
     group.assign(1)
     (worker,) = group.workers(1)
-    capture(worker, 1, size=SIZE)
-    group.until_safe(1)
+    group.advance([worker], 1)
     worker.withdraw(1)
     for node in group.nodes:
         until(lambda node=node: [c.finite for c in node.vault.freeze(1)] == [False], f"{node.name} has marked it")
-    worker.close()
 
 
 def test_a_new_host_fetches_a_shared_part_once(stack: ExitStack, tmp_path: Path) -> None:
-    node = Node(tmp_path, "n0")
-    stack.callback(node.close)
+    node = node_of(stack, tmp_path, "n0")
     node.assign(1, 0, 1, 2)
     workers = [node.connect(rank, 1) for rank in range(3)]
     for worker in workers:
@@ -547,14 +439,11 @@ def test_a_new_host_fetches_a_shared_part_once(stack: ExitStack, tmp_path: Path)
     copies = node.vault.freeze(1)
     for worker in workers:
         worker.close()
-    new = Node(tmp_path, "n9")
-    stack.callback(new.close)
+    new = node_of(stack, tmp_path, "n9")
     restore(new, 2, copies, (1, 1), (0, 1, 2), sources=(node.peer,))
     for rank in range(3):
         worker = new.connect(rank, 2)
-        found = worker.await_restore(BOUND_S)
-        assert found is not None
-        check_whole(found, rank, worker.log, alike=True)
+        restored_whole(worker, alike=True)
         worker.close()
     until(lambda: len(new.told("restored")) == 3, "three ranks are restored")
     assert {fields["source"] for fields in new.told("restored")} == {"peer"}
@@ -574,12 +463,10 @@ def test_a_slow_disk_blocks_neither_captures_nor_a_freeze(stack: ExitStack, tmp_
             held.append(os.open(folder, os.O_RDONLY))
             fcntl.flock(held[-1], fcntl.LOCK_EX)
     for step in range(2, 12):
-        capture(worker, step, size=SIZE)
-        group.until_safe(step)
+        group.advance([worker], step)
     assert max(c.step for c in group.nodes[0].vault.freeze(1) if c.place == "memory") == 11
     for fd in held:
         os.close(fd)
-    worker.close()
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
@@ -587,13 +474,11 @@ def test_a_restore_waits_for_a_stopped_source(stack: ExitStack, tmp_path: Path, 
     group = group_of(stack, tmp_path, 1, copies=1)
     group.assign(1)
     (worker,) = group.workers(1)
-    capture(worker, 1, size=SIZE)
-    group.until_safe(1)
+    group.advance([worker], 1)
     worker.close()
     copies = group.nodes[0].vault.freeze(1)
     pid = group.nodes[0].vault.pid
-    node = Node(tmp_path, "n9")
-    stack.callback(node.close)
+    node = node_of(stack, tmp_path, "n9")
     os.kill(pid, signal.SIGSTOP)
     restore(node, 2, copies, (1, 1), (0,), sources=(group.nodes[0].peer,))
     again = node.connect(0, 2)
@@ -602,22 +487,17 @@ def test_a_restore_waits_for_a_stopped_source(stack: ExitStack, tmp_path: Path, 
             again.await_restore(4.0)
         assert not node.told("problem")
         os.kill(pid, signal.SIGCONT)
-        found = again.await_restore(BOUND_S)
-        assert found is not None
-        check_whole(found, 0, again.log)
+        restored_whole(again)
     else:
         os.kill(pid, signal.SIGKILL)
         with pytest.raises(VaultError, match=r"no whole copy.*rank 0") as told:
             again.await_restore(BOUND_S)
         assert not isinstance(told.value, StateError), "the snapshot itself may be intact"
-    again.close()
 
 
 def test_a_vault_knows_how_fast_its_copies_arrive(stack: ExitStack, tmp_path: Path) -> None:
     group = group_of(stack, tmp_path, 2)
     group.assign(1)
     workers = group.workers(1)
-    for worker in workers:
-        capture(worker, 1, size=SIZE, alike=False)
-    group.until_safe(1)
+    group.advance(workers, 1, alike=False)
     assert all(node.status()["bytes_per_s"] > 0 for node in group.nodes)

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-import tests
 from lmres.errors import StateError, TransferError
 from lmres.gemini.client.mapped import Restored, has_ended
 from lmres.gemini.client.source import ask_vaults
@@ -20,23 +19,23 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Holdings, Key, topology_text, whole_in_files
 from lmres.gemini.protocol.restore import RestoreChoice, choose
-from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, assignment, preparation, setting_aside
-from lmres.system.daemon import start_detached
 from tests.contract import steady_vault
-from tests.contract.test_vault_budget import kernel_bytes
 from tests.contract.vault_kit import (
-    BOUND_S,
     RUN,
     Node,
     check_whole,
+    kernel_bytes,
     log_bytes,
     open_segments,
     own_bytes,
+    replace_vault,
     shared_bytes,
-    until,
     wait_grant,
 )
+from tests.samples import plan_of
+from tests.waiting import BOUND_S, until
 
 TOTAL = 12 << 20
 """The state of all ranks. So a shard grows when the ranks get fewer."""
@@ -62,17 +61,7 @@ class Run:
         for worker in self.workers:
             worker.close()
         self.workers, self.restored = [], []
-        return {
-            name: Holdings(
-                node_id=name,
-                incarnation="i",
-                generation=self.generation,
-                address="127.0.0.1",
-                port=node.vault.port,
-                copies=node.vault.freeze(self.generation),
-            )
-            for name, node in self.nodes.items()
-        }
+        return {name: node.holdings(self.generation) for name, node in self.nodes.items()}
 
     def plan(self, active: str, local: int = 1, *, set_aside: Key | None = None, **choosing: Any) -> Plan:
         """Freeze the vaults, and give them their orders for a group of these nodes."""
@@ -88,19 +77,12 @@ class Run:
             state = {"recovery_step": found.step, "recovery_origin": found.origin}
             state["recovery_topology"] = found.topology or None
             state["holders"] = {str(slot): nodes for slot, nodes in found.holders.items() if self.is_large}
-        plan = Plan(
-            plan_id="p",
-            generation=self.generation,
-            from_generation=self.generation - 1,
+        plan = plan_of(
+            self.generation,
+            dict.fromkeys(active, "i"),
             origin=self.generation,
             action="restart",
             failure_class="",
-            active=tuple(ActiveNode(slot=n, node_id=name, incarnation="i") for n, name in enumerate(active)),
-            standby=(),
-            quarantined=(),
-            reason="",
-            recovery_source={},
-            dismissed={},
             set_aside=set_aside,
             **state,
         )
@@ -188,10 +170,7 @@ class Run:
 
 @pytest.fixture
 def run_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Run]]:
-    def start(_: str, arguments: list[str], *, libraries: list[Any], **more: Any) -> Any:
-        return start_detached(steady_vault.__name__, arguments, libraries=[*libraries, tests], **more)
-
-    monkeypatch.setattr("lmres.gemini.client.agent.start_detached", start)
+    replace_vault(monkeypatch, steady_vault.__name__)
     with contextlib.ExitStack() as stack:
         yield lambda **options: stack.enter_context(contextlib.closing(Run(tmp_path, **options)))
 

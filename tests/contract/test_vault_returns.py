@@ -14,35 +14,21 @@ import pytest
 
 from lmres.errors import VaultAway
 from lmres.gemini.client.mapped import Restored
-from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.messages import GrantSlot, Prepare, SlotMemory, WorkerWelcome
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import pack
 from tests.contract.vault_kit import (
-    BOUND_S,
+    SIZE,
     Group,
     Node,
     capture,
+    capture_again,
     check_whole,
     open_segments,
     restore,
-    until,
+    restored_whole,
 )
-
-SIZE = 4 << 20
-
-
-@pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
-    node = Node(tmp_path)
-    yield node
-    node.close()
-
-
-def training(node: Node, rank: int = 0) -> WorkerVault:
-    worker = node.connect(rank, 1)
-    worker.reserve(shared_bytes=SIZE, own_bytes=4096)
-    return worker
+from tests.waiting import BOUND_S, until
 
 
 def kill(node: Node) -> None:
@@ -50,24 +36,11 @@ def kill(node: Node) -> None:
     until(lambda: node.told("gone"), "the agent notices it")
 
 
-def capture_again(worker: WorkerVault, step: int) -> None:
-    """Capture a step as a program does that continues whatever happens to the vault."""
-
-    def once() -> bool:
-        with contextlib.suppress(VaultAway):
-            if worker.poll_grant() is not None:
-                capture(worker, step, size=SIZE)
-                return True
-        return False
-
-    until(once, f"step {step} is captured")
-
-
 def test_a_message_between_the_end_of_a_connection_and_its_notice_only_costs_the_capture(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.assign(1, 0)
-    worker = training(node)
+    worker = node.reserving(0, 1, SIZE)
     closed, disconnect, may_notice = threading.Event(), worker._disconnect, threading.Event()
     monkeypatch.setattr(worker, "_disconnect", lambda why: (closed.set(), may_notice.wait(BOUND_S), disconnect(why)))
     kill(node)
@@ -75,12 +48,11 @@ def test_a_message_between_the_end_of_a_connection_and_its_notice_only_costs_the
     with pytest.raises(VaultAway):
         worker.insist(1)
     may_notice.set()
-    worker.close()
 
 
 def test_a_worker_continues_with_the_next_vault_and_a_complete_log(node: Node) -> None:
     node.assign(1, 0)
-    worker = training(node)
+    worker = node.reserving(0, 1, SIZE)
     for step in (1, 2, 3):
         capture(worker, step, size=SIZE)
     kept = open_segments(node.vault.pid, SIZE)
@@ -92,16 +64,14 @@ def test_a_worker_continues_with_the_next_vault_and_a_complete_log(node: Node) -
         os.close(fd)
     node.vault = node.start()
     node.assign(1, 0, late=True)
-    capture_again(worker, 7)
+    capture_again(worker, 7, size=SIZE)
     until(lambda: node.safe_step() == 7, "step 7 is safe")
     assert worker.log is log
     worker.close()
     copies = node.vault.freeze(1)
     restore(node, 2, copies, (7, 1), (0,))
     with contextlib.closing(node.connect(0, 2)) as again:
-        found = again.await_restore(BOUND_S)
-        assert found is not None
-        check_whole(found, 0, again.log)
+        restored_whole(again)
 
 
 @pytest.fixture
@@ -124,44 +94,34 @@ def test_the_group_is_protected_again(group: Group, victims: tuple[int, ...]) ->
     group.assign(1)
     workers = group.workers(1)
     for step in (1, 2):
-        for worker in workers:
-            capture(worker, step, size=SIZE)
-        group.until_safe(step)
+        group.advance(workers, step)
     start_anew(group, *victims)
     for worker in workers:
-        capture_again(worker, 5)
+        capture_again(worker, 5, size=SIZE)
     group.until_safe(5)
     held = {(copy.rank, n) for n, copies in enumerate(group.freeze(1)) for copy in copies if copy.step == 5}
     assert held == {(0, 0), (0, 1), (1, 1), (1, 2)}
-    for worker in workers:
-        worker.close()
 
 
 def test_a_new_hub_keeps_the_safe_key(group: Group) -> None:
     """Rank 0 has lost its snapshots. The copies on other vaults stay until a newer key is safe."""
     group.assign(1)
     workers = group.workers(1)
-    for worker in workers:
-        capture(worker, 1, size=SIZE)
-    group.until_safe(1)
+    group.advance(workers, 1)
     start_anew(group, 0)
-    capture_again(workers[0], 9)
+    capture_again(workers[0], 9, size=SIZE)
     for step in (3, 4, 5):
-        capture_again(workers[1], step)  # none of these can become safe, since rank 0 is already past them
+        capture_again(workers[1], step, size=SIZE)  # none of these can become safe, since rank 0 is already past them
     until(lambda: group.nodes[1].status()["safe"] == [1, 1], "step 1 is still the safe one")
     held = {(copy.rank, copy.step) for copies in group.freeze(1) for copy in copies if len(copy.has) == 3}
     assert held >= {(0, 1), (1, 1)}
-    for worker in workers:
-        worker.close()
 
 
 def test_a_vault_killed_while_a_worker_waits_for_its_state(group: Group) -> None:
     """The next vault fetches the state when the worker asks. A worker that already has its state is left alone."""
     group.assign(1)
     first = group.workers(1)
-    for worker in first:
-        capture(worker, 1, size=SIZE)
-    group.until_safe(1)
+    group.advance(first, 1)
     copies = tuple(copy for held in group.freeze(1) for copy in held)
     for worker in first:
         worker.close()
@@ -189,10 +149,9 @@ def test_a_vault_killed_while_a_worker_waits_for_its_state(group: Group) -> None
     assert found and found[0] is not None
     check_whole(found[0], 0, worker.log)
     worker.reserve(shared_bytes=SIZE, own_bytes=4096)
-    capture_again(worker, 2)
+    capture_again(worker, 2, size=SIZE)
     until(lambda: victim.status()["safe"] == [2, 2], "the next step is safe")
     assert len(victim.told("restored")) == 1
-    worker.close()
 
 
 @pytest.mark.parametrize(
@@ -207,7 +166,7 @@ def test_a_vault_killed_while_a_worker_waits_for_its_state(group: Group) -> None
 )
 def test_invalid_messages_of_a_vault_cost_only_a_capture(node: Node, words: bytes) -> None:
     node.assign(1, 0)
-    worker = training(node)
+    worker = node.reserving(0, 1, SIZE)
     capture(worker, 1, size=SIZE)
     with contextlib.closing(unix.listen(node.path)) as listener:
         kill(node)
@@ -219,6 +178,5 @@ def test_invalid_messages_of_a_vault_cost_only_a_capture(node: Node, words: byte
                 worker.poll_grant()
     node.vault = node.start()
     node.assign(1, 0, late=True)
-    capture_again(worker, 2)
+    capture_again(worker, 2, size=SIZE)
     until(lambda: node.safe_step() == 2, "step 2 is safe")
-    worker.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -20,31 +19,16 @@ from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.reading import FilesSource
 from lmres.system.auth import Secret, make_secret, read_secret
-from tests.contract.vault_kit import RUN, Group, capture, log_bytes, own_bytes, shared_bytes, until, wait_grant
+from tests.contract.vault_kit import RUN, Group, group_of, log_bytes, own_bytes, shared_bytes, wait_grant
+from tests.waiting import until
 
 SIZE = 9 << 20  # more than one chunk
 
 
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
-
-
 def started(stack: ExitStack, folder: Path, count: int, **options: Any) -> tuple[Group, list[WorkerVault]]:
-    group = Group(folder, count, **options)
-    stack.callback(group.close)
+    group = group_of(stack, folder, count, **options)
     group.assign(1, world_size=count)
-    workers = group.workers(1, SIZE)
-    for worker in workers:
-        stack.callback(worker.close)
-    return group, workers
-
-
-def advance(group: Group, workers: list[WorkerVault], step: int) -> None:
-    for worker in workers:
-        capture(worker, step, size=SIZE)
-    group.until_safe(step)
+    return group, group.workers(1, SIZE)
 
 
 def source_of(stack: ExitStack, group: Group, step: int, **options: Any) -> VaultSource:
@@ -64,7 +48,7 @@ def test_ranges_come_from_the_next_holder_and_at_last_from_files(
     secret, directory = read_secret(str(tmp_path / "secret")), str(tmp_path / "files")
     options = {"secret_file": str(tmp_path / "secret"), "durable_directory": directory, "durable_every": 1}
     group, workers = started(stack, tmp_path, 3, **options)
-    advance(group, workers, 1)
+    group.advance(workers, 1, SIZE)
     until(lambda: all(node.told("durable") for node in group.nodes), "step 1 is in files")
     asked: list[str] = []
 
@@ -101,7 +85,7 @@ def test_ranges_come_from_the_next_holder_and_at_last_from_files(
 
 def test_a_silent_vault_is_passed_over(stack: ExitStack, tmp_path: Path) -> None:
     group, workers = started(stack, tmp_path, 2)
-    advance(group, workers, 1)
+    group.advance(workers, 1, SIZE)
     pid = group.nodes[0].status()["pid"]
     os.kill(pid, signal.SIGSTOP)
     stack.callback(os.kill, pid, signal.SIGCONT)
@@ -120,7 +104,7 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
         return {copy.step for copy in layout.scan(directory, RUN).images}
 
     def write(step: int) -> None:
-        advance(group, workers, step)
+        group.advance(workers, step, SIZE)
         for node in group.nodes:
             until(lambda node=node: any(told["step"] == step for told in node.told("durable")), f"files of {step}")
 

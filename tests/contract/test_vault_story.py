@@ -21,7 +21,8 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.inventory import Holdings, Key
 from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.protocol.restore import RestoreChoice, choose, copies_of
-from tests.contract.vault_kit import BOUND_S, Node, capture, check_whole, until, wait_grant
+from tests.contract.vault_kit import Node, capture, check_whole, wait_grant
+from tests.waiting import BOUND_S, until
 
 SIZE = 1 << 18
 RANKS = 3

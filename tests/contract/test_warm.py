@@ -25,8 +25,10 @@ from lmres.rendezvous.workers.stop import stop_workers
 from lmres.rendezvous.workers.warm_fit import Launch
 from lmres.rendezvous.workers.warm_start import _MAX_EXCLUDED, FIRST_GUESS
 from tests.contract.warm_kit import Pair, forked
-from tests.contract.workers_kit import BOUND_S, read_when_there, until, wait_gone
+from tests.contract.workers_kit import read_when_there, wait_gone
 from tests.processes import gone
+from tests.repository import ROOT
+from tests.waiting import BOUND_S, until
 
 
 @pytest.fixture
@@ -440,7 +442,7 @@ def _installed(pair: Pair, monkeypatch: pytest.MonkeyPatch, text: str) -> dict[s
 def test_what_an_import_does(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, text: str, changed: dict[str, str], left_out: bool, warm: bool
 ) -> None:
-    env = {**_installed(pair, monkeypatch, text), "PYTHONPATH": str(Path(__file__).parents[2]), "MASTER_PORT": "1"}
+    env = {**_installed(pair, monkeypatch, text), "PYTHONPATH": str(ROOT), "MASTER_PORT": "1"}
     known = ("json", "random", "threading", "subprocess", "installed_here", "decimal")
     pair.server.learn(known)
     script = pair.write(
@@ -473,7 +475,7 @@ def test_what_an_import_does(
 def test_a_variable_that_the_program_sets_for_an_import(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """A forked worker sees the program's value too, for example the cache folder of a library."""
     env = _installed(pair, monkeypatch, "import os; WHERE = os.environ.get('CACHE_OF_LIBRARY', '/home')")
-    env["PYTHONPATH"] = str(Path(__file__).parents[2])
+    env["PYTHONPATH"] = str(ROOT)
     script = pair.write(
         "main.py",
         """
@@ -499,7 +501,7 @@ def test_a_variable_that_the_program_sets_for_an_import(pair: Pair, monkeypatch:
 def test_a_variable_for_which_an_import_has_a_default(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """The program sets another value before the import."""
     env = _installed(pair, monkeypatch, "import os; MODE = os.environ.setdefault('MODE', 'fast')")
-    env["PYTHONPATH"] = str(Path(__file__).parents[2])
+    env["PYTHONPATH"] = str(ROOT)
     code = "import os; os.environ['MODE'] = 'safe'; import installed_here; print(installed_here.MODE)"
     script = pair.write("main.py", code)
     pair.server.learn(("installed_here", "$MODE=1"))
@@ -509,7 +511,7 @@ def test_a_variable_for_which_an_import_has_a_default(pair: Pair, monkeypatch: p
 
 def test_an_installed_module_that_the_program_has_itself(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     env = _installed(pair, monkeypatch, "import decimal")
-    env["PYTHONPATH"] = str(Path(__file__).parents[2])
+    env["PYTHONPATH"] = str(ROOT)
     script = pair.write("main.py", "import sys; print('decimal' in sys.modules)")
     pair.server.learn(("installed_here", "!decimal"))
     cold, warm = pair.both(script, env=env)
@@ -652,7 +654,7 @@ def test_a_standby_that_cannot_import_the_modules_of_other_nodes(pair: Pair, mon
     for name in names:
         shutil.copy(folder / "installed_here.py", folder / f"{name}.py")
     script = pair.write("main.py", "import sys; print('installed_0' in sys.modules)")
-    own["PYTHONPATH"] = str(Path(__file__).parents[2])
+    own["PYTHONPATH"] = str(ROOT)
     env = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", **own}
     pair.server.expect(Launch(args=(sys.executable, "-u", script), env=bootstrap_env(env)))
     assert pair.server.learn(names)
@@ -670,7 +672,7 @@ def test_the_fork_server_dies_with_its_agent(tmp_path: Path) -> None:
     agent.write_text(
         textwrap.dedent(f"""
         import pathlib, sys, time
-        sys.path.insert(0, {str(Path(__file__).parents[2])!r})
+        sys.path.insert(0, {str(ROOT)!r})
         from tests.contract.warm_kit import Pair
         folder = pathlib.Path({str(tmp_path)!r}) / "agent"
         folder.mkdir()

@@ -15,7 +15,8 @@ from lmres.rendezvous.workers.stacks import read_stacks
 from lmres.scout.hangs.report import MAX_STACK_LINES, GroupObservation
 from tests.contract.resume_kit import Nursery, Trial
 from tests.contract.watch_kit import Two, Worker
-from tests.contract.workers_kit import until
+from tests.processes import stopped
+from tests.waiting import until
 
 BOUND_S = 60.0
 SLEEP_S = 0.4
@@ -120,8 +121,7 @@ def test_groups_by_name(two: Two) -> None:
 def test_a_stopped_rank_has_entered_one_less(two: Two) -> None:
     two.do("sync")
     before = group(two[0]).entered
-    os.kill(two[1].pid, signal.SIGSTOP)
-    try:
+    with stopped(two[1].pid):
         for worker in two.workers:
             worker.tell("sync")
         until(lambda: group(two[0]).entered == before + 1, "rank 0 has entered", BOUND_S)
@@ -132,8 +132,6 @@ def test_a_stopped_rank_has_entered_one_less(two: Two) -> None:
         said = two[1].report("watch")
         assert read_stacks(two[1].pid, said["signal"], said["stacks_fd"], 0.5) == ()
         assert any(line.endswith(" all_reduce") for line in stacks(two[0]))
-    finally:
-        os.kill(two[1].pid, signal.SIGCONT)
     for worker in two.workers:
         worker.answer()
     assert group(two[0]).entered == group(two[1]).entered == before + 1

@@ -5,82 +5,18 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from lmres.policy.schema import Policy
-from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.event_log import EventLog
-from lmres.rendezvous.agent.worker_group import MAX_ALIKE, WorkerGroup
+from lmres.rendezvous.agent.worker_group import MAX_ALIKE
 from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.records import LastOutput, Member
-from lmres.rendezvous.workers.guardian import Guardian
+from lmres.rendezvous.protocol.records import LastOutput
+from tests.contract.agent_kit import SLEEPER, Harness
 from tests.messages import mentions
-
-SLEEPER = [sys.executable, "-S", "-c", "import time; time.sleep(120)"]
-ME = Member(
-    node_id="n", incarnation="i", address="127.0.0.1", host="h", boot_id="b", pid=1, pid_start=1, failure_domain="n"
-)
-
-
-QUICK = replace(Policy(), workers=replace(Policy().workers, stop_grace_s=2.0))
-
-
-def context(**parts: Any) -> AgentContext:
-    """What an agent's parts share, as far as a test needs it."""
-    usual: dict[str, Any] = {
-        "run_id": "r",
-        "policy": Policy(),
-        "attach": True,
-        "agent": SimpleNamespace(me=ME),
-        "events": None,
-        "guardian": None,
-        "state_dir": None,
-        "local_world_size": 1,
-        "poke": lambda: None,
-    }
-    return AgentContext(**{**usual, **parts})
-
-
-class Harness:
-    def __init__(self) -> None:
-        self.errors: list[BaseException] = []
-        self.notes: list[dict[str, Any]] = []
-        self.changed = threading.Event()
-        self.guardian = Guardian(token="t" * 16, timeout_s=30, on_problem=lambda text: None)
-        self.worker_group = WorkerGroup(
-            context(guardian=self.guardian, attach=False, policy=QUICK, poke=self.changed.set),
-            token=f"token-{time.monotonic_ns()}",
-            forks=None,
-            on_note=lambda worker, message: self.notes.append(message),
-            on_error=self.errors.append,
-        )
-        self.worker_group.monitor.start()
-
-    def launch(self, command: list[str], local_rank: int = 0) -> Any:
-        return self.worker_group.monitor.launch(command, {"RANK": str(local_rank)}, local_rank=local_rank)
-
-
-@pytest.fixture
-def harness() -> Iterator[Harness]:
-    made = Harness()
-    yield made
-    made.worker_group.stop()
-    made.worker_group.join_stop(10)
-    made.worker_group.close()
-    assert made.errors == []
-
-
-def eventually(condition: Callable[[], object], bound_s: float = 20.0) -> None:
-    end = time.monotonic() + bound_s
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.01)
+from tests.waiting import eventually
 
 
 def test_workers_that_torch_starts_after_the_stop_are_stopped_too(harness: Harness) -> None:

@@ -23,8 +23,11 @@ from lmres.rendezvous.workers.process import FDS_VARIABLE, STATUS_LOST
 from lmres.rendezvous.workers.progress import ProgressPage
 from lmres.rendezvous.workers.reports import LINE_BYTES, ReportReader
 from lmres.rendezvous.workers.stop import stop_workers
-from tests.contract.workers_kit import BOUND_S, PYTHON, SLEEPER, Watched, read_line, read_when_there, until, wait_gone
+from tests.contract.workers_kit import PYTHON, SLEEPER, Watched, read_line, read_when_there, wait_gone
+from tests.open_files import descriptors
 from tests.processes import gone
+from tests.repository import ROOT
+from tests.waiting import BOUND_S, until
 
 # A function that writes a text for the test. The file is renamed into place, so the test never sees a part of it.
 TELL = """
@@ -75,11 +78,6 @@ def stubborn(tmp_path: Path) -> tuple[str, str]:
     return TELL + (
         "signal.signal(signal.SIGTERM, signal.SIG_IGN); tell(sys.argv[1], os.getpid())\nwhile True: time.sleep(600)"
     ), str(tmp_path / "stubborn")
-
-
-def descriptors() -> int:
-    """Return the number of open descriptors of this process."""
-    return len(list(Path("/proc/self/fd").iterdir()))
 
 
 # -- held exit statuses ------------------------------------------------------------------------------------------------
@@ -429,7 +427,7 @@ TOLD_SLEEPER = TELL + "tell(sys.argv[1], os.getpid())\nwhile True: time.sleep(60
 
 class Agent:
     def __init__(self, timeout_s: float, script: str, path: Path) -> None:
-        root = str(Path(__file__).resolve().parents[2])
+        root = str(ROOT)
         self.process = subprocess.Popen(
             [sys.executable, "-c", AGENT, str(timeout_s), script, str(path)],
             stdout=subprocess.PIPE,

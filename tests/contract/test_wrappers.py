@@ -21,10 +21,12 @@ from lmres.rendezvous.agent.worker_group import HIDDEN_SIGNAL, WorkerGroup
 from lmres.rendezvous.workers import admission
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.hangs.timeout import History
-from tests.contract.test_worker_group import QUICK, context
-from tests.contract.workers_kit import BOUND_S, read_when_there, until
-from tests.contract.wrappers_kit import PTH, ROOT, make_python
+from tests.contract.agent_kit import QUICK, context
+from tests.contract.workers_kit import read_when_there
+from tests.contract.wrappers_kit import PTH, make_python
 from tests.processes import gone
+from tests.repository import ROOT
+from tests.waiting import BOUND_S, until
 
 FILES = {
     "train.py": """

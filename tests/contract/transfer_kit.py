@@ -9,7 +9,6 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import xxhash
@@ -19,21 +18,9 @@ from lmres.gemini.protocol.inventory import StatePart
 from lmres.gemini.vault.replication.transfer import PartServer
 from lmres.gemini.wire.channel import MessageReader
 from lmres.system.handshake import PARTS, shake_hands
+from tests.waiting import BOUND_S, until
 
-BOUND_S = 30.0
 RUN = "run/1"
-
-
-def until(what: str, true: Callable[[], Any], bound_s: float = BOUND_S) -> Any:
-    deadline = time.monotonic() + bound_s
-    while not (value := true()):
-        assert time.monotonic() < deadline, f"not in {bound_s} s: {what}"
-        time.sleep(0.005)
-    return value
-
-
-def open_files() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
 
 
 def noise(length: int, seed: int = 0) -> bytes:
@@ -83,7 +70,7 @@ def serving(parts: Parts, **options: Any) -> Iterator[PartServer]:
         yield server
     finally:
         server.close()
-        until("all parts are released", parts.all_released)
+        until(parts.all_released, "all parts are released")
 
 
 class Proxy:

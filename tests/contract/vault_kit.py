@@ -7,33 +7,29 @@ import os
 import signal
 import subprocess
 import sys
-import threading
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
+import tests
+from lmres.errors import VaultAway
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.mapped import Grant, Restored
 from lmres.gemini.client.worker import WorkerVault
-from lmres.gemini.protocol.inventory import Copy
+from lmres.gemini.protocol.inventory import Copy, Holdings
 from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions, VaultPeer
+from lmres.system.daemon import start_detached
 from tests.open_files import open_files
+from tests.repository import ROOT
+from tests.waiting import BOUND_S, until
 
-BOUND_S = 30.0
+if TYPE_CHECKING:  # the writers import this module, and must start fast
+    import pytest
+
 RUN = "run-1"
-LOG_LINE_BYTES = 16
-
-
-def until(condition: Callable[[], Any], what: str, bound_s: float = BOUND_S) -> Any:
-    end_s = time.monotonic() + bound_s
-    while time.monotonic() < end_s:
-        value = condition()
-        if value:
-            return value
-        time.sleep(0.003)
-    raise AssertionError(f"not within {bound_s} s: {what}")
+SIZE = 4 << 20
 
 
 class Node:
@@ -72,6 +68,17 @@ class Node:
     def connect(self, rank: int, generation: int) -> WorkerVault:
         return WorkerVault.connect(self.path, rank=rank, generation=generation)
 
+    def reserving(self, rank: int, generation: int, size: int, own: int = 4096) -> WorkerVault:
+        """Return a worker that has asked for slots with a shared and an own part of these sizes."""
+        worker = self.connect(rank, generation)
+        worker.reserve(shared_bytes=size, own_bytes=own)
+        return worker
+
+    def holdings(self, generation: int) -> Holdings:
+        """Freeze the vault, and return what its agent would report."""
+        me = {"node_id": self.name, "incarnation": "i", "address": self.vault.address, "port": self.vault.port}
+        return Holdings(generation=generation, copies=self.vault.freeze(generation), **me)
+
     def status(self) -> dict[str, Any]:
         return self.vault.status()
 
@@ -106,11 +113,14 @@ class Group:
                 **fields,
             )
 
-    def workers(self, generation: int, size: int = 4 << 20) -> list[WorkerVault]:
-        workers = [node.connect(n, generation) for n, node in enumerate(self.nodes[: self.count])]
+    def workers(self, generation: int, size: int = SIZE) -> list[WorkerVault]:
+        return [node.reserving(n, generation, size) for n, node in enumerate(self.nodes[: self.count])]
+
+    def advance(self, workers: Iterable[WorkerVault], step: int, size: int = SIZE, *, alike: bool = False) -> None:
+        """Let these workers capture a step, and wait until it is safe."""
         for worker in workers:
-            worker.reserve(shared_bytes=size, own_bytes=4096)
-        return workers
+            capture(worker, step, size=size, alike=alike)
+        self.until_safe(step)
 
     def until_safe(self, step: int) -> None:
         for node in self.nodes[: self.count]:
@@ -179,6 +189,14 @@ def check_whole(copy: Restored, rank: int, log: memoryview, *, alike: bool = Fal
     assert bytes(log[: copy.log_length]) == log_bytes(step, rank)
 
 
+def restored_whole(worker: WorkerVault, *, alike: bool = False) -> Restored:
+    """Wait for the snapshot that the worker restores, and check each of its bytes."""
+    found = worker.await_restore(BOUND_S)
+    assert found is not None
+    check_whole(found, worker.rank, worker.log, alike=alike)
+    return found
+
+
 def restore(
     node: Node, generation: int, copies: tuple[Copy, ...], key: tuple[int, int], ranks: tuple[int, ...], **fields: Any
 ) -> None:
@@ -209,7 +227,7 @@ while True:
 
 
 def start_writer(node: Node, *, rank: int, generation: int, first: int, size: int) -> subprocess.Popen[bytes]:
-    root = str(Path(__file__).resolve().parents[2])
+    root = str(ROOT)
     arguments = [root, str(node.path), *map(str, (rank, generation, first, size))]
     return subprocess.Popen([sys.executable, "-c", WRITER, *arguments], stdout=subprocess.PIPE, start_new_session=True)
 
@@ -238,5 +256,46 @@ def resident_bytes(pid: int) -> int:
     raise AssertionError("no VmRSS")
 
 
-def threads_left() -> set[str]:
-    return {thread.name for thread in threading.enumerate() if thread.name.startswith("lmres-vault")}
+def group_of(stack: ExitStack, folder: Path, count: int, **options: Any) -> Group:
+    """Return a group that ends with the test."""
+    group = Group(folder, count, **options)
+    stack.callback(group.close)
+    return group
+
+
+def kernel_bytes(node: Node) -> int:
+    """Return the bytes of all pages in the vault's shared memory."""
+    files = {}
+    for entry, target in open_files(node.vault.pid).items():
+        with contextlib.suppress(FileNotFoundError):
+            if "memfd:" in target:
+                found = entry.stat()
+                files[found.st_ino] = found.st_blocks * 512
+    return sum(files.values())
+
+
+def capture_again(worker: WorkerVault, step: int, *, size: int = 1 << 20) -> None:
+    """Capture a step as a program does that continues whatever happens to the vault."""
+
+    def once() -> bool:
+        with contextlib.suppress(VaultAway):
+            if worker.poll_grant() is not None:
+                capture(worker, step, size=size)
+                return True
+        return False
+
+    until(once, f"step {step} is captured")
+
+
+def replace_vault(monkeypatch: pytest.MonkeyPatch, module: str) -> None:
+    """Let new vaults run this module of the tests."""
+
+    def start(_: str, arguments: list[str], *, libraries: list[Any], **more: Any) -> Any:
+        return start_detached(module, arguments, libraries=[*libraries, tests], **more)
+
+    monkeypatch.setattr("lmres.gemini.client.agent.start_detached", start)
+
+
+def node_of(stack: ExitStack, folder: Path, name: str = "n0", **options: Any) -> Node:
+    """Return a vault that ends with the test."""
+    return stack.enter_context(contextlib.closing(Node(folder, name, **options)))

@@ -13,8 +13,9 @@ from lmres.adapters.bootstrap import bootstrap_env
 from lmres.rendezvous.workers.fork_server_link import ForkedChild
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.warm_start import ForkServer
-from tests.contract.workers_kit import BOUND_S, Watched, until
+from tests.contract.workers_kit import Watched
 from tests.processes import gone
+from tests.waiting import BOUND_S, until
 
 SOME = ("json", "decimal", "multiprocessing", "logging", "concurrent.futures")
 

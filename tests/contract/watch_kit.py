@@ -17,7 +17,8 @@ from lmres.drill.cluster import free_port
 from lmres.rendezvous.workers.process import FDS_VARIABLE, WorkerPipe, start_tied
 from lmres.rendezvous.workers.progress import PageView
 from lmres.rendezvous.workers.reports import ReportReader
-from tests.contract.workers_kit import BOUND_S, until
+from tests.repository import ROOT
+from tests.waiting import BOUND_S, until
 
 PROGRAM = Path(__file__).parent / "programs" / "watched.py"
 START_S = 120.0
@@ -42,7 +43,7 @@ class Worker:
         self._reader = ReportReader()
         self._reports: list[dict[str, Any]] = []
         variables = {
-            **os.environ, "PYTHONPATH": str(Path(__file__).parents[2]), "RANK": str(rank), "LOCAL_RANK": str(rank),
+            **os.environ, "PYTHONPATH": str(ROOT), "RANK": str(rank), "LOCAL_RANK": str(rank),
             "WORLD_SIZE": str(size), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "OMP_NUM_THREADS": "1",
             FDS_VARIABLE: ",".join(map(str, self._link.worker_fds)),
         }  # fmt: skip

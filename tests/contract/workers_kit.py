@@ -15,24 +15,11 @@ from typing import Any
 from lmres.rendezvous.workers.monitor import WorkerMonitor
 from lmres.rendezvous.workers.process import WorkerProcess
 from tests.processes import gone
-
-BOUND_S = 30.0
-"""The limit of a wait for something that must happen. It is generous, because tests run on busy machines."""
+from tests.waiting import BOUND_S, until
 
 PYTHON = (sys.executable, "-S", "-E", "-c")
 
 SLEEPER = "import time; print('up', flush=True); time.sleep(600)"
-
-
-def until(condition: Any, what: str, bound_s: float = BOUND_S) -> Any:
-    """Poll until the condition is true, and return its value."""
-    end = time.monotonic() + bound_s
-    while time.monotonic() < end:
-        value = condition()
-        if value:
-            return value
-        time.sleep(0.005)
-    raise AssertionError(f"not within {bound_s} s: {what}")
 
 
 def read_when_there(path: Path) -> str:

@@ -7,7 +7,8 @@ import sys
 import venv
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from tests.repository import ROOT
+
 PTH = ROOT / "lmres/adapters/bootstrap/lmres.pth"
 
 

@@ -6,6 +6,7 @@ Each call writes records into a view, as the store would give them, and a line i
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
@@ -41,6 +42,7 @@ from lmres.rendezvous.protocol.view import View
 from lmres.scout.evidence import classify_exception, classify_exit
 from lmres.scout.hangs.report import DeviceObservation, GroupObservation, HangReport, OpMark, WorkerObservation
 from lmres.store.api import StoreEntry
+from tests.samples import config_of, member_of
 
 
 class Story:
@@ -65,17 +67,7 @@ class Story:
         self.lines: list[str] = []
         self.revision = 0
         self._incarnations: dict[str, int] = {}
-        config = RunConfig(
-            min_nodes=min_nodes,
-            max_nodes=max_nodes,
-            local_world_size=1,
-            role="default",
-            heartbeat_interval_ms=500,
-            heartbeat_timeout_ms=5000,
-            policy=None,
-            written_by="a",
-            version="1",
-        )
+        config = config_of(min_nodes, max_nodes)
         self.put(self.keys.of(RunConfig), config)
         rules = "".join(f", {name} {value}" for name, value in sorted(recovery.items()))
         kept = ", states are kept in memory" if checkpointing else ""
@@ -105,14 +97,12 @@ class Story:
     def joins(self, *nodes: str, domain: str | None = None, host: str = "", **numbers: int) -> Story:
         for node in nodes:
             self._incarnations[node] = self._incarnations.get(node, 0) + 1
-            member = Member(
-                node_id=node,
+            member = member_of(
+                node,
                 incarnation=self.incarnation(node),
                 address=f"10.0.0.{ord(node[0])}",
                 host=host or f"host-{node}",
-                boot_id=f"boot-{node}",
                 pid=100,
-                pid_start=1,
                 failure_domain=domain or node,
                 **numbers,
             )
@@ -580,3 +570,16 @@ def _falls_back(plan: Plan) -> str:
         f"the resume has failed {back.failures} times" if back.failures else "",
     ]
     return ", ".join(part for part in told if part)
+
+
+def watched(**settings: object) -> Story:
+    """Return a started story whose workers are watched for hangs."""
+    story = started(**settings)  # type: ignore[arg-type]
+    story.watched = True
+    return story
+
+
+def stories_in(names: Mapping[str, Any], *, but: str = "") -> tuple[Callable[[], Any], ...]:
+    """Return the public functions that a module has defined so far, given its ``globals()``."""
+    own = (each for each in names.values() if callable(each) and getattr(each, "__module__", "") == names["__name__"])
+    return tuple(each for each in own if not each.__name__.startswith(("_", "test_")) and each.__name__ != but)

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from lmres.rendezvous.protocol.plan import Plan
-from tests.golden.story import Story, started
+from tests.golden.story import Story, started, stories_in
 
 LOST = ("torch.distributed.DistBackendError", "Connection closed by peer [10.0.0.98]:41234")
 
@@ -528,13 +528,6 @@ def state_is_restored_and_the_step_stays_too_large() -> Story:
     return story
 
 
-STORIES: tuple[Callable[[], Story], ...] = tuple(
-    value
-    for name, value in list(globals().items())
-    if callable(value) and getattr(value, "__module__", "") == __name__ and not name.startswith("test_")
-)
-
-
-@pytest.mark.parametrize("story", STORIES, ids=lambda s: s.__name__)
+@pytest.mark.parametrize("story", stories_in(globals()), ids=lambda s: s.__name__)
 def test_decision(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
     golden(story.__name__, story().transcript())

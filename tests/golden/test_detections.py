@@ -6,15 +6,9 @@ from dataclasses import replace
 import pytest
 
 from tests.golden import story as stories
-from tests.golden.story import Story, started
+from tests.golden.story import Story, stories_in, watched
 
 LOST = ("torch.distributed.DistBackendError", "Connection closed by peer [10.0.0.98]:41234")
-
-
-def watched(**settings: object) -> Story:
-    story = started(**settings)  # type: ignore[arg-type]
-    story.watched = True
-    return story
 
 
 def hang_of_a_stopped_worker() -> Story:
@@ -268,17 +262,7 @@ def unhealthy_node_that_has_no_restarts_left() -> Story:
     return story
 
 
-STORIES: tuple[Callable[[], Story], ...] = tuple(
-    value
-    for name, value in list(globals().items())
-    if callable(value)
-    and getattr(value, "__module__", "") == __name__
-    and not name.startswith("test_")
-    and name != "watched"
-)
-
-
-@pytest.mark.parametrize("story", STORIES, ids=lambda s: s.__name__)
+@pytest.mark.parametrize("story", stories_in(globals()), ids=lambda s: s.__name__)
 def test_detection(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
     golden(story.__name__, story().transcript())
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from lmres.rendezvous.protocol.planner.fallback import DAMAGED, MISMATCH, NO_WAY_BACK, NOT_EXACT
-from tests.golden.story import Story, started
+from tests.golden.story import Story, started, stories_in
 
 WAY_BACK = (NO_WAY_BACK, "step 7 was reached, but the program does not stand where it stood")
 WIDER = (MISMATCH, "0.weight has the shape (32, 16) in the state and (64, 16) in the program")
@@ -266,13 +266,6 @@ def rehearsal_is_declined() -> Story:
     return story
 
 
-STORIES: tuple[Callable[[], Story], ...] = tuple(
-    value
-    for name, value in list(globals().items())
-    if callable(value) and getattr(value, "__module__", "") == __name__ and not name.startswith("_")
-)
-
-
-@pytest.mark.parametrize("story", STORIES, ids=lambda s: s.__name__)
+@pytest.mark.parametrize("story", stories_in(globals()), ids=lambda s: s.__name__)
 def test_ladder(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
     golden(story.__name__, story().transcript())

@@ -10,6 +10,7 @@ from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.records import Gone, Keys, Lease, Member, PeerLoss
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import StoreEntry
+from tests.samples import member_of
 
 INTERVAL, TIMEOUT = 500, 5000
 
@@ -48,16 +49,7 @@ class Watch:
     def joins(self, nodes: str) -> "Watch":
         for node in nodes:
             self._incarnations[node] = self._incarnations.get(node, 0) + 1
-            member = Member(
-                node_id=node,
-                incarnation=self._name(node),
-                address="10.0.0.1",
-                host=node,
-                boot_id=node,
-                pid=1,
-                pid_start=1,
-                failure_domain=node,
-            )
+            member = member_of(node, incarnation=self._name(node))
             self._put(self.keys.of(Member, node), member)
         return self._tell(f"joins: {' '.join(map(self._name, nodes))}")
 

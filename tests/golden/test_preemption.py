@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.golden.story import Story, started
+from tests.golden.story import Story, started, stories_in
 
 
 def durable(**settings: object) -> Story:
@@ -145,13 +145,6 @@ def the_operator_stops_and_the_state_is_kept() -> Story:
     return story
 
 
-STORIES: tuple[Callable[[], Story], ...] = tuple(
-    value
-    for name, value in list(globals().items())
-    if callable(value) and getattr(value, "__module__", "") == __name__ and name not in ("test_leaving", "durable")
-)
-
-
-@pytest.mark.parametrize("story", STORIES, ids=lambda s: s.__name__)
+@pytest.mark.parametrize("story", stories_in(globals(), but="durable"), ids=lambda s: s.__name__)
 def test_leaving(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
     golden(story.__name__, story().transcript())

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from lmres.rendezvous.protocol.planner.fallback import REFUSED
-from tests.golden.story import Story, started
+from tests.golden.story import Story, started, stories_in
 
 ZERO = (REFUSED, "ZeroRedundancyOptimizer splits its state by rank")
 OF_THREE = "0@40/3 1@40/3 2@40/3"
@@ -144,13 +144,6 @@ def newcomer_is_lost_before_the_first_step() -> Story:
     return story
 
 
-STORIES: tuple[Callable[[], Story], ...] = tuple(
-    value
-    for name, value in list(globals().items())
-    if callable(value) and getattr(value, "__module__", "") == __name__ and not name.startswith("_")
-)
-
-
-@pytest.mark.parametrize("story", STORIES, ids=lambda s: s.__name__)
+@pytest.mark.parametrize("story", stories_in(globals()), ids=lambda s: s.__name__)
 def test_resizing(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
     golden(story.__name__, story().transcript())

@@ -21,9 +21,10 @@ from lmres.adapters.capture.copy import Copied, Copier
 from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import bits
-from tests.contract.vault_kit import Node, until
+from tests.contract.vault_kit import Node
 from tests.contract.vault_kit import restore as assign_restored
 from tests.gpu.part import Options, device_of, options, row, seconds
+from tests.waiting import until
 
 LAYERS = 24
 STEPS = 12

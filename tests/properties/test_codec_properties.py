@@ -15,7 +15,7 @@ from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, encode
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan, Streak
 from lmres.rendezvous.protocol.records import PLACES, Call, Lease
 from lmres.scout.hangs.report import WORK_PHASES, DevicePace
-from tests.unit.rendezvous.test_codec import RECORDS
+from tests.unit.rendezvous.every_record import RECORDS
 
 KINDS: tuple[type, ...] = tuple(type(r) for r in RECORDS)
 SIMPLE: tuple[type, ...] = (

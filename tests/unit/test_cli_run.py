@@ -9,9 +9,7 @@ import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
-import msgspec
 import pytest
 
 from lmres.cli import incidents
@@ -24,28 +22,19 @@ from lmres.errors import ConfigError, StoreUnavailable
 from lmres.observer.client import NoSuchRun, Observer, RunAddress, watch_heartbeats
 from lmres.observer.event_files import read_events
 from lmres.observer.events import choose_run, incidents_of_events
-from lmres.observer.incidents import incidents_of_run
-from lmres.observer.requests import HoldResult, NotEnded, hold_node, stop_run, wait_for_end
+from lmres.observer.requests import NotEnded, hold_node, stop_run, wait_for_end
 from lmres.observer.run import LeaseEntry, run_policy, run_state
-from lmres.observer.status import LeaseAge, RunStatus, status_of
+from lmres.observer.status import LeaseAge
 from lmres.policy.schema import Policy, Recovery
-from lmres.rendezvous.protocol.codec import encode
-from lmres.rendezvous.protocol.events import fault_note, plan_note
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, ExceptionInfo, Plan, Quarantined, Strike
-from lmres.rendezvous.protocol.planner.decide import Commit, Observed, decide
+from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan, Quarantined, Strike
 from lmres.rendezvous.protocol.records import (
     Done,
-    Evidence,
     Finished,
-    Formed,
     Gone,
     Hold,
-    Keys,
     LastOutput,
     Lease,
-    Member,
     Ready,
-    Recovered,
     Refused,
     Removed,
     RunConfig,
@@ -53,150 +42,10 @@ from lmres.rendezvous.protocol.records import (
     VaultSummary,
 )
 from lmres.store.api import Delete, Put, Txn, TxnResult
-from tests.memory_store import MemoryStore
 from tests.messages import mentions
+from tests.unit.observer.kit import CRASH, EVIL, KEYS, RUN, Run, event, told_by, write_events
 
 Captured = pytest.CaptureFixture[str]
-KEYS = Keys(run="demo")
-RUN = RunAddress("h:1", "demo")
-UNWATCHED = '{"checkpoint": {"enabled": false}, "detection": {"enabled": false}}'
-EVIL = "evil\x1b[2J\r\n\u202e\x07"
-CRASH = Cause(
-    failure_class="process_crash",
-    node_id="b",
-    incarnation="b1",
-    host="host-b",
-    detail="killed by SIGKILL",
-    rank=1,
-    local_rank=0,
-    pid=77,
-    exit_status=-9,
-    step=12,
-)
-
-
-class Run:
-    """A run in a memory store. The first MIN nodes are active in generation 1."""
-
-    def __init__(self, *nodes: str, active: int = 2, policy: str | None = UNWATCHED, maximum: int = 4) -> None:
-        self.store = MemoryStore()
-        self.observer = Observer(RUN, self.store)
-        config = RunConfig(
-            min_nodes=active,
-            max_nodes=maximum,
-            local_world_size=1,
-            role="default",
-            heartbeat_interval_ms=500,
-            heartbeat_timeout_ms=5000,
-            policy=policy,
-            written_by="a",
-            version="0",
-        )
-        self.put(KEYS.of(RunConfig), config)
-        for node in nodes:
-            self.join(node)
-        if len(nodes) >= active:
-            self.plan(self.first_plan(nodes[:active], nodes[active:]))
-            self.form(1)
-
-    def put(self, key: str, record: object) -> None:
-        self.raw(key, encode(record))
-
-    def raw(self, key: str, text: str) -> None:
-        self.store.transact(Txn(success=(Put(key=key, value=text),)), timeout_ms=1)
-
-    def join(self, node: str, incarnation: str = "", host: str = "", **more: Any) -> None:
-        member = Member(
-            node_id=node,
-            incarnation=incarnation or f"{node}1",
-            address="10.0.0.1",
-            host=host or f"host-{node}",
-            boot_id="boot",
-            pid=7,
-            pid_start=1,
-            failure_domain=node,
-            **{"kernel": "6.1.0", **more},
-        )
-        self.put(KEYS.of(Member, node), member)
-        self.put(KEYS.lease(node), Lease(incarnation=member.incarnation, counter=1, step=12))
-
-    def first_plan(self, active: tuple[str, ...], standby: tuple[str, ...]) -> Plan:
-        return Plan(
-            plan_id="g1-first",
-            generation=1,
-            from_generation=0,
-            action="start",
-            failure_class="none",
-            active=tuple(ActiveNode(slot=i, node_id=n, incarnation=f"{n}1") for i, n in enumerate(active)),
-            standby=standby,
-            quarantined=(),
-            reason="all have joined",
-            recovery_source={},
-            dismissed={},
-        )
-
-    def plan(self, plan: Plan) -> None:
-        self.put(KEYS.of(Plan, plan.generation), plan)
-
-    def form(self, generation: int) -> None:
-        self.put(KEYS.of(Formed, generation), Formed(generation=generation, master_address="x", master_port=1))
-
-    def fail(self, cause: Cause = CRASH, weight: Any = "primary", reporter: str = "b", at_ms: int = 1000) -> None:
-        head = self.observer.read().view.head()
-        assert head is not None
-        evidence = Evidence(
-            generation=head.generation,
-            reporter=reporter,
-            incarnation=f"{reporter}1",
-            weight=weight,
-            cause=cause,
-            boot_id="boot",
-            at_ms=at_ms,
-            number=at_ms,
-        )
-        self.put(KEYS.of(Evidence, head.generation, reporter, at_ms), evidence)
-
-    def settle(self) -> Plan:
-        """Commit the plan that the agents would decide now, and form its group."""
-        view = self.observer.read().view
-        decision = decide(view, Recovery(), Observed())
-        assert isinstance(decision, Commit), decision
-        self.plan(decision.plan)
-        self.form(decision.plan.generation)
-        return decision.plan
-
-    def recovered(self, generation: int, node: str, total_s: float) -> None:
-        phases = {"detect_s": 0.1, "decide_s": 0.2, "first_step_s": 1.0, "restore_s": None, "total_s": total_s}
-        self.put(
-            KEYS.of(Recovered, generation, node),
-            Recovered(generation=generation, node_id=node, cause="x", phases=phases),
-        )
-
-    def status(self, beats: dict[str, LeaseAge] | None = None) -> RunStatus:
-        value = status_of(self.observer.read(), beats or {})
-        text = render_status(RUN, value, 100)
-        assert max(map(len, text.splitlines())) <= 100 and text.replace("\n", "").isprintable(), text
-        json.dumps(msgspec.to_builtins(value), allow_nan=False)
-        return value
-
-    def text(self) -> str:
-        return render_status(RUN, self.status(), 100)
-
-    def roles(self) -> dict[str, str]:
-        return {n.node_id: n.role for n in self.status().nodes}
-
-    def incidents(self) -> list[Any]:
-        found = incidents_of_run(self.observer.read().view)
-        for listed in (True, False):
-            text = incidents.render("demo", found, [], listed=listed, width=100)
-            assert max(map(len, text.splitlines())) <= 100 and text.replace("\n", "").isprintable(), text
-        return found
-
-    def drain(self, node: str) -> HoldResult:
-        return hold_node(self.observer, node, "drain", "disk")
-
-    def readmit(self, node: str) -> HoldResult:
-        return hold_node(self.observer, node, "readmit", "new disk")
 
 
 # -- which run --------------------------------------------------------------------------------------------------------
@@ -581,29 +430,6 @@ def test_a_lost_node_and_a_second_strike() -> None:
     assert [i.id for i in incidents.choose(run.incidents(), "last")] == [4]
     with pytest.raises(ConfigError, match=r"'9'.*2, 3, 4, last"):
         incidents.choose(run.incidents(), "9")
-
-
-def event(name: str, at: int, time: float, node: str = "a", **fields: Any) -> dict[str, Any]:
-    return {"time": time, "event": name, "run_id": "demo", "node_id": node, "generation": at, **fields}
-
-
-def told_by(run: Run, node: str, start: float) -> list[dict[str, Any]]:
-    """Return the events that this agent writes about the run's plans and evidence."""
-    lines, view = [], run.observer.read().view
-    for plan in view.plans_after(0):
-        note = plan_note(plan)
-        lines.append(event(note.event, plan.generation, start + plan.generation, node, **note.fields))
-        for e in view.evidence(plan.generation):
-            note = fault_note(e.cause, e.weight, e.reporter, plan.generation)
-            lines.append(event(note.event, plan.generation, start + plan.generation + 0.5, node, **note.fields))
-    return lines
-
-
-def write_events(folder: Path, lines: list[dict[str, Any]], tail: bytes = b"") -> Path:
-    folder.mkdir()
-    text = "".join(json.dumps(line) + "\n" for line in lines)
-    (folder / "events.jsonl").write_bytes(text.encode() + tail)
-    return folder
 
 
 def test_incidents_from_the_events_of_several_agents(tmp_path: Path, capsys: Captured) -> None:

@@ -12,7 +12,7 @@ import pytest
 from lmres.cli.main import main
 from lmres.fleet.sizing import RESTORE_S_PER_GIB
 from tests.messages import mentions
-from tests.unit.test_cli_run import Run, event, told_by, write_events
+from tests.unit.observer.kit import Run, event, told_by, write_events
 
 Captured = pytest.CaptureFixture[str]
 

@@ -3,13 +3,13 @@
 import ast
 import graphlib
 import re
-from pathlib import Path
 
 import grimp
 import pytest
 from importlinter.api import read_configuration
 
-ROOT = Path(__file__).parents[2]
+from tests.repository import ROOT
+
 PATH = re.compile(r"(lmres(?:\.[a-z_]\w*)+)(?:[:.](\w+))?")
 STATE_KEYS = {"lmres.join", "lmres.outer", "lmres.padding"}
 """Names of entries in a training state, which only look like modules."""

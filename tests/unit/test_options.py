@@ -2,35 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.errors import ConfigError, ExitCode
-from lmres.rendezvous.options import (
-    AgentOptions,
-    encode_run_id,
-    is_node_id,
-    parse_endpoint,
-    parse_options,
-    parse_store,
-)
+from lmres.errors import ConfigError
+from lmres.rendezvous.options import encode_run_id, is_node_id, parse_endpoint, parse_store
 from tests.messages import mentions
-
-
-def options(config: dict[str, object] | None = None, **changes: object) -> AgentOptions:
-    arguments: dict[str, object] = {
-        "endpoint": "host-a:29500",
-        "run_id": "run",
-        "min_nodes": 2,
-        "max_nodes": 3,
-        "local_addr": None,
-        "config": config or {},
-    }
-    return parse_options(**{**arguments, **changes})  # type: ignore[arg-type]
-
-
-def refusal(config: dict[str, object] | None = None, **changes: object) -> str:
-    with pytest.raises(ConfigError) as caught:
-        options(config, **changes)
-    assert caught.value.exit_code == ExitCode.BAD_CONFIGURATION
-    return str(caught.value)
+from tests.unit.options_kit import options, refusal
 
 
 def test_defaults() -> None:

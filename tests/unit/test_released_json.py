@@ -10,7 +10,7 @@ from lmres.cli.main import main
 from lmres.observer.incidents import WorkerActivity
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Quarantined
 from lmres.rendezvous.protocol.records import Evidence, Lease, Refused, VaultSummary
-from tests.unit.test_cli_run import CRASH, KEYS, Run, event, told_by, write_events
+from tests.unit.observer.kit import CRASH, KEYS, Run, event, told_by, write_events
 
 STATUS = {
     "": "run_id endpoint store_type state reason generation plan world_size min_nodes max_nodes "

@@ -16,7 +16,7 @@ from lmres.policy.load import load_policy
 from lmres.policy.paths import escaped, local_path
 from lmres.policy.schema import Policy, parse_policy, policy_digest, policy_schema, policy_to_dict, policy_to_yaml
 from tests.messages import mentions
-from tests.unit.test_options import options, refusal
+from tests.unit.options_kit import options, refusal
 
 
 @pytest.fixture(autouse=True)

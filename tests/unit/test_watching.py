@@ -25,7 +25,7 @@ from lmres.observer.status import LeaseAge, status_of
 from lmres.rendezvous.protocol.records import Lease, Recovered, RunConfig
 from lmres.store.api import DeletePrefix, Txn
 from tests.messages import mentions
-from tests.unit.test_cli_run import EVIL, KEYS, Run
+from tests.unit.observer.kit import EVIL, KEYS, Run
 
 EVIL_HTML = "</script><img src=x onerror=alert(1)>"
 

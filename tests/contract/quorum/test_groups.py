@@ -13,12 +13,11 @@ import struct
 import threading
 import time
 import uuid
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 import pytest
 import torch
@@ -42,24 +41,8 @@ from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.store.api import Put, Range, Txn
 from lmres.system.auth import Secret
+from tests.contract.quorum.kit import on_all
 from tests.memory_store import MemoryStore
-
-T = TypeVar("T")
-
-
-def on_all(size: int, work: Callable[[GlooGroup], T]) -> list[T]:
-    """Return what ``work`` returns on each rank of a new group.
-
-    All ranks connect first, and stay until all are done. A rank that left early would break the group of the others.
-    """
-    store = MemoryStore()
-
-    def connect(rank: int) -> GlooGroup:
-        return GlooGroup(RunStore(store.clone(), "/groups/"), rank, size)
-
-    with ThreadPoolExecutor(size) as pool:
-        groups = list(pool.map(connect, range(size)))
-        return list(pool.map(work, groups))
 
 
 def test_a_cut_ends_the_collectives_of_all_ranks() -> None:
@@ -391,14 +374,14 @@ class Frozen(RunStore):
 
 def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python ends a process with SIGABRT if a thread comes back from C++ at that time."""
-    monkeypatch.setattr(connector, "CONNECT_S", 0.3)
+    monkeypatch.setattr(connector, "CONNECT_S", 5.0)
     store, me = MemoryStore(), EpochMember(slot=0, life="me", pulses=("127.0.0.1 1",))
 
     def freeze() -> None:
         with pytest.raises(RuntimeError):
             GlooGroup(Frozen(store, "/2/0/control/"), 1, 2)
 
-    other = threading.Thread(target=freeze)
+    other = threading.Thread(target=freeze, daemon=True)
     other.start()
     epochs = Epochs(me)
     here = Replicas(me, 2, epochs, lambda prefix: RunStore(store.clone(), f"/{prefix}"))

@@ -32,8 +32,8 @@ from lmres.quorum.manager import Manager
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
+from tests.contract.quorum.kit import on_all
 from tests.contract.quorum.members import Lane, Members, replicas_in
-from tests.contract.quorum.test_groups import on_all
 from tests.memory_store import MemoryStore
 
 

@@ -15,8 +15,8 @@ from lmres.adapters.resume.registry import WeakRegistry
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.healing.sender import give
 from lmres.quorum.transparent.local_steps import LocalSteps
+from tests.contract.quorum.kit import on_all
 from tests.contract.quorum.members import Lane, replicas_in
-from tests.contract.quorum.test_groups import on_all
 
 
 def linear() -> torch.nn.Linear:

@@ -19,16 +19,15 @@ from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.healing import digests, precopy, updates
 from lmres.quorum.healing.updates import UpdateSource, UpdateTarget, is_repeatable, largest_update
+from tests.contract.quorum.kit import on_all, train, unequal_steps
 from tests.contract.quorum.members import Members
-from tests.contract.quorum.test_groups import on_all
-from tests.contract.quorum.test_replicas import different, train
 from tests.e2e.replicas import received_at_entry
 
 
 def comes_back(out: Path, slots: int, *kills: str) -> str:
     """Train, check the replicas, and return the log of slot 1."""
     found = train("large.py", out, slots, 5, *kills)
-    assert different(found) == []
+    assert unequal_steps(found) == []
     assert sorted(found) == list(range(1, max(found) + 1))
     assert len(found[max(found)]) == slots
     return (out / "1.log").read_text()

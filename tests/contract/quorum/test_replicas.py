@@ -3,37 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections import defaultdict
 from pathlib import Path
 
 import pytest
 import torch
 
-from tests.e2e.forked import run_python
-
-
-def launch(method: str, out: Path, slots: int, steps: int, *kills: str) -> None:
-    """Run a training."""
-    command = ["-m", "tests.contract.quorum.launcher", method, str(out), str(slots), str(steps), *kills]
-    done = run_python(command, timeout=280)
-    logs = "\n".join(f"{path.name}: {path.read_text()[-3000:]}" for path in sorted(out.glob("*.log")))
-    assert done.returncode == 0, f"{done.stdout}{done.stderr}\n{logs}"
-
-
-def train(method: str, out: Path, slots: int, steps: int, *kills: str) -> dict[int, dict[int, list[str]]]:
-    """Run a training and return the digests by step and slot."""
-    launch(method, out, slots, steps, *kills)
-    digests: dict[int, dict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
-    for slot in range(slots):
-        for line in (out / f"{slot}.jsonl").read_text().splitlines():
-            note = json.loads(line)
-            digests[note["step"]][slot].append(note["digest"])
-    return digests
-
-
-def different(digests: dict[int, dict[int, list[str]]]) -> list[int]:
-    """Return the steps after which the replicas were not equal."""
-    return [step for step, found in digests.items() if len({d for each in found.values() for d in each}) > 1]
+from tests.contract.quorum.kit import launch, train, unequal_steps
 
 
 @pytest.mark.parametrize(
@@ -43,7 +18,7 @@ def test_a_killed_replica_comes_back_with_the_state_of_the_others(tmp_path: Path
     digests = train(method, tmp_path, 3, 20, "1@5")
     last = max(digests)
     assert sorted(digests) == list(range(1, last + 1))
-    assert different(digests) == []
+    assert unequal_steps(digests) == []
     assert sorted(digests[last]) == [0, 1, 2], "the killed replica has made the last step too"
     assert len({json.loads(line)["pid"] for line in (tmp_path / "1.jsonl").read_text().splitlines()}) == 2
     if method == "variants.py":
@@ -58,18 +33,18 @@ def test_the_answers_of_collectives_are_those_of_a_whole_run_while_a_slot_is_mis
     monkeypatch.setenv("STAY_AWAY", "1")
     monkeypatch.setenv("DIES_IN_GATHER", "1")
     digests = train("variants.py", tmp_path, 3, 20, "0@5")
-    assert different(digests) == []
+    assert unequal_steps(digests) == []
     assert sorted(digests[max(digests)]) == [1, 2]
 
 
 def test_a_program_that_asks_for_nccl_goes_on_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BACKEND", "nccl")
-    assert different(train("variants.py", tmp_path, 2, 8, "0@5")) == []
+    assert unequal_steps(train("variants.py", tmp_path, 2, 8, "0@5")) == []
 
 
 def test_a_replica_comes_back_within_join(tmp_path: Path) -> None:
     digests = train("join.py", tmp_path, 2, 6, "0@3")
-    assert different(digests) == []
+    assert unequal_steps(digests) == []
     assert sorted(digests[max(digests)]) == [0, 1]
 
 
@@ -77,25 +52,25 @@ def test_the_others_continue_if_the_last_rank_with_data_dies(tmp_path: Path, mon
     monkeypatch.setenv("STAY_AWAY", "1")
     monkeypatch.setenv("UNEVEN", "1")
     digests = train("join.py", tmp_path, 3, 8, "0@3")
-    assert different(digests) == [3], "rank 0 has not finished epoch 3"
+    assert unequal_steps(digests) == [3], "rank 0 has not finished epoch 3"
     assert digests[3][1] == digests[3][2]
     assert all("not come back" in (tmp_path / f"{slot}.log").read_text() for slot in range(3))
 
 
 def test_unusual_gradients_are_right_after_a_death(tmp_path: Path) -> None:
-    assert different(train("gradients.py", tmp_path, 2, 6, "0@5")) == [5], "rank 0 has not finished step 5"
+    assert unequal_steps(train("gradients.py", tmp_path, 2, 6, "0@5")) == [5], "rank 0 has not finished step 5"
 
 
 def test_many_replicas_of_an_unchanged_program_die(tmp_path: Path) -> None:
     digests = train("ddp.py", tmp_path, 4, 20, "0@10", "2@12", "3@30")
     assert sorted(digests) == list(range(1, max(digests) + 1))
-    assert different(digests) == []
+    assert unequal_steps(digests) == []
     assert all(len(found[1]) == 1 for found in digests.values()), "slot 1 was never killed, so it makes each step once"
 
 
 def test_training_waits_if_too_few_replicas_are_left(tmp_path: Path) -> None:
     digests = train("ddp", tmp_path, 2, 60, "1@5", "0@30")
-    assert different(digests) == []
+    assert unequal_steps(digests) == []
     notes = [json.loads(line) for slot in (0, 1) for line in (tmp_path / f"{slot}.jsonl").read_text().splitlines()]
     assert {note["replicas"] for note in notes} == {2}, "no step was made by one replica alone"
 
@@ -105,7 +80,7 @@ def test_an_unchanged_program_waits_if_too_few_replicas_are_left(
 ) -> None:
     monkeypatch.setenv("LEAST", "2")
     digests = train("ddp.py", tmp_path, 2, 20, "1@5")
-    assert different(digests) == []
+    assert unequal_steps(digests) == []
     alone = [step for step, found in digests.items() if len(found) == 1]
     assert len(alone) <= 2, "only the interrupted step was finished by one replica"
 
@@ -119,7 +94,7 @@ def test_too_few_replicas_wait_where_a_new_one_can_enter(
     monkeypatch.setenv("LEAST", "2")
     monkeypatch.setenv("DIES_AFTER", str(step))
     digests = train("saving.py", tmp_path, 2, 13, f"1@{step + 1}")
-    assert different(digests) == []
+    assert unequal_steps(digests) == []
     assert [each for each, found in digests.items() if 1 not in found] == alone
 
 
@@ -130,7 +105,7 @@ def test_a_broadcast_in_the_set_up_does_not_hide_where_the_loop_begins(
     """The new replica gets the parameters, or the step, of the first start."""
     monkeypatch.setenv("LOADS", loads)
     digests = train("saving.py", tmp_path, 2, 5, f"{slot}@12")
-    assert different(digests) == []
+    assert unequal_steps(digests) == []
     assert sorted(digests[max(digests)]) == [0, 1]
 
 
@@ -144,7 +119,7 @@ def test_each_sample_is_used_once_when_replicas_die_and_come_back(tmp_path: Path
 
 
 def test_a_new_replica_keeps_its_share_of_data_that_the_loop_divides(tmp_path: Path) -> None:
-    assert different(train("phases.py", tmp_path, 2, 16, "1@12")) == []
+    assert unequal_steps(train("phases.py", tmp_path, 2, 16, "1@12")) == []
     notes = [json.loads(line) for line in (tmp_path / "1.jsonl").read_text().splitlines()][3:]
     assert len({note["pid"] for note in notes}) == 2
     for note in notes:

@@ -20,8 +20,7 @@ from lmres.adapters.spi.framework import Framework, release
 from lmres.adapters.spi.registry import remarks, used_frameworks
 from lmres.adapters.variables.scopes import is_program
 from tests.messages import mentions
-
-ROOT = Path(__file__).parents[3]
+from tests.repository import ROOT
 
 
 @pytest.mark.parametrize(

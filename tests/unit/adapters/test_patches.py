@@ -3,15 +3,14 @@
 import ast
 import subprocess
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from lmres.adapters.interpose import patches, table
 from lmres.cli.main import main
+from tests.repository import ROOT
 
-ROOT = Path(__file__).parents[3]
 OF_FORK_SERVER = ("bootstrap/preimport.py", "bootstrap/accelerator.py", "onpath/sitecustomize.py")
 OWNERS = {"kind", "base", "owner", "module", "saver", "loader"}
 """What we call a class or a module of somebody else."""

@@ -24,10 +24,8 @@ from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 
 from lmres.adapters.replay.parts import Parts
-from lmres.adapters.replay.player import Player
 from lmres.adapters.spi import copies, outside
-
-TRACE: list[Any] = []
+from tests.unit.adapters.replay_kit import TRACE, Rank, Traces, differing
 
 
 class Block(nn.Module):
@@ -58,38 +56,9 @@ class Net(nn.Module):
         return self.last(self.drop(F.relu(self.norm(self.first(x)))))
 
 
-class Rank:
-    """A process whose model is replayed at every step."""
-
-    def __init__(self, model: nn.Module, batch: int = 4, every: int = 1) -> None:
-        self.model = model
-        self.batch = batch
-        self.said: list[dict[str, Any]] = []
-        self.covered: list[tuple[int, int, str]] = []
-        self.player = Player(
-            every,
-            tell=lambda **fields: self.said.append(fields),
-            covered=lambda *told: self.covered.append(told),
-        )
-        self.step = 0
-
-    def train(self, steps: int) -> list[dict[str, Any]]:
-        for _ in range(steps):
-            words = torch.randint(11, (self.batch, 5))
-            self.player.end_looking()
-            self.player.at_boundary(self.step, [self.model], ((words,), {}))
-            self.model(words).sum().backward()
-            self.step += 1
-        return self.said
-
-
 def seeded() -> Net:
     torch.manual_seed(3)
     return Net()
-
-
-def differing(one: list[dict[str, Any]], other: list[dict[str, Any]]) -> set[str]:
-    return {a["what"].split(" ")[0] for a, b in zip(one, other, strict=True) if a["digest"] != b["digest"]}
 
 
 def test_replicas_compute_the_same_with_different_data_and_generators() -> None:
@@ -187,12 +156,6 @@ class Counts(nn.Module):
 class Keeps(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.last = x.detach()
-        return x
-
-
-class Traces(nn.Module):
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        TRACE.append(x)
         return x
 
 

@@ -24,7 +24,7 @@ from lmres.adapters.replay.parts import Parts
 from lmres.adapters.spi.copies import ReplayGuard
 from tests.e2e.programs.scout import layouts
 from tests.messages import mentions
-from tests.unit.adapters.test_replay import Rank, Traces, differing
+from tests.unit.adapters.replay_kit import Rank, Traces, differing
 
 pytestmark = pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")
 

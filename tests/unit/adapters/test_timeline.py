@@ -14,7 +14,7 @@ from lmres.adapters.runtime import graphs
 from lmres.adapters.watch import timeline
 from lmres.adapters.watch.marks import WatchedGroup
 from lmres.adapters.watch.timeline import WAIT
-from tests.unit.adapters.test_watch_marks import Pages
+from tests.unit.adapters.watch_kit import Pages
 
 
 class Bench:

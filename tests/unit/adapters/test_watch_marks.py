@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
-import mmap
 import time
 from collections.abc import Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,39 +18,14 @@ from lmres.adapters.watch.marks import (
     LOADER,
     OPTIMIZER,
     WatchedGroup,
-    WorkerWatch,
     ranks_text,
     short_name,
 )
 from lmres.rendezvous.workers import progress
-from lmres.rendezvous.workers.progress import PageView, ProgressPage, parse_ranks
+from lmres.rendezvous.workers.progress import ProgressPage, parse_ranks
 from lmres.scout.hangs.report import MAX_RECENT, GroupObservation, OpMark
 from tests.messages import mentions
-
-PID = 4321
-
-
-class Pages:
-    """A progress page with its writer and its reader."""
-
-    def __init__(self) -> None:
-        self.reader = ProgressPage()
-        self.memory = mmap.mmap(self.reader.fd, page.PAGE_BYTES)
-        page.HEAD.pack_into(self.memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, PID)
-        self.told: list[str] = []
-        inner: Any = SimpleNamespace(page=self.memory, events=itertools.count(1))
-        self.watch = WorkerWatch(inner, "/nowhere/torch/", self.told.append)
-        self.watch.begin()
-
-    def view(self) -> PageView:
-        view = self.reader.look(PID)
-        assert view is not None, self.reader.blind
-        return view
-
-    def close(self) -> None:
-        self.watch._page = bytearray()
-        self.memory.close()
-        self.reader.close()
+from tests.unit.adapters.watch_kit import PID, Pages
 
 
 @pytest.fixture

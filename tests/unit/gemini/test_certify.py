@@ -11,12 +11,9 @@ import pytest
 from lmres.gemini.protocol.certify import NOT_FINITE, Certifier, Covered, Replayed, ReplicaMismatch, StateDigest
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.watermark import Hub, VaultReport
+from tests.unit.gemini.reports import key
 
 PARTS = 3
-
-
-def key(step: int) -> Key:
-    return Key(step, 1)
 
 
 class Group:

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.vault.replication.coordinator_link import whole_keys
-
-
-def key(step: int) -> Key:
-    return Key(step, 1)
+from tests.unit.gemini.reports import key
 
 
 def test_without_sealed_keys_the_floor_is_minus_one() -> None:

@@ -3,7 +3,7 @@
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.durable import Writing
 from lmres.gemini.protocol.watermark import Hub
-from tests.unit.gemini.test_watermark import has, hub, key, keys
+from tests.unit.gemini.reports import has, hub, key, keys
 
 
 def tell(group: Hub, step: int, durable=(), **by_node: Writing):

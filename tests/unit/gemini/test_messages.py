@@ -14,7 +14,7 @@ from lmres.errors import RecordError
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Replayed, StateDigest
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart
-from lmres.gemini.protocol.messages import Assignment, Prepare, VaultPeer
+from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 from lmres.gemini.wire.channel import MessageReader, pack
 
@@ -32,7 +32,6 @@ COPY = Copy(
     trust="unverified",
     topology="2 ranks as 2 nodes of 1",
 )
-PEER = VaultPeer(node_id="b", address="10.0.0.2", port=4000)
 KEY = Key(5, 2)
 REPORT = VaultReport(
     node_id="b",

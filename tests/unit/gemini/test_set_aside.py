@@ -5,24 +5,16 @@ import threading
 from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
-import xxhash
-
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import write_image
 from lmres.gemini.memory import Segment
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import SetAside
 from lmres.gemini.vault import set_aside
 from lmres.gemini.vault.persisting import Persister
+from tests.samples import PART, copy_of
 
 BOUND_S = 30
-PART = StatePart(digest=xxhash.xxh3_128_hexdigest(bytes(64)), length=64)
-
-
-def copy(rank, step=7):
-    parts = dict.fromkeys(PART_NAMES, PART)
-    where = {"has": PART_NAMES, "place": "memory", "topology": "4 ranks as 2 nodes of 2"}
-    return Copy(rank=rank, step=step, origin=1, finite=True, trust="verified", **where, **parts)
 
 
 def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_path, monkeypatch):
@@ -44,7 +36,7 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
             contents=SimpleNamespace(reading=lambda _: nullcontext(SimpleNamespace(segment=segment))),
             emit=lambda _, fields: events.append(fields),
         )
-        set_aside.SetAsideJob(services, order, [copy(2), copy(3)], on_disk=(), on_end=lambda: None)
+        set_aside.SetAsideJob(services, order, [copy_of(2), copy_of(3)], on_disk=(), on_end=lambda: None)
         timers[0]()
         calls.get(timeout=BOUND_S)()
         answers.set()
@@ -60,11 +52,11 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
 
 def test_a_listing_that_ends_late_does_not_undo_what_was_written_meanwhile(tmp_path):
     persister = Persister(SimpleNamespace(emit=lambda *_: None), on_change=lambda: None)
-    persister.note_files([copy(0, step=5)])
+    persister.note_files([copy_of(0, step=5)])
     persister.listing_begins()
-    persister._jobs = [SimpleNamespace(copy=copy(0), close=lambda: None)]
+    persister._jobs = [SimpleNamespace(copy=copy_of(0), close=lambda: None)]
     persister._written(persister._jobs[0], tmp_path, None)
-    persister.note_files([copy(1), copy(0, step=6)])
+    persister.note_files([copy_of(1), copy_of(0, step=6)])
     assert [persister.on_disk(Key(step, 1)) for step in (5, 6, 7)] == [set(), {0}, {0, 1}]
     persister.listing_begins()
     persister.note_files([])

@@ -7,23 +7,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
+from tests.unit.gemini.reports import has, hub, key, keys
 from tests.unit.gemini.vaults import Group
-
-
-def key(step: int) -> Key:
-    return Key(step, 1)
-
-
-def keys(*steps: int) -> frozenset[Key]:
-    return frozenset(key(s) for s in steps)
-
-
-def has(name: str, *steps: int, floor: int, **more) -> VaultReport:
-    return VaultReport(node_id=name, whole=keys(*steps), seen=keys(*steps), floor=floor, **more)
-
-
-def hub(*names: str, **settings) -> Hub:
-    return Hub(members=frozenset(names or ("a", "b")), **settings)
 
 
 def test_the_safe_key_is_the_newest_that_all_vaults_have():

@@ -20,8 +20,7 @@ from lmres.rendezvous.protocol.records import (
     Unsought,
     VaultSummary,
 )
-from tests.unit.observer.test_replicas import Replicas
-from tests.unit.test_cli_run import KEYS, Run
+from tests.unit.observer.kit import KEYS, Replicas, Run
 
 KEPT = VaultSummary(memory_bytes=1, memory_limit_bytes=2, safe_step=10, copies=2, copies_wanted=2)
 

@@ -12,8 +12,7 @@ from lmres.observer.live import live_view
 from lmres.observer.status import status_of
 from lmres.rendezvous.protocol.records import Gone, Lease, Recovered
 from lmres.rendezvous.protocol.trail import MAX_POINTS, extended
-from tests.unit.observer.test_replicas import STEP, Replicas
-from tests.unit.test_cli_run import CRASH, KEYS, RUN, Run
+from tests.unit.observer.kit import CRASH, KEYS, RUN, STEP, Replicas, Run
 
 NOON = time.mktime((2026, 3, 4, 12, 0, 0, 0, 0, -1))
 CHART = """

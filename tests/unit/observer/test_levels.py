@@ -13,30 +13,7 @@ from lmres.rendezvous.phases import PHASES
 from lmres.rendezvous.protocol.events import plan_note
 from lmres.rendezvous.protocol.records import Lease, Ready, Recovered, Unprotected, Unsought
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
-from tests.unit.test_cli_run import CRASH, EVIL, KEYS, Run
-
-
-class Protected(Run):
-    def __init__(self):
-        super().__init__("a", "b", policy="{}")
-
-    def write(self, record):
-        self.put(KEYS.of_record(record), record)
-
-    def restarts(self, step=10):
-        head = self.observer.read().view.head()
-        number = head.generation + 1
-        plan = replace(head, generation=number, from_generation=number - 1, action="restart", recovery_step=step)
-        self.plan(replace(plan, cause=CRASH, failure_class="process_crash", plan_id=f"g{number}"))
-        self.write(Ready(generation=number, node_id="a", incarnation="a1", address="", master_port=1, restarts_left=1))
-        self.form(number)
-        return self
-
-    def reports(self, node, level, total_s=1.0, reason="", lost=2):
-        number, phases = self.observer.read().view.generation, {"total_s": total_s}
-        about = {"level": level, "reason": reason, "steps_lost": lost}
-        self.write(Recovered(generation=number, node_id=node, cause="x", phases=phases, **about))
-        return self
+from tests.unit.observer.kit import CRASH, EVIL, KEYS, Protected, Run
 
 
 def shown(incident):

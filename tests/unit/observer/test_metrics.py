@@ -1,29 +1,22 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from lmres.observer.metrics import METRICS, Figures
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
+from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.records import Lease, VaultSummary
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
+from tests.repository import ROOT
+from tests.samples import plan_of
 
-ROOT = Path(__file__).parents[3]
-PLAN = Plan(
-    plan_id="p",
-    generation=2,
-    from_generation=1,
+PLAN = plan_of(
+    2,
+    {"s": "x"},
     action="replace",
     failure_class="node_lost",
-    active=(ActiveNode(slot=0, node_id="s", incarnation="x"),),
-    standby=(),
-    quarantined=(),
-    reason="",
-    recovery_source={},
-    dismissed={},
     cause=Cause(failure_class="node_lost", node_id="a", incarnation="y", host="h", detail="lost", step=7),
 )
 KEEPING = VaultSummary(

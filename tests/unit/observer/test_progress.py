@@ -10,8 +10,7 @@ from lmres.observer.live import live_view
 from lmres.observer.status import total_losses
 from lmres.policy.schema import parse_policy
 from lmres.rendezvous.protocol.records import Lease, VaultSummary
-from tests.unit.observer.test_levels import Protected
-from tests.unit.test_cli_run import KEYS
+from tests.unit.observer.kit import KEYS, Protected
 
 
 def beats(run, step, safe):

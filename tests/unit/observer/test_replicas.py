@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,124 +10,23 @@ import pytest
 from lmres.cli import incidents, top
 from lmres.fleet.history import measured
 from lmres.observer.event_files import read_events
-from lmres.observer.events import choose_run, incidents_of_events, parse_event
+from lmres.observer.events import choose_run, incidents_of_events
 from lmres.observer.live import live_view
 from lmres.observer.metrics import Figures
-from lmres.observer.run import run_policy
-from lmres.rendezvous.protocol.events import EventDeriver
-from lmres.rendezvous.protocol.planner.decide import Commit, Observed
-from lmres.rendezvous.protocol.planner.replicas import decide_run
-from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import (
-    Begun,
     Done,
-    Epoch,
-    EpochMember,
-    Evidence,
     Finished,
-    Gone,
-    GroupFormed,
     Lease,
     LeaveRequest,
     Participation,
     PreemptionNotice,
-    Ready,
     Stepped,
     Unprotected,
 )
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from tests import stored
 from tests.messages import mentions
-from tests.unit.test_cli_run import CRASH, KEYS, Run
-
-STEP = 88
-
-
-class Replicas(Run):
-    """All replicas train at ``STEP``. ``lines``: the events of an agent that has read every record."""
-
-    def __init__(self, nodes: str, active: int = 2, **quorum: object) -> None:
-        policy = {"mode": "quorum", "quorum": quorum, "checkpoint": {"enabled": False}, "detection": {"enabled": False}}
-        super().__init__(active=active, policy=json.dumps(policy), maximum=6)
-        self.deriver, self.lines, self.epoch = EventDeriver(watched=False), [], 0
-        for node in nodes:
-            self.join(node)
-        self.write(Begun(has_begun=True))
-        self.started = [part.group for part in self.settle().parts if part.starts]
-        self.trains(*self.started)
-
-    @property
-    def view(self):
-        return self.observer.read().view
-
-    def write(self, record):
-        self.put(KEYS.of_record(record), record)
-        self.deriver.read(self.view)
-        for note in self.deriver.take():
-            self.emit(note.event, **note.fields)
-        return self
-
-    def emit(self, event, **fields):
-        common = {"time": len(self.lines), "run_id": "demo", "node_id": "n", "generation": 1, "run_token": "t"}
-        self.lines.append(json.dumps({"event": event, **common, "replica": 0, **fields}).encode())
-
-    def settle(self, **seen):
-        view = self.view
-        policy, observed = run_policy(view.config), Observed(step=STEP, **seen)
-        found = decide_run(view, policy.quorum, policy.recovery, lambda _: observed, Checkpointing())
-        plan = next(decision.plan for decision in found.values() if isinstance(decision, Commit))
-        self.write(plan)
-        for part in plan.parts:
-            self.write(GroupFormed(generation=plan.generation, group=part.group, master_address="x", master_port=1))
-        return plan
-
-    def nodes(self, group):
-        head = self.view.head()
-        size = len(head.active) // len(head.generations)
-        return head.generations[group], [n.node_id for n in head.active[group * size : (group + 1) * size]]
-
-    def members(self, *groups):
-        self.epoch += 1
-        members = tuple(EpochMember(slot=group, life=str(group), pulses=("h 1",)) for group in groups)
-        return self.write(Epoch(number=self.epoch, members=members))
-
-    def trains(self, *groups):
-        for generation, nodes in map(self.nodes, groups):
-            for node in nodes:
-                self.write(Stepped(generation=generation, node_id=node, incarnation=f"{node}1", step=1))
-                self.beats(node, STEP)
-                if generation > 1:
-                    self.recovered(generation, node, 1.0)
-                    self.emit("recovery_completed", generation=generation, node_id=node, total_s=1.0)
-        return self.members(*groups)
-
-    def beats(self, node, step, **more):
-        self.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=2, step=step, **more))
-        return self
-
-    def loses(self, node):
-        return self.write(Gone(node_id=node, incarnation=f"{node}1", how="lost", reason="no heartbeat", by="x"))
-
-    def crashes(self, group):
-        generation, (node, *_) = self.nodes(group)
-        me = {"generation": generation, "incarnation": f"{node}1"}
-        self.write(Ready(**me, node_id=node, address="", master_port=1, restarts_left=3))
-        cause = replace(CRASH, node_id=node, incarnation=f"{node}1", rank=group, step=STEP + generation)
-        return self.write(Evidence(**me, reporter=node, weight="primary", cause=cause, boot_id="boot", at_ms=1))
-
-    def states(self):
-        status = self.status()
-        return status.state, [(replica.state, replica.starts) for replica in status.replicas]
-
-    def from_events(self):
-        return choose_run([e for e in map(parse_event, self.lines) if e.is_relevant], None)[1]
-
-    def both(self):
-        """Return the incidents, which must be the same from the store and from the events."""
-        found = self.incidents(), incidents_of_events(self.from_events())
-        kept, told = ([(i.name, i.kind, i.action, i.cause, i.moves, i.standby, i.result) for i in f] for f in found)
-        assert kept == told
-        return found[0]
+from tests.unit.observer.kit import STEP, Replicas
 
 
 def test_the_status_follows_a_replica_through_a_crash():

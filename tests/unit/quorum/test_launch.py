@@ -5,13 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from lmres.quorum.launch import conf_of_replicas
-from lmres.rendezvous.options import AgentOptions, parse_options, split_conf
+from lmres.rendezvous.options import AgentOptions, split_conf
+from tests.unit.options_kit import options
 
 
 def parsed(conf: str) -> AgentOptions:
-    return parse_options(
-        endpoint="a;b;c", run_id="run", min_nodes=1, max_nodes=2, local_addr=None, config=split_conf(conf)
-    )
+    return options(split_conf(conf), endpoint="a;b;c", min_nodes=1, max_nodes=2)
 
 
 def test_the_replicas_of_a_program_use_the_store_and_the_ports_of_the_agent() -> None:

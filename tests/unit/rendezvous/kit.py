@@ -9,11 +9,13 @@ from typing import Any
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Keys, Lease, Member, RunConfig
+from lmres.rendezvous.protocol.records import Evidence, Keys, Lease, Member
 from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Outcome
-from lmres.store.api import Put, Txn, TxnResult
+from lmres.store.api import Put, Range, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
+from tests.samples import config_of, member_of
 
 INTERVAL, TIMEOUT = 500, 3000
 KEYS = Keys(run="unit")
@@ -49,24 +51,9 @@ class Node:
         self.agent = Agent(
             settings=AgentSettings(
                 keys=KEYS,
-                me=Member(
-                    node_id=name,
-                    incarnation=self._incarnation(),
-                    address=f"addr-{self._process}",
-                    host=f"host-{name}",
-                    boot_id=f"boot-{name}",
-                    pid=1,
-                    pid_start=1,
-                    failure_domain=name,
-                ),
-                config=RunConfig(
-                    local_world_size=1,
-                    role="default",
-                    heartbeat_interval_ms=INTERVAL,
-                    heartbeat_timeout_ms=TIMEOUT,
-                    written_by=name,
-                    version="1",
-                    **values,
+                me=member_of(name, incarnation=self._incarnation(), address=f"addr-{self._process}"),
+                config=config_of(
+                    heartbeat_interval_ms=INTERVAL, heartbeat_timeout_ms=TIMEOUT, written_by=name, **values
                 ),
                 recovery=recovery,
                 join_timeout_ms=20_000,
@@ -156,3 +143,51 @@ def running(engine: StoreEngine, *names: str, standbys: tuple[str, ...] = (), **
 
 def put(engine: StoreEngine, key: str, record: object) -> None:
     engine.apply(Txn(success=(Put(key=key, value=record if isinstance(record, str) else encode(record)),)))
+
+
+def stored(engine: StoreEngine) -> dict[str, str]:
+    """Return all keys of the run with their values."""
+    reads = engine.apply(Txn(success=(Range(prefix=KEYS.base),))).reads[0]
+    return {e.key: e.value for e in reads}
+
+
+def evidence(node: Node, *, generation: int, weight: Any = "primary", status: int = -9, **more: Any) -> Evidence:
+    """Return the evidence that a worker of this node was killed."""
+    me = node.agent.me
+    cause = Cause(
+        failure_class="process_crash",
+        node_id=me.node_id,
+        incarnation=me.incarnation,
+        host=me.host,
+        detail="killed by SIGKILL",
+        rank=0,
+        exit_status=status,
+    )
+    return Evidence(
+        generation=generation,
+        reporter=me.node_id,
+        incarnation=me.incarnation,
+        weight=weight,
+        cause=cause,
+        boot_id=me.boot_id,
+        at_ms=node.now_ms,
+        **more,
+    )
+
+
+def head(node: Node) -> Plan:
+    """Return the newest plan that the node has read."""
+    plan = node.agent.view.head()
+    assert plan is not None
+    return plan
+
+
+def generation(node: Node) -> int:
+    """Return the newest generation that the node has read, or 0."""
+    head = node.agent.view.head()
+    return head.generation if head is not None else 0
+
+
+def crash(node: Node) -> None:
+    """Let a worker of this node be killed."""
+    node.see(faults=(evidence(node, generation=head(node).generation),))

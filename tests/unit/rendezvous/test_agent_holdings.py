@@ -1,84 +1,18 @@
 """Vaults report what they hold before a plan that starts workers. Several agents run their rounds against one store."""
 
-from collections.abc import Iterable
 from typing import Any
 
 import pytest
 
 from lmres.gemini.protocol.inventory import Holdings
-from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner.resume import TELL_MS, Checkpointing, valid_holdings
 from lmres.rendezvous.protocol.records import Banned, Evidence, Formed, Hold, Ready, StopRequest
 from lmres.store.api import Put, Range, Txn
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
-from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, let, put
-
-ON = Checkpointing(enabled=True)
-
-
-def nodes_of(engine: StoreEngine, names: str, **config: Any) -> list[Node]:
-    values = {"min_nodes": 2, "max_nodes": len(names) + 1, "checkpointing": ON, **config}
-    return [Node(engine, n, **values) for n in names]
-
-
-def tell(node: Node) -> None:
-    """Freeze the vault when the round orders it, as the edge does."""
-    assert node.outcome is not None
-    if orders.freeze(node.outcome) is not None:
-        node.see(
-            holdings=Holdings(
-                node_id=node.name, incarnation="told by the vault", generation=orders.freeze(node.outcome)
-            )
-        )
-
-
-def let_tell(nodes: Iterable[Node], *, ms: int, deaf: str = "") -> None:
-    nodes = list(nodes)
-    for _ in range(0, ms, 250):
-        for node in nodes:
-            node.round(after_ms=250)
-            if node.name not in deaf:
-                tell(node)
-
-
-def running(engine: StoreEngine, names: str) -> list[Node]:
-    nodes = nodes_of(engine, names)
-    let_tell(nodes, ms=2500)
-    for node in nodes[:2]:
-        node.starts()
-        node.see(holdings=None)
-    let_tell(nodes, ms=500)
-    return nodes
-
-
-def crash(node: Node) -> None:
-    me = node.agent.me
-    cause = Cause(
-        failure_class="process_crash",
-        node_id=me.node_id,
-        incarnation=me.incarnation,
-        host=me.host,
-        detail="killed by SIGKILL",
-        rank=0,
-        exit_status=-9,
-    )
-    fault = Evidence(
-        generation=node.agent.view.head().generation,
-        reporter=me.node_id,
-        incarnation=me.incarnation,
-        weight="primary",
-        cause=cause,
-        boot_id=me.boot_id,
-        at_ms=node.now_ms,
-    )
-    node.see(faults=(fault,))
-
-
-def generation(node: Node) -> int:
-    head = node.agent.view.head()
-    return head.generation if head is not None else 0
+from tests.unit.rendezvous.holdings_kit import ON, keeping, let_tell, nodes_of, tell
+from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, crash, generation, let, put
 
 
 def order_of(engine: StoreEngine, *prefixes: str) -> list[str]:
@@ -87,8 +21,7 @@ def order_of(engine: StoreEngine, *prefixes: str) -> list[str]:
     return [p for _, p in sorted(found)]
 
 
-def test_the_start_waits_until_all_nodes_have_reported() -> None:
-    engine = StoreEngine()
+def test_the_start_waits_until_all_nodes_have_reported(engine: StoreEngine) -> None:
     a, b = nodes_of(engine, "ab")
     let(a, b, ms=1000)
     assert orders.freeze(a.outcome) == orders.freeze(b.outcome) == 0
@@ -97,8 +30,7 @@ def test_the_start_waits_until_all_nodes_have_reported() -> None:
     assert generation(a) == 1 and a.outcome.formed is not None
 
 
-def test_no_reports_are_needed_if_states_are_not_kept() -> None:
-    engine = StoreEngine()
+def test_no_reports_are_needed_if_states_are_not_kept(engine: StoreEngine) -> None:
     a, b = nodes_of(engine, "ab", checkpointing=Checkpointing())
     a.round()
     assert orders.freeze(a.outcome) is None
@@ -106,9 +38,8 @@ def test_no_reports_are_needed_if_states_are_not_kept() -> None:
     assert generation(a) == 1
 
 
-def test_a_failure_freezes_every_vault() -> None:
-    engine = StoreEngine()
-    a, b, c = running(engine, "abc")
+def test_a_failure_freezes_every_vault(engine: StoreEngine) -> None:
+    a, b, c = keeping(engine, "abc")
     assert orders.freeze(a.outcome) is orders.freeze(b.outcome) is orders.freeze(c.outcome) is None
     crash(b)
     let(b, a, c, ms=250)
@@ -119,16 +50,14 @@ def test_a_failure_freezes_every_vault() -> None:
     assert generation(a) == 2 and orders.freeze(a.outcome) is None
 
 
-def test_a_report_has_the_current_incarnation() -> None:
-    engine = StoreEngine()
+def test_a_report_has_the_current_incarnation(engine: StoreEngine) -> None:
     a, b = nodes_of(engine, "ab")
     let_tell([a, b], ms=1500)
     assert {n: h.incarnation for n, (_, h) in a.agent.view.holdings().items()} == {"a": "a.1", "b": "b.1"}
 
 
-def test_a_node_that_sends_heartbeats_but_no_report_is_skipped() -> None:
-    engine = StoreEngine()
-    a, b = running(engine, "ab")
+def test_a_node_that_sends_heartbeats_but_no_report_is_skipped(engine: StoreEngine) -> None:
+    a, b = keeping(engine, "ab")
     crash(b)
     let_tell([b, a], ms=TELL_MS - 1500, deaf="b")
     assert generation(a) == 1 and mentions(a.outcome.waiting_for, "saved state", "from b")
@@ -137,9 +66,8 @@ def test_a_node_that_sends_heartbeats_but_no_report_is_skipped() -> None:
     assert mentions(a.agent.view.head().reason, "without", "report", "from b")
 
 
-def test_an_outage_of_the_store_does_not_shorten_the_time_to_report() -> None:
-    engine = StoreEngine()
-    a, b = running(engine, "ab")
+def test_an_outage_of_the_store_does_not_shorten_the_time_to_report(engine: StoreEngine) -> None:
+    a, b = keeping(engine, "ab")
     crash(b)
     let_tell([b, a], ms=2000, deaf="b")
     for node in (a, b):
@@ -148,9 +76,8 @@ def test_an_outage_of_the_store_does_not_shorten_the_time_to_report() -> None:
     assert generation(a) == 1
 
 
-def test_a_silent_standby_is_not_waited_for() -> None:
-    engine = StoreEngine()
-    a, b, _ = running(engine, "abc")
+def test_a_silent_standby_is_not_waited_for(engine: StoreEngine) -> None:
+    a, b, _ = keeping(engine, "abc")
     let_tell([a, b], ms=3 * INTERVAL)
     crash(b)
     let_tell([b, a], ms=750)
@@ -158,9 +85,8 @@ def test_a_silent_standby_is_not_waited_for() -> None:
     assert mentions(a.agent.view.head().reason, "without", "report", "from c")
 
 
-def test_a_silent_active_node_is_waited_for_until_it_is_lost() -> None:
-    engine = StoreEngine()
-    a, _, c = running(engine, "abc")
+def test_a_silent_active_node_is_waited_for_until_it_is_lost(engine: StoreEngine) -> None:
+    a, _, c = keeping(engine, "abc")
     let_tell([a, c], ms=3 * INTERVAL)
     crash(a)
     let_tell([a, c], ms=750)
@@ -169,9 +95,8 @@ def test_a_silent_active_node_is_waited_for_until_it_is_lost() -> None:
     assert generation(a) == 2 and a.agent.view.head().active_map() == {"0": "a", "1": "c"}
 
 
-def test_a_state_is_banned_before_the_failure_is_published() -> None:
-    engine = StoreEngine()
-    _, b = running(engine, "ab")
+def test_a_state_is_banned_before_the_failure_is_published(engine: StoreEngine) -> None:
+    _, b = keeping(engine, "ab")
     crash(b)
     b.see(banned=(Banned(step=7, origin=1, reason="not finite"),))
     for requests in range(1, 8):
@@ -182,8 +107,7 @@ def test_a_state_is_banned_before_the_failure_is_published() -> None:
     assert len(wrote) == 2
 
 
-def test_a_report_from_before_the_group_formed_is_repeated() -> None:
-    engine = StoreEngine()
+def test_a_report_from_before_the_group_formed_is_repeated(engine: StoreEngine) -> None:
     a, b = nodes_of(engine, "ab")
     let_tell([a, b], ms=1500)
     early = Holdings(node_id="a", incarnation="a.1", generation=1)
@@ -194,17 +118,15 @@ def test_a_report_from_before_the_group_formed_is_repeated() -> None:
     assert a.agent.view.revision_of(Holdings, "a") > formed > 0
 
 
-def test_the_operators_stop_freezes_nothing() -> None:
-    engine = StoreEngine()
-    a, b = running(engine, "ab")
+def test_the_operators_stop_freezes_nothing(engine: StoreEngine) -> None:
+    a, b = keeping(engine, "ab")
     put(engine, KEYS.of(StopRequest), StopRequest(reason="enough"))
     let_tell([a, b], ms=1000)
     assert a.outcome.end is not None and orders.freeze(a.outcome) is None
 
 
-def test_damaged_holdings_are_written_again() -> None:
-    engine = StoreEngine()
-    a, b = running(engine, "ab")
+def test_damaged_holdings_are_written_again(engine: StoreEngine) -> None:
+    a, b = keeping(engine, "ab")
     crash(b)
     let_tell([b], ms=250)
     let_tell([a], ms=250, deaf="a")
@@ -215,9 +137,8 @@ def test_damaged_holdings_are_written_again() -> None:
 
 
 @pytest.mark.parametrize("requests", range(1, 8))
-def test_a_round_that_is_interrupted_anywhere_still_succeeds(requests: int) -> None:
-    engine = StoreEngine()
-    a, b = running(engine, "ab")
+def test_a_round_that_is_interrupted_anywhere_still_succeeds(engine: StoreEngine, requests: int) -> None:
+    a, b = keeping(engine, "ab")
     crash(b)
     let_tell([b, a], ms=500, deaf="ab")
     tell(a)
@@ -228,8 +149,7 @@ def test_a_round_that_is_interrupted_anywhere_still_succeeds(requests: int) -> N
     assert generation(a) == 2
 
 
-def test_in_a_large_run_agents_that_do_not_decide_freeze_too() -> None:
-    engine = StoreEngine()
+def test_in_a_large_run_agents_that_do_not_decide_freeze_too(engine: StoreEngine) -> None:
     nodes = nodes_of(engine, "ABCDEFGHIJabcdefghijklmnopqrstuvwxyz", min_nodes=34)
     let_tell(nodes, ms=3000)
     assert generation(nodes[0]) == 1
@@ -245,9 +165,8 @@ def test_in_a_large_run_agents_that_do_not_decide_freeze_too() -> None:
     assert generation(far) == 2
 
 
-def test_unusable_new_agents_do_not_extend_the_wait_for_a_standby() -> None:
-    engine = StoreEngine()
-    a, _ = running(engine, "ab")
+def test_unusable_new_agents_do_not_extend_the_wait_for_a_standby(engine: StoreEngine) -> None:
+    a, _ = keeping(engine, "ab")
     put(engine, KEYS.of(Hold, "c"), Hold(node_id="c", kind="drain", generation=1, reason="broken"))
     let_tell([a], ms=15_000)
     assert "for a standby" in a.outcome.waiting_for
@@ -259,9 +178,8 @@ def test_unusable_new_agents_do_not_extend_the_wait_for_a_standby() -> None:
     assert a.outcome.end is not None and a.outcome.end.exit_code == 75
 
 
-def test_a_late_agent_reports_its_vaults_address_and_later_its_holdings() -> None:
-    engine = StoreEngine()
-    a, b = running(engine, "ab")
+def test_a_late_agent_reports_its_vaults_address_and_later_its_holdings(engine: StoreEngine) -> None:
+    a, b = keeping(engine, "ab")
     c = Node(engine, "c", min_nodes=2, max_nodes=3, checkpointing=ON)
     c.now_ms = a.now_ms
     c.see(holdings=Holdings(node_id="c", incarnation="?", generation=0, address="addr-c", port=7))
@@ -275,8 +193,7 @@ def test_a_late_agent_reports_its_vaults_address_and_later_its_holdings() -> Non
     assert generation(a) == 2
 
 
-def test_a_report_made_while_the_group_forms_does_not_count_afterwards() -> None:
-    engine = StoreEngine()
+def test_a_report_made_while_the_group_forms_does_not_count_afterwards(engine: StoreEngine) -> None:
     a, b = nodes_of(engine, "ab")
     b.see(waiting=False)  # so that the group does not form by itself
     let_tell([a, b], ms=1500)
@@ -310,7 +227,7 @@ def said_by(node: Node, asked: Node) -> Holdings:
 
 def held_before_forming(engine: StoreEngine) -> list[Node]:
     """Return a group whose nodes reported their holdings for generation 2 before it could form."""
-    a, b = running(engine, "ab")
+    a, b = keeping(engine, "ab")
     crash(b)
     let_tell([b, a], ms=1500)
     assert generation(a) == 2
@@ -321,8 +238,7 @@ def held_before_forming(engine: StoreEngine) -> list[Node]:
     return [a, b]
 
 
-def test_old_holdings_are_repeated_only_if_they_are_needed() -> None:
-    engine = StoreEngine()
+def test_old_holdings_are_repeated_only_if_they_are_needed(engine: StoreEngine) -> None:
     a, b = held_before_forming(engine)
     for node in (a, b):
         node.returns()
@@ -331,8 +247,7 @@ def test_old_holdings_are_repeated_only_if_they_are_needed() -> None:
     assert valid_holdings(a.agent.view, 2) == ()
 
 
-def test_holdings_from_before_the_workers_started_are_withdrawn() -> None:
-    engine = StoreEngine()
+def test_holdings_from_before_the_workers_started_are_withdrawn(engine: StoreEngine) -> None:
     a, b = held_before_forming(engine)
     for node in (a, b):
         node.returns()
@@ -344,10 +259,9 @@ def test_holdings_from_before_the_workers_started_are_withdrawn() -> None:
     assert said_by(a, b) == Holdings(node_id="b", incarnation="b.1", generation=0, port=1)
 
 
-def test_all_agents_learn_the_address_of_a_restarted_vault() -> None:
+def test_all_agents_learn_the_address_of_a_restarted_vault(engine: StoreEngine) -> None:
     """An active agent reports the new address while its workers run. Its earlier holdings no longer count."""
-    engine = StoreEngine()
-    a, b, _ = nodes = running(engine, "abc")
+    a, b, _ = nodes = keeping(engine, "abc")
     for port in (4001, 4002):
         b.see(holdings=Holdings(node_id="b", incarnation="any", generation=0, address="10.0.0.2", port=port))
         let(*nodes, ms=750)

@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 
-from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
+from lmres.gemini.protocol.inventory import Holdings, StatePart, topology_text
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import decode, encode
-from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.preemption import GATHER_MS, UNHURRIED_MS, Notice, with_files
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.records import Hold, Paused, Saved, StopRequest
@@ -18,28 +17,17 @@ from lmres.rendezvous.protocol.rounds import Leave, Outcome, Save
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
-from tests.unit.gemini.test_set_aside import copy as copy_of
-from tests.unit.rendezvous.kit import KEYS, Node, let, put
-from tests.unit.rendezvous.test_agent_holdings import crash, let_tell, nodes_of
+from tests.samples import copy_of
+from tests.unit.rendezvous.holdings_kit import keeping, let_tell, nodes_of
+from tests.unit.rendezvous.kit import KEYS, Node, crash, head, let, put
 
 FILES = Checkpointing(enabled=True, directory="/files")
 GRACE_MS = 25_000
 
 
-@pytest.fixture
-def engine() -> StoreEngine:
-    return StoreEngine()
-
-
 def running(engine: StoreEngine, names: str = "ab", checkpointing: Checkpointing = FILES, **more: Any) -> list[Node]:
     """Return a group that trains. The nodes after the first two are standbys."""
-    nodes = nodes_of(engine, names, checkpointing=checkpointing, **more)
-    let_tell(nodes, ms=2_500)
-    for node in nodes[:2]:
-        node.starts()
-        node.see(holdings=None, step=8)
-    let_tell(nodes, ms=500)
-    return nodes
+    return keeping(engine, names, step=8, checkpointing=checkpointing, **more)
 
 
 def told(*nodes: Node, within_ms: int = GRACE_MS) -> None:
@@ -56,14 +44,10 @@ def holds(*nodes: Node, step: int = 9) -> None:
     """Let each vault hold its own rank's state of this step."""
     for rank, node in enumerate(nodes):
         parts = {name: StatePart(digest=f"{rank}{i}".ljust(32, "0"), length=9) for i, name in enumerate(("own", "log"))}
-        copy = Copy(
-            rank=rank,
-            step=step,
-            origin=1,
+        copy = copy_of(
+            rank,
+            step,
             shared=StatePart(digest="a" * 32, length=9),
-            has=("shared", "own", "log"),
-            place="memory",
-            finite=True,
             trust="unverified",
             topology=topology_text(nodes=2, local_world_size=1),
             **parts,
@@ -83,12 +67,6 @@ def saves(node: Node, problem: str = "") -> None:
 def outcome(node: Node) -> Outcome:
     assert node.outcome is not None
     return node.outcome
-
-
-def head(node: Node) -> Plan:
-    plan = node.agent.view.head()
-    assert plan is not None
-    return plan
 
 
 def ends(*nodes: Node) -> list[Any]:

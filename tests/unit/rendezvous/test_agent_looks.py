@@ -4,12 +4,12 @@ from dataclasses import replace
 
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS
-from lmres.rendezvous.protocol.records import Evidence, HostHealth
+from lmres.rendezvous.protocol.records import HostHealth
 from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, WorkerObservation
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
-from tests.unit.rendezvous.kit import Node, let, running
+from tests.unit.rendezvous.kit import Node, evidence, generation, let, running
 
 WATCH_MS = 1_500
 
@@ -49,22 +49,8 @@ def finds(node: Node, *, reaction: str, weight: str = "primary") -> None:
     cause = Cause(
         failure_class="unknown", node_id=me.node_id, incarnation=me.incarnation, host=me.host, detail="found", rank=0
     )
-    found = Evidence(
-        generation=1,
-        reporter=me.node_id,
-        incarnation=me.incarnation,
-        weight=weight,  # type: ignore[arg-type]
-        cause=cause,
-        boot_id=me.boot_id,
-        at_ms=node.now_ms,
-        reaction=reaction,  # type: ignore[arg-type]
-    )
+    found = replace(evidence(node, generation=1, weight=weight, reaction=reaction), cause=cause)
     node.see(faults=(*before, found))
-
-
-def generation(node: Node) -> int:
-    head = node.agent.view.head()
-    return head.generation if head is not None else 0
 
 
 def test_every_agent_is_asked_exactly_once() -> None:
@@ -118,8 +104,7 @@ def test_an_ambiguous_failure_needs_reports_that_are_newer_than_it() -> None:
     assert generation(a) == 2
 
 
-def test_unhealthy_nodes_start_if_no_healthy_ones_join_in_time() -> None:
-    engine = StoreEngine()
+def test_unhealthy_nodes_start_if_no_healthy_ones_join_in_time(engine: StoreEngine) -> None:
     a, b = Node(engine, "a"), Node(engine, "b")
     b.see(health=HostHealth(node_id="", incarnation="", fit=False, reason="disk: 40 MB free"))
     let(a, b, ms=5_000)
@@ -144,16 +129,8 @@ def test_the_cause_of_a_plan_is_reported_once_if_it_names_only_a_node() -> None:
     cause = Cause(failure_class="hang", node_id="b", incarnation=me.incarnation, host=me.host, detail="found")
     for failure_class in ("hang", "node_unhealthy"):
         before = generation(a)
-        evidence = Evidence(
-            generation=before,
-            reporter="b",
-            incarnation=me.incarnation,
-            weight="primary",
-            cause=replace(cause, failure_class=failure_class),
-            boot_id=me.boot_id,
-            at_ms=b.now_ms,
-        )
-        b.see(faults=(*b.inputs.get("faults", ()), evidence))
+        found = replace(evidence(b, generation=before), cause=replace(cause, failure_class=failure_class))
+        b.see(faults=(*b.inputs.get("faults", ()), found))
         told = _events(b, a, c)
         assert generation(a) == before + 1 and told == [failure_class]
 

@@ -4,47 +4,27 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from lmres.rendezvous.protocol.pausing import NEXT_BOUNDARY, PAUSE_MS
 from lmres.rendezvous.protocol.records import Hold, HostHealth, Paused
 from lmres.rendezvous.protocol.timing import ABANDONED_MS
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
-from tests.unit.rendezvous.kit import KEYS, Node, let, put
-from tests.unit.rendezvous.test_agent_holdings import crash, let_tell, running, tell
-
-
-@pytest.fixture
-def engine() -> StoreEngine:
-    return StoreEngine()
-
-
-def group(engine: StoreEngine) -> list[Node]:
-    """Two active nodes and a standby that keep states; the group runs its first generation."""
-    return running(engine, "abc")
+from tests.unit.rendezvous.holdings_kit import asked, keeping, let_tell, stands, tell
+from tests.unit.rendezvous.kit import KEYS, crash, let, put
 
 
 def drain(engine: StoreEngine, name: str, kind: Any = "drain") -> None:
     put(engine, KEYS.of(Hold, name), Hold(node_id=name, kind=kind, generation=1, reason="test"))
 
 
-def stands(node: Node, reach: int, step: int | None = None, **more: Any) -> None:
-    node.see(paused=Paused(generation=1, node_id="", incarnation="", reach=reach, step=step, **more))
-
-
-def asked(*nodes: Node) -> list[int | None]:
-    return [orders.pause(node.outcome) if node.outcome is not None else None for node in nodes]
-
-
 def test_no_pause_is_ordered_without_a_reason(engine: StoreEngine) -> None:
-    a, b, c = group(engine)
+    a, b, c = keeping(engine, "abc")
     assert asked(a, b, c) == [None, None, None]
 
 
 def test_the_workers_pause_in_two_moves(engine: StoreEngine) -> None:
-    a, b, c = group(engine)
+    a, b, c = keeping(engine, "abc")
     drain(engine, "b")
     let(a, b, c, ms=250)
     assert asked(a, b) == [NEXT_BOUNDARY, NEXT_BOUNDARY]
@@ -66,7 +46,7 @@ def test_the_workers_pause_in_two_moves(engine: StoreEngine) -> None:
 
 
 def test_an_unhealthy_host_is_a_reason_to_pause(engine: StoreEngine) -> None:
-    a, b, c = group(engine)
+    a, b, c = keeping(engine, "abc")
     b.see(health=HostHealth(node_id="", incarnation="", fit=False, reason="gpu: lost"))
     let(b, a, b, ms=500)
     assert asked(a, b) == [NEXT_BOUNDARY, NEXT_BOUNDARY]
@@ -77,7 +57,7 @@ def test_an_unhealthy_host_is_a_reason_to_pause(engine: StoreEngine) -> None:
 
 
 def test_workers_continue_if_the_reason_is_withdrawn(engine: StoreEngine) -> None:
-    a, b, _ = group(engine)
+    a, b, _ = keeping(engine, "abc")
     drain(engine, "b")
     let(a, b, ms=250)
     drain(engine, "b", "readmit")
@@ -86,7 +66,7 @@ def test_workers_continue_if_the_reason_is_withdrawn(engine: StoreEngine) -> Non
 
 
 def test_after_a_withdrawn_reason_the_next_plan_waits_for_the_workers_again(engine: StoreEngine) -> None:
-    a, b, c = group(engine)
+    a, b, c = keeping(engine, "abc")
     drain(engine, "b")
     let(a, b, c, ms=250)
     stands(a, 9, 9)
@@ -105,7 +85,7 @@ def test_after_a_withdrawn_reason_the_next_plan_waits_for_the_workers_again(engi
 
 
 def test_the_wait_has_a_limit(engine: StoreEngine) -> None:
-    a, b, c = group(engine)
+    a, b, c = keeping(engine, "abc")
     drain(engine, "b")
     let(a, b, c, ms=PAUSE_MS - 500)
     assert [orders.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [None, None]
@@ -114,7 +94,7 @@ def test_the_wait_has_a_limit(engine: StoreEngine) -> None:
 
 
 def test_a_worker_that_can_not_pause_ends_the_wait_at_once(engine: StoreEngine) -> None:
-    a, b, c = group(engine)
+    a, b, c = keeping(engine, "abc")
     drain(engine, "b")
     let(a, b, c, ms=250)
     stands(a, 9, problem="rank 0 is not protected")
@@ -124,14 +104,14 @@ def test_a_worker_that_can_not_pause_ends_the_wait_at_once(engine: StoreEngine) 
 
 
 def test_reports_of_an_older_generation_are_not_published(engine: StoreEngine) -> None:
-    a, b, _ = group(engine)
+    a, b, _ = keeping(engine, "abc")
     a.see(paused=Paused(generation=7, node_id="", incarnation="", reach=3))
     let(a, b, ms=500)
     assert a.agent.view.by_node(Paused, 7) == a.agent.view.by_node(Paused, 1) == {}
 
 
 def test_a_replacement_that_would_lose_all_steps_is_abandoned_for_a_while(engine: StoreEngine) -> None:
-    a, b, c = group(engine)
+    a, b, c = keeping(engine, "abc")
     for node in (a, b):
         node.see(step=9)
         stands(node, 9, problem="rank 0 is not protected")

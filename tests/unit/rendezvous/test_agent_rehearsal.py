@@ -8,15 +8,14 @@ from lmres.rendezvous.protocol.planner.fallback import NO_WAY_BACK
 from lmres.rendezvous.protocol.records import Declined, Recovered, Rehearsal
 from lmres.store.tcp.engine import StoreEngine
 from tests.golden.story import started
+from tests.unit.rendezvous.holdings_kit import asked, keeping, stands
 from tests.unit.rendezvous.kit import KEYS, let, put
-from tests.unit.rendezvous.test_agent_pausing import asked, group, stands
 
 REQUEST = Rehearsal(number=1, generation=1, reason="a try")
 
 
-def test_workers_that_do_not_all_stop_in_time_go_on_and_are_not_asked_again():
-    engine = StoreEngine()
-    a, b, c = group(engine)
+def test_workers_that_do_not_all_stop_in_time_go_on_and_are_not_asked_again(engine: StoreEngine):
+    a, b, c = keeping(engine, "abc")
     a.see(step=8)
     put(engine, KEYS.of(Rehearsal), REQUEST)
     for _ in range(2):

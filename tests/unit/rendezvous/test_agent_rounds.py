@@ -1,12 +1,11 @@
 """Rounds that are interrupted at the worst moments. The simulator does this at random; here each case has a name."""
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
+from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan
 from lmres.rendezvous.protocol.records import Evidence, Gone, Hold, Member, Ready, RunConfig, StopRequest
 from lmres.rendezvous.protocol.rounds import Leave, StopWorkers
 from lmres.store.api import DeletePrefix, Range, Txn
@@ -14,44 +13,10 @@ from lmres.store.tcp import wire
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
-from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, let, put, running
+from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, evidence, head, let, put, running, stored
 
 
-def stored(engine: StoreEngine) -> dict[str, str]:
-    reads = engine.apply(Txn(success=(Range(prefix=KEYS.base),))).reads[0]
-    return {e.key: e.value for e in reads}
-
-
-def evidence(node: Node, *, generation: int, weight: Any = "primary", status: int = -9) -> Evidence:
-    me = node.agent.me
-    cause = Cause(
-        failure_class="process_crash",
-        node_id=me.node_id,
-        incarnation=me.incarnation,
-        host=me.host,
-        detail="killed by SIGKILL",
-        rank=0,
-        exit_status=status,
-    )
-    return Evidence(
-        generation=generation,
-        reporter=me.node_id,
-        incarnation=me.incarnation,
-        weight=weight,
-        cause=cause,
-        boot_id=me.boot_id,
-        at_ms=node.now_ms,
-    )
-
-
-def head(node: Node) -> Plan:
-    plan = node.agent.view.head()
-    assert plan is not None
-    return plan
-
-
-def test_two_agents_form_a_group() -> None:
-    engine = StoreEngine()
+def test_two_agents_form_a_group(engine: StoreEngine) -> None:
     a, b = Node(engine, "a"), Node(engine, "b")
     assert a.round().standing == "standby"
     assert "1 of 2" in a.round().waiting_for
@@ -65,8 +30,7 @@ def test_two_agents_form_a_group() -> None:
 
 @pytest.mark.parametrize("answered", [True, False])
 @pytest.mark.parametrize("requests", range(1, 7))
-def test_an_interrupted_round_is_simply_run_again(requests: int, answered: bool) -> None:
-    engine = StoreEngine()
+def test_an_interrupted_round_is_simply_run_again(engine: StoreEngine, requests: int, answered: bool) -> None:
     a, b = Node(engine, "a"), Node(engine, "b")
     for _ in range(12):
         for node in (a, b):
@@ -80,8 +44,7 @@ def test_an_interrupted_round_is_simply_run_again(requests: int, answered: bool)
     assert a.outcome.formed is not None
 
 
-def test_old_workers_are_stopped_before_the_node_reports_ready() -> None:
-    engine = StoreEngine()
+def test_old_workers_are_stopped_before_the_node_reports_ready(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     a.see(faults=(evidence(a, generation=1),))
     let(a, b, ms=1000)
@@ -98,8 +61,7 @@ def test_old_workers_are_stopped_before_the_node_reports_ready() -> None:
     assert not a.outcome.formed.generation < 2
 
 
-def test_only_the_charged_node_pays_even_if_it_missed_a_plan() -> None:
-    engine = StoreEngine()
+def test_only_the_charged_node_pays_even_if_it_missed_a_plan(engine: StoreEngine) -> None:
     a, b, c, d = running(engine, "a", "b", standbys=("c", "d"))
     a.see(faults=(evidence(a, generation=1),))
     let(a, b, c, d, ms=200, step_ms=50)
@@ -113,8 +75,7 @@ def test_only_the_charged_node_pays_even_if_it_missed_a_plan() -> None:
     assert not a.round().charged
 
 
-def test_a_silent_node_is_lost_after_the_timeout_and_not_before() -> None:
-    engine = StoreEngine()
+def test_a_silent_node_is_lost_after_the_timeout_and_not_before(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
     let(a, c, ms=TIMEOUT - INTERVAL)
     assert head(a).generation == 1
@@ -128,9 +89,8 @@ def test_a_silent_node_is_lost_after_the_timeout_and_not_before() -> None:
     assert b.agent.me.incarnation == "b.2"
 
 
-def test_workers_that_may_have_been_replaced_get_no_time_to_save() -> None:
+def test_workers_that_may_have_been_replaced_get_no_time_to_save(engine: StoreEngine) -> None:
     """For example, after the whole host was suspended. A checkpoint of theirs could replace a newer one."""
-    engine = StoreEngine()
     a, b, c = running(engine, "a", "b", standbys=("c",))
     let(a, c, ms=TIMEOUT + 2 * INTERVAL)
     assert head(a).active_map() == {"0": "a", "1": "c"}
@@ -138,9 +98,8 @@ def test_workers_that_may_have_been_replaced_get_no_time_to_save() -> None:
     assert a.outcome.order(StopWorkers) == StopWorkers(generation=1)
 
 
-def test_an_agent_can_join_a_large_run_after_many_failures() -> None:
+def test_an_agent_can_join_a_large_run_after_many_failures(engine: StoreEngine) -> None:
     """It reads all records in one answer. Here, 300 ranks lose their connections in each generation."""
-    engine = StoreEngine()
     a, b = running(engine, "a", "b")
     broken = ExceptionInfo(type_name="RuntimeError", message="x" * 500, last_lines=("x" * 500,) * 20)
     for generation in range(1, 13):
@@ -162,8 +121,7 @@ def test_an_agent_can_join_a_large_run_after_many_failures() -> None:
     assert 12 in kept, "that of the last failure"
 
 
-def test_an_agent_that_joins_late_reports_only_new_faults() -> None:
-    engine = StoreEngine()
+def test_an_agent_that_joins_late_reports_only_new_faults(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     a.see(faults=(evidence(a, generation=1),))
     let(a, b, ms=1000)
@@ -177,8 +135,7 @@ def test_an_agent_that_joins_late_reports_only_new_faults() -> None:
     assert [note.event for note in c.round().notes] == ["fault_detected"]
 
 
-def test_a_late_heartbeat_prevents_the_loss() -> None:
-    engine = StoreEngine()
+def test_a_late_heartbeat_prevents_the_loss(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     a.now_ms += TIMEOUT - INTERVAL
     let(a, ms=INTERVAL)
@@ -194,8 +151,7 @@ def test_a_late_heartbeat_prevents_the_loss() -> None:
     assert KEYS.of(Gone, "b") not in stored(engine)
 
 
-def test_an_observer_that_was_stopped_declares_no_agent_lost() -> None:
-    engine = StoreEngine()
+def test_an_observer_that_was_stopped_declares_no_agent_lost(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     a.round(after_ms=60_000)
     assert KEYS.of(Gone, "b") not in stored(engine)
@@ -204,8 +160,7 @@ def test_an_observer_that_was_stopped_declares_no_agent_lost() -> None:
     assert head(a).generation == 1
 
 
-def test_no_agent_is_lost_when_all_were_stopped_and_continued() -> None:
-    engine = StoreEngine()
+def test_no_agent_is_lost_when_all_were_stopped_and_continued(engine: StoreEngine) -> None:
     nodes = running(engine, "a", "b", "c")
     for node in nodes:
         node.now_ms += 3_600_000
@@ -213,8 +168,7 @@ def test_no_agent_is_lost_when_all_were_stopped_and_continued() -> None:
     assert head(nodes[0]).generation == 1
 
 
-def test_waiting_for_a_standby_ends_after_join_timeout() -> None:
-    engine = StoreEngine()
+def test_waiting_for_a_standby_ends_after_join_timeout(engine: StoreEngine) -> None:
     a, _ = running(engine, "a", "b")
     let(a, ms=TIMEOUT + 1000)
     assert "for a standby" in a.outcome.waiting_for and a.outcome.alert
@@ -224,8 +178,7 @@ def test_waiting_for_a_standby_ends_after_join_timeout() -> None:
     assert head(a).action == "stop"
 
 
-def test_a_wait_that_has_ended_does_not_count_towards_the_next() -> None:
-    engine = StoreEngine()
+def test_a_wait_that_has_ended_does_not_count_towards_the_next(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     a.see(faults=(evidence(a, generation=1),))
     let(a, b, ms=500)
@@ -243,24 +196,21 @@ def test_a_wait_that_has_ended_does_not_count_towards_the_next() -> None:
     assert a.outcome.end is None
 
 
-def test_time_in_which_an_agent_was_stopped_does_not_count_as_waiting() -> None:
-    engine = StoreEngine()
+def test_time_in_which_an_agent_was_stopped_does_not_count_as_waiting(engine: StoreEngine) -> None:
     a = Node(engine, "a")
     let(a, ms=1_000)
     a.round(after_ms=3_600_000)
     assert a.outcome.end is None
 
 
-def test_no_group_within_join_timeout() -> None:
-    engine = StoreEngine()
+def test_no_group_within_join_timeout(engine: StoreEngine) -> None:
     a = Node(engine, "a")
     let(a, ms=20_500)
     assert a.outcome.end is not None
     assert a.outcome.end.exit_code == 75
 
 
-def test_a_second_agent_with_the_same_name_is_refused() -> None:
-    engine = StoreEngine()
+def test_a_second_agent_with_the_same_name_is_refused(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     other = Node(engine, "a", process="other", min_nodes=2, max_nodes=3)
     let(a, b, other, ms=1500)
@@ -271,8 +221,7 @@ def test_a_second_agent_with_the_same_name_is_refused() -> None:
     assert head(a).generation == 1
 
 
-def test_a_restarted_agent_takes_its_name_and_slot_at_once() -> None:
-    engine = StoreEngine()
+def test_a_restarted_agent_takes_its_name_and_slot_at_once(engine: StoreEngine) -> None:
     _, b, c = running(engine, "a", "b", standbys=("c",))
     again = Node(engine, "a", process="again", dead=lambda member: member.node_id == "a", max_nodes=4)
     again.round()
@@ -281,8 +230,7 @@ def test_a_restarted_agent_takes_its_name_and_slot_at_once() -> None:
     assert head(b).active[1].node_id == "b"
 
 
-def test_an_agent_whose_name_was_taken_while_it_was_stopped_ends() -> None:
-    engine = StoreEngine()
+def test_an_agent_whose_name_was_taken_while_it_was_stopped_ends(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     other = Node(engine, "a", process="other", min_nodes=2, max_nodes=3)
     let(b, other, ms=TIMEOUT + 1500)
@@ -296,8 +244,7 @@ def test_an_agent_whose_name_was_taken_while_it_was_stopped_ends() -> None:
     assert stored(engine) == before, "a displaced agent writes nothing"
 
 
-def test_a_late_write_of_a_displaced_agent_does_not_count() -> None:
-    engine = StoreEngine()
+def test_a_late_write_of_a_displaced_agent_does_not_count(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     a.see(succeeded=1)
     steps = a.begin()
@@ -309,8 +256,7 @@ def test_a_late_write_of_a_displaced_agent_does_not_count() -> None:
     assert stored(engine) == before
 
 
-def test_more_agents_than_max() -> None:
-    engine = StoreEngine()
+def test_more_agents_than_max(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     c, d = Node(engine, "c", max_nodes=3), Node(engine, "d", max_nodes=3)
     events = []
@@ -324,8 +270,7 @@ def test_more_agents_than_max() -> None:
     assert "a, b, c" in d.outcome.end.reason
 
 
-def test_a_spare_beyond_max_stays_while_those_before_it_may_be_dead() -> None:
-    engine = StoreEngine()
+def test_a_spare_beyond_max_stays_while_those_before_it_may_be_dead(engine: StoreEngine) -> None:
     a, _, _ = running(engine, "a", "b", standbys=("c",), max_nodes=3)
     d = Node(engine, "d", max_nodes=3)
     let(a, d, ms=TIMEOUT + 1500)  # b and c have died
@@ -334,8 +279,7 @@ def test_a_spare_beyond_max_stays_while_those_before_it_may_be_dead() -> None:
 
 
 @pytest.mark.parametrize("field", ["min_nodes", "max_nodes", "policy"])
-def test_agents_with_different_settings_are_refused(field: str) -> None:
-    engine = StoreEngine()
+def test_agents_with_different_settings_are_refused(engine: StoreEngine, field: str) -> None:
     a, b = running(engine, "a", "b")
     values = {"min_nodes": 2, "max_nodes": 3, "policy": None}
     values[field] = '{"schema_version":1}' if field == "policy" else 9
@@ -345,8 +289,7 @@ def test_agents_with_different_settings_are_refused(field: str) -> None:
     assert KEYS.of(Member, "c") not in stored(engine)
 
 
-def test_a_waiting_agent_says_once_which_agent_could_not_join() -> None:
-    engine = StoreEngine()
+def test_a_waiting_agent_says_once_which_agent_could_not_join(engine: StoreEngine) -> None:
     a, b = Node(engine, "a", max_nodes=3), Node(engine, "b", max_nodes=9)
     notes = []
     for _ in range(8):
@@ -358,8 +301,7 @@ def test_a_waiting_agent_says_once_which_agent_could_not_join() -> None:
     assert mentions(refused["reason"], "--nnodes", "MAX", "b has 9", "has 3")
 
 
-def test_the_configuration_of_a_dead_run_is_replaced() -> None:
-    engine = StoreEngine()
+def test_the_configuration_of_a_dead_run_is_replaced(engine: StoreEngine) -> None:
     running(engine, "a", "b")
     c = Node(engine, "c", min_nodes=1, max_nodes=1)
     let(c, ms=TIMEOUT + 2000)  # a and b were killed
@@ -368,8 +310,7 @@ def test_the_configuration_of_a_dead_run_is_replaced() -> None:
     assert head(c).generation == 1
 
 
-def test_the_run_ends_when_all_nodes_have_succeeded() -> None:
-    engine = StoreEngine()
+def test_the_run_ends_when_all_nodes_have_succeeded(engine: StoreEngine) -> None:
     a, b, c = nodes = running(engine, "a", "b", standbys=("c",))
     a.see(succeeded=1, workers_alive=False)
     let(*nodes, ms=1000)
@@ -383,8 +324,7 @@ def test_the_run_ends_when_all_nodes_have_succeeded() -> None:
         assert bool(stored(engine)) == (node is not c), "the last one out leaves nothing"
 
 
-def test_the_last_agent_to_leave_does_not_delete_a_new_registration() -> None:
-    engine = StoreEngine()
+def test_the_last_agent_to_leave_does_not_delete_a_new_registration(engine: StoreEngine) -> None:
     a = Node(engine, "a")
     a.round()
     a.see(leave=Leave(reason="SIGTERM", planned=True))
@@ -398,8 +338,7 @@ def test_the_last_agent_to_leave_does_not_delete_a_new_registration() -> None:
     assert b.round(after_ms=INTERVAL).standing == "standby"
 
 
-def test_a_new_agent_does_not_register_in_deleted_records() -> None:
-    engine = StoreEngine()
+def test_a_new_agent_does_not_register_in_deleted_records(engine: StoreEngine) -> None:
     a, b = Node(engine, "a"), Node(engine, "b")
     a.round()
     steps = b.begin()
@@ -413,8 +352,7 @@ def test_a_new_agent_does_not_register_in_deleted_records() -> None:
     assert {KEYS.of(RunConfig), KEYS.of(Member, "b")} <= stored(engine).keys()
 
 
-def test_an_agent_that_leaves_withdraws_an_unconfirmed_registration() -> None:
-    engine = StoreEngine()
+def test_an_agent_that_leaves_withdraws_an_unconfirmed_registration(engine: StoreEngine) -> None:
     a, b = Node(engine, "a"), Node(engine, "b")
     a.round()
     b.cut(2, answered=False)
@@ -423,9 +361,8 @@ def test_an_agent_that_leaves_withdraws_an_unconfirmed_registration() -> None:
     assert KEYS.of(Gone, "b") in stored(engine)
 
 
-def test_a_new_run_on_old_records() -> None:
+def test_a_new_run_on_old_records(engine: StoreEngine) -> None:
     """Two agents of a requeued job find the records of a finished run. Neither mistakes the other for an old agent."""
-    engine = StoreEngine()
     a, b = running(engine, "a", "b")
     put(engine, KEYS.of(StopRequest), StopRequest(reason="enough"))
     let(a, b, ms=500)
@@ -437,8 +374,7 @@ def test_a_new_run_on_old_records() -> None:
     assert head(c).generation == 1
 
 
-def test_a_finished_run_refuses_new_agents_while_old_ones_live() -> None:
-    engine = StoreEngine()
+def test_a_finished_run_refuses_new_agents_while_old_ones_live(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
     put(engine, KEYS.of(StopRequest), StopRequest(reason="enough"))
     a.round(after_ms=INTERVAL)
@@ -464,8 +400,7 @@ def test_agents_notice_that_the_store_has_lost_its_records() -> None:
     assert b.round().end.exit_code == 75
 
 
-def test_an_agent_that_was_declared_lost_does_not_join_another_run() -> None:
-    engine = StoreEngine()
+def test_an_agent_that_was_declared_lost_does_not_join_another_run(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     put(engine, KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b.1", how="lost", reason="quiet", by="a"))
     b.round()
@@ -477,8 +412,7 @@ def test_an_agent_that_was_declared_lost_does_not_join_another_run() -> None:
     assert a.round().end.exit_code == 75
 
 
-def test_a_drained_node_waits_and_can_be_readmitted() -> None:
-    engine = StoreEngine()
+def test_a_drained_node_waits_and_can_be_readmitted(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
     put(engine, KEYS.of(Hold, "b"), Hold(node_id="b", kind="drain", generation=1, reason="repair"))
     let(a, b, c, ms=500)
@@ -489,8 +423,7 @@ def test_a_drained_node_waits_and_can_be_readmitted() -> None:
     assert head(a).generation == 2
 
 
-def test_a_quarantined_agent_exits_if_the_policy_says_so() -> None:
-    engine = StoreEngine()
+def test_a_quarantined_agent_exits_if_the_policy_says_so(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",), recovery=Recovery(quarantined="exit"))
     put(engine, KEYS.of(Hold, "b"), Hold(node_id="b", kind="drain", generation=1, reason="repair"))
     let(a, b, c, ms=500)
@@ -498,8 +431,7 @@ def test_a_quarantined_agent_exits_if_the_policy_says_so() -> None:
     assert a.outcome.end is None
 
 
-def test_a_dismissed_agent_ends_even_if_it_missed_the_plan() -> None:
-    engine = StoreEngine()
+def test_a_dismissed_agent_ends_even_if_it_missed_the_plan(engine: StoreEngine) -> None:
     a, b, c, d = running(engine, "a", "b", standbys=("c", "d"))
     ready = a.agent.view.by_node(Ready, 1)["a"]
     put(
@@ -517,8 +449,7 @@ def test_a_dismissed_agent_ends_even_if_it_missed_the_plan() -> None:
     assert a.round().end.exit_code == 1
 
 
-def test_a_node_that_never_gets_ready_is_quarantined() -> None:
-    engine = StoreEngine()
+def test_a_node_that_never_gets_ready_is_quarantined(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
     a.see(faults=(evidence(a, generation=1),))
     let(a, b, c, ms=500)
@@ -529,8 +460,7 @@ def test_a_node_that_never_gets_ready_is_quarantined() -> None:
     assert [q.node_id for q in head(a).quarantined] == ["b"]
 
 
-def test_slot_0_is_quarantined_too_if_it_never_gets_ready() -> None:
-    engine = StoreEngine()
+def test_slot_0_is_quarantined_too_if_it_never_gets_ready(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
     b.see(faults=(evidence(b, generation=1),))
     let(a, b, c, ms=500)
@@ -539,8 +469,7 @@ def test_slot_0_is_quarantined_too_if_it_never_gets_ready() -> None:
     assert head(b).active_map() == {"0": "c", "1": "b"}
 
 
-def test_an_outage_while_forming_quarantines_no_node() -> None:
-    engine = StoreEngine()
+def test_an_outage_while_forming_quarantines_no_node(engine: StoreEngine) -> None:
     a, b, c = nodes = running(engine, "a", "b", standbys=("c",))
     a.see(faults=(evidence(a, generation=1),))
     let(a, b, c, ms=500)
@@ -551,8 +480,7 @@ def test_an_outage_while_forming_quarantines_no_node() -> None:
     assert head(a).quarantined == ()
 
 
-def test_an_agent_repairs_its_damaged_registration() -> None:
-    engine = StoreEngine()
+def test_an_agent_repairs_its_damaged_registration(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     put(engine, KEYS.of(Member, "a"), "{torn")
     let(a, b, ms=500)
@@ -561,8 +489,7 @@ def test_an_agent_repairs_its_damaged_registration() -> None:
     assert '"a.1"' in stored(engine)[KEYS.of(Member, "a")]
 
 
-def test_an_agent_repairs_its_registration_even_if_the_first_try_is_lost() -> None:
-    engine = StoreEngine()
+def test_an_agent_repairs_its_registration_even_if_the_first_try_is_lost(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     put(engine, KEYS.of(Member, "a"), "{torn")
     a.now_ms += 250
@@ -572,8 +499,7 @@ def test_an_agent_repairs_its_registration_even_if_the_first_try_is_lost() -> No
     assert '"a.1"' in stored(engine)[KEYS.of(Member, "a")]
 
 
-def test_the_damaged_registration_of_another_agent_is_not_replaced() -> None:
-    engine = StoreEngine()
+def test_the_damaged_registration_of_another_agent_is_not_replaced(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     put(engine, KEYS.of(Member, "a"), "{torn")
     other = Node(engine, "a", process="other", min_nodes=2, max_nodes=3)
@@ -584,8 +510,7 @@ def test_the_damaged_registration_of_another_agent_is_not_replaced() -> None:
     assert a.outcome.end is None
 
 
-def test_a_newcomer_does_not_replace_a_node_whose_registration_it_can_not_read() -> None:
-    engine = StoreEngine()
+def test_a_newcomer_does_not_replace_a_node_whose_registration_it_can_not_read(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     put(engine, KEYS.of(Member, "a"), "{torn")
     newcomer = Node(engine, "c", min_nodes=2, max_nodes=3)
@@ -596,8 +521,7 @@ def test_a_newcomer_does_not_replace_a_node_whose_registration_it_can_not_read()
     assert mentions(newcomer.outcome.waiting_for, "generation 1", "running")
 
 
-def test_newcomers_replace_a_dead_node_whose_registration_can_not_be_read() -> None:
-    engine = StoreEngine()
+def test_newcomers_replace_a_dead_node_whose_registration_can_not_be_read(engine: StoreEngine) -> None:
     running(engine, "a", "b")
     put(engine, KEYS.of(Member, "a"), "{torn")
     newcomers = [Node(engine, name, min_nodes=2, max_nodes=3) for name in "cd"]
@@ -607,8 +531,7 @@ def test_newcomers_replace_a_dead_node_whose_registration_can_not_be_read() -> N
 
 
 @pytest.mark.parametrize("text", ["", "{", '{"record":"Plan"}', "null"])
-def test_a_damaged_plan_is_restored_unchanged(text: str) -> None:
-    engine = StoreEngine()
+def test_a_damaged_plan_is_restored_unchanged(engine: StoreEngine, text: str) -> None:
     a, b = running(engine, "a", "b")
     before = stored(engine)[KEYS.of(Plan, 1)]
     put(engine, KEYS.of(Plan, 1), text)
@@ -617,8 +540,7 @@ def test_a_damaged_plan_is_restored_unchanged(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", '{"record":"Plan"}', "null"])
-def test_garbage_under_the_key_of_the_next_plan_is_replaced(text: str) -> None:
-    engine = StoreEngine()
+def test_garbage_under_the_key_of_the_next_plan_is_replaced(engine: StoreEngine, text: str) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
     put(engine, KEYS.of(Plan, 2), text)
     a.see(faults=(evidence(a, generation=1),))
@@ -627,8 +549,7 @@ def test_garbage_under_the_key_of_the_next_plan_is_replaced(text: str) -> None:
     assert head(b).charged == ("a",)
 
 
-def test_a_broken_connection_waits_for_heartbeats() -> None:
-    engine = StoreEngine()
+def test_a_broken_connection_waits_for_heartbeats(engine: StoreEngine) -> None:
     a, b, c, d = running(engine, "a", "b", "c", standbys=("d",))
     a.see(faults=(evidence(a, generation=1, weight="secondary"),))
     let(a, b, d, ms=1500)  # c has died
@@ -640,8 +561,7 @@ def test_a_broken_connection_waits_for_heartbeats() -> None:
     assert orders.stops(c.round())
 
 
-def test_each_event_is_reported_once() -> None:
-    engine = StoreEngine()
+def test_each_event_is_reported_once(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
     a.see(faults=(evidence(a, generation=1),))
     told: list[str] = []
@@ -653,8 +573,7 @@ def test_each_event_is_reported_once() -> None:
     assert told == ["fault_detected", "plan_committed"]
 
 
-def test_only_the_process_that_holds_the_name_is_checked() -> None:
-    engine = StoreEngine()
+def test_only_the_process_that_holds_the_name_is_checked(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     asked: list[Member] = []
 

@@ -8,8 +8,8 @@ from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Fallback, Plan, Streak
 from lmres.rendezvous.protocol.planner.fallback import NO_WAY_BACK, code_for
 from tests.golden.story import Story, started
-from tests.unit.rendezvous.test_fallback import after, cause
-from tests.unit.scout.test_device_errors import MESSAGES, WATCHDOG, cublas
+from tests.unit.rendezvous.fallback_kit import after, cause
+from tests.unit.scout.device_messages import MESSAGES, WATCHDOG, cublas
 
 ECC, ASSERT, ILLEGAL = (MESSAGES[origin][0] for origin in ("hardware", "program", "unclear"))
 

@@ -11,7 +11,7 @@ import pytest
 from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner import corruption
-from tests.contract.test_worker_group import context
+from tests.contract.agent_kit import context
 
 OUTCOME: Any = SimpleNamespace(plan=None, look=None, slot=0)
 PLAN = SimpleNamespace(generation=3, origin=3, from_generation=2)

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Fallback, Streak
+from lmres.rendezvous.protocol.plan import ExceptionInfo, Fallback, Streak
 from lmres.rendezvous.protocol.planner.fallback import (
     DAMAGED,
     MISMATCH,
@@ -13,23 +13,8 @@ from lmres.rendezvous.protocol.planner.fallback import (
     NOT_EXACT,
     ending_code,
     has_no_progress,
-    next_fallback,
 )
-from tests.golden.story import started
-
-HEAD = replace(started().exits("a", -9, step=30).commits(), recovery_step=30, recovery_origin=1)
-NEW = Streak(signature="new", count=1, after_restore=True)
-
-
-def cause(type_name="ValueError", **more):
-    raised = ExceptionInfo(type_name=type_name, message="")
-    made = Cause(failure_class="user_exception", node_id="a", incarnation="a.1", host="h", detail="", exception=raised)
-    return replace(made, **{"exit_status": 1, "step": 30, **more})
-
-
-def after(failure, before=None, *, streak=NEW, state=(30, 1), head=HEAD, **more):
-    return next_fallback(replace(head, fallback=before or Fallback()), failure, streak, state, limit=3, **more)
-
+from tests.unit.rendezvous.fallback_kit import HEAD, NEW, after, cause
 
 FAILED_WAYS = {
     "ours": cause(NO_WAY_BACK, on_way_back=True),

@@ -17,7 +17,7 @@ from lmres.rendezvous.agent.detectors.hang_monitor import MAX_REPORT_BYTES, Hang
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import decode
-from lmres.rendezvous.protocol.plan import ActiveNode, Plan
+from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.workers.process import WorkerPlace, WorkerProcess
 from lmres.rendezvous.workers.progress import PageView
@@ -33,7 +33,8 @@ from lmres.scout.hangs.report import (
 )
 from lmres.scout.hangs.timeout import History
 from lmres.store.tcp import wire
-from tests.contract.test_worker_group import context
+from tests.contract.agent_kit import context
+from tests.samples import member_of, plan_of
 
 T0 = 1_000_000
 MS = 1_000_000
@@ -89,16 +90,7 @@ class FakeWorkerGroup:
 
 
 def member(node_id: str) -> Member:
-    return Member(
-        node_id=node_id,
-        incarnation="i",
-        address="127.0.0.1",
-        host=f"host-{node_id}",
-        boot_id="b",
-        pid=1,
-        pid_start=1,
-        failure_domain=node_id,
-    )
+    return member_of(node_id, incarnation="i", address="127.0.0.1", boot_id="b")
 
 
 def view(count: int, at_ms: int, *, phase: Phase = "user", started: bool = True, **more: Any) -> PageView:
@@ -463,18 +455,8 @@ def test_a_slot_that_is_slow_again_with_another_node_is_not_replaced_again(again
 
 
 def plan(generation: int, nodes: str, failure_class: str, action: Any) -> Plan:
-    return Plan(
-        plan_id=str(generation),
-        generation=generation,
-        from_generation=generation - 1,
-        action=action,
-        failure_class=failure_class,
-        active=tuple(ActiveNode(slot=slot, node_id=n, incarnation="i") for slot, n in enumerate(nodes)),
-        standby=(),
-        quarantined=(),
-        reason="",
-        recovery_source={},
-        dismissed={},
+    return plan_of(
+        generation, dict.fromkeys(nodes, "i"), plan_id=str(generation), action=action, failure_class=failure_class
     )
 
 

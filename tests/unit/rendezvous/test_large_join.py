@@ -99,8 +99,7 @@ def test_before_the_first_plan_one_agent_finds_the_successors_of_all_observers()
     assert all(node.outcome.formed for node in nodes)
 
 
-def test_only_the_last_agent_that_leaves_before_the_first_plan_deletes_the_records() -> None:
-    engine = StoreEngine()
+def test_only_the_last_agent_that_leaves_before_the_first_plan_deletes_the_records(engine: StoreEngine) -> None:
     for node in joined(engine):
         assert engine.apply(Txn(success=(Range(prefix=KEYS.of(FirstObservers)),))).reads[0]
         node.see(leave=Leave(reason="SIGTERM received", planned=True)).round()
@@ -123,8 +122,7 @@ def test_only_the_observers_are_read_however_many_tries_fail() -> None:
     assert len([key for key in others if key.startswith(KEYS.leases)]) == OBSERVERS
 
 
-def test_an_agent_that_was_too_slow_to_begin_the_run_registers_in_the_same_round() -> None:
-    engine = StoreEngine()
+def test_an_agent_that_was_too_slow_to_begin_the_run_registers_in_the_same_round(engine: StoreEngine) -> None:
     slow = Node(engine, "slow", **SIZE)
     steps = slow.begin()
     txn = steps.send(engine.apply(next(steps)))
@@ -157,8 +155,7 @@ def test_what_was_deleted_between_two_tries_is_forgotten(how: str) -> None:
 
 @pytest.mark.parametrize(("name", "size"), [("n39", 60), ("late", 61)], ids=["same name", "other configuration"])
 @pytest.mark.parametrize("alive", [True, False])
-def test_only_live_agents_keep_a_new_one_out(name: str, size: int, alive: bool) -> None:
-    engine = StoreEngine()
+def test_only_live_agents_keep_a_new_one_out(engine: StoreEngine, name: str, size: int, alive: bool) -> None:
     nodes = joined(engine)
     late = Node(engine, name, process="new", min_nodes=size, max_nodes=size)
     let(*nodes * alive, late, ms=TIMEOUT + 1500, step_ms=500)
@@ -166,8 +163,7 @@ def test_only_live_agents_keep_a_new_one_out(name: str, size: int, alive: bool) 
     assert (late.outcome.end and late.outcome.end.exit_code) == (ExitCode.BAD_CONFIGURATION if alive else None)
 
 
-def test_dead_observers_do_not_fill_the_run() -> None:
-    engine = StoreEngine()
+def test_dead_observers_do_not_fill_the_run(engine: StoreEngine) -> None:
     joined(engine, 60)
     late = Node(engine, "late", **SIZE)
     let(late, ms=1500, step_ms=500)

@@ -81,8 +81,7 @@ def test_the_operator_reads_the_reports_in_pages(recovered: Run, monkeypatch: py
     assert len(observer.read_changes(snapshot).view.by_node(Done, 1)) == 25
 
 
-def test_an_agent_that_does_not_decide_reports_the_cause_and_the_plan() -> None:
-    engine = StoreEngine()
+def test_an_agent_that_does_not_decide_reports_the_cause_and_the_plan(engine: StoreEngine) -> None:
     *nodes, _lost, standby = running(engine, *(f"n{i:02d}" for i in range(34)), standbys=("spare",))
     notes = []
     for _ in range(12):
@@ -92,8 +91,7 @@ def test_an_agent_that_does_not_decide_reports_the_cause_and_the_plan() -> None:
     assert notes[0].fields["suspects"] == [{"node_id": "n33", "rank": None}]
 
 
-def test_a_report_that_arrives_after_its_request_was_given_up_is_withdrawn() -> None:
-    engine = StoreEngine()
+def test_a_report_that_arrives_after_its_request_was_given_up_is_withdrawn(engine: StoreEngine) -> None:
     *_, far = running(engine, *(f"n{i:02d}" for i in range(34)))
     paused = Paused(generation=1, node_id=far.name, incarnation=far.agent.me.incarnation, reach=7)
     steps = far.see(paused=paused).begin()
@@ -158,8 +156,7 @@ def test_agents_that_take_over_from_leaving_observers_do_not_gather_again() -> N
     assert last.round(after_ms=500).end is not None, others[0].outcome.waiting_for
 
 
-def test_an_agent_that_does_not_decide_says_what_it_waits_for() -> None:
-    engine = StoreEngine()
+def test_an_agent_that_does_not_decide_says_what_it_waits_for(engine: StoreEngine) -> None:
     *_, far, spare = running(engine, *(f"n{i:02d}" for i in range(34)), standbys=("spare",))
     assert far.outcome.waiting_for == "generation 1 is running"
     put(engine, spare.agent.keys.of(Hold, "spare"), Hold(node_id="spare", kind="drain", generation=1, reason="repair"))

@@ -39,8 +39,9 @@ def test_the_index_of_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.parametrize(("alone_ms", "generation"), [(0, 0), (19_000, 1)])
-def test_the_wait_for_earlier_nodes_is_short_and_ends_no_agent(alone_ms: int, generation: int) -> None:
-    engine = StoreEngine()
+def test_the_wait_for_earlier_nodes_is_short_and_ends_no_agent(
+    engine: StoreEngine, alone_ms: int, generation: int
+) -> None:
     b, c = Node(engine, "b"), Node(engine, "c")
     for node in (b, c):
         node.agent.timing.settings = replace(node.agent.settings, order_wait_ms=3000)

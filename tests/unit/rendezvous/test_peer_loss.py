@@ -11,21 +11,12 @@ from lmres.store.api import Range, Txn
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
+from tests.samples import member_of
 from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, let, put, running
 
 
 def member(name: str, *, port: int = 7000) -> Member:
-    return Member(
-        node_id=name,
-        incarnation=f"{name}.1",
-        address="10.0.0.1",
-        host=name,
-        boot_id=name,
-        pid=1,
-        pid_start=1,
-        failure_domain=name,
-        pulse_port=port,
-    )
+    return member_of(name, pulse_port=port)
 
 
 def ring(names: str, *, deaf: str = "") -> dict[str, str]:
@@ -85,8 +76,7 @@ def test_only_closed_or_refused_connections_count() -> None:
     }
 
 
-def test_two_witnesses_find_a_dead_node_long_before_the_timeout() -> None:
-    engine = StoreEngine()
+def test_two_witnesses_find_a_dead_node_long_before_the_timeout(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
     for node in (a, c):
         report(node, "b")
@@ -102,8 +92,7 @@ def test_two_witnesses_find_a_dead_node_long_before_the_timeout() -> None:
     assert b.outcome is not None and orders.stops(b.outcome), "whoever was declared lost and lives stops its workers"
 
 
-def test_the_round_is_due_when_the_loss_can_be_found() -> None:
-    engine = StoreEngine()
+def test_the_round_is_due_when_the_loss_can_be_found(engine: StoreEngine) -> None:
     a, _, c = running(engine, "a", "b", standbys=("c",))
     for node in (a, c, a):
         report(node, "b").round(after_ms=5)
@@ -135,8 +124,7 @@ def test_an_agent_that_sends_heartbeats_is_never_lost() -> None:
     assert loss(a, "b") is None
 
 
-def test_a_late_heartbeat_prevents_the_loss() -> None:
-    engine = StoreEngine()
+def test_a_late_heartbeat_prevents_the_loss(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
     for node in (a, c):
         report(node, "b").round(after_ms=10)
@@ -155,8 +143,7 @@ def test_a_late_heartbeat_prevents_the_loss() -> None:
     assert loss(a, "b") is None
 
 
-def test_a_report_is_written_once_and_withdrawn() -> None:
-    engine = StoreEngine()
+def test_a_report_is_written_once_and_withdrawn(engine: StoreEngine) -> None:
     a, b, _ = running(engine, "a", "b", standbys=("c",))
     assert notes(engine) == []
     report(a, "b")
@@ -175,8 +162,7 @@ def test_a_report_is_written_once_and_withdrawn() -> None:
 
 
 @pytest.mark.parametrize("answered", [True, False])
-def test_an_unconfirmed_report_is_withdrawn_too(answered: bool) -> None:
-    engine = StoreEngine()
+def test_an_unconfirmed_report_is_withdrawn_too(engine: StoreEngine, answered: bool) -> None:
     a, _, _ = running(engine, "a", "b", standbys=("c",))
     report(a, "b").now_ms += 10
     a.cut(2, answered=answered)
@@ -184,8 +170,7 @@ def test_an_unconfirmed_report_is_withdrawn_too(answered: bool) -> None:
     assert all(p.back for p in notes(engine))
 
 
-def test_agents_that_left_or_are_not_known_are_not_reported() -> None:
-    engine = StoreEngine()
+def test_agents_that_left_or_are_not_known_are_not_reported(engine: StoreEngine) -> None:
     a, _, _ = running(engine, "a", "b", standbys=("c",))
     gone = Gone(node_id="b", incarnation="b.1", how="left", reason="told", by="b", planned=True)
     put(engine, KEYS.of(Gone, "b"), gone)
@@ -194,8 +179,7 @@ def test_agents_that_left_or_are_not_known_are_not_reported() -> None:
     assert notes(engine) == []
 
 
-def test_forged_reports_do_not_count() -> None:
-    engine = StoreEngine()
+def test_forged_reports_do_not_count(engine: StoreEngine) -> None:
     a, _, c = running(engine, "a", "b", standbys=("c",))
     made = {"node_id": "b", "incarnation": "b.1", "number": 1}
     put(engine, KEYS.of(PeerLoss, "b", "b"), PeerLoss(by="b", by_incarnation="b.1", **made))

@@ -18,8 +18,7 @@ from lmres.rendezvous.protocol.records import Gone, Hold, Member
 from lmres.rendezvous.protocol.rounds import Inputs, Leave, Outcome
 from lmres.store.api import Delete, Put, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
-from tests.unit.rendezvous.kit import KEYS, TIMEOUT, Node, let, put, running
-from tests.unit.rendezvous.test_agent_rounds import evidence, head, stored
+from tests.unit.rendezvous.kit import KEYS, TIMEOUT, Node, evidence, head, let, put, running, stored
 
 KEPT = 3
 CONFIG = {"min_nodes": 2, "max_nodes": 5, "recovery": Recovery(node_strikes=2, no_progress_limit=100)}
@@ -76,8 +75,7 @@ def replacements(engine: StoreEngine, a: Node, b: Node) -> Iterator[Node]:
         yield b
 
 
-def test_the_records_do_not_grow_with_recoveries_and_replaced_nodes() -> None:
-    engine = StoreEngine()
+def test_the_records_do_not_grow_with_recoveries_and_replaced_nodes(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b", **CONFIG)
     sizes = []
     for _, newest in zip(range(24), replacements(engine, a, b), strict=False):
@@ -107,8 +105,7 @@ def test_an_agent_that_wakes_after_its_records_were_removed_joins_again() -> Non
     assert a.agent.view.gone("c").incarnation == "c.2", "no compare fails for a record that was removed"
 
 
-def test_an_agent_that_missed_removals_catches_up() -> None:
-    engine = StoreEngine()
+def test_an_agent_that_missed_removals_catches_up(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",), **CONFIG)
     put(engine, KEYS.of(Hold, "c"), Hold(node_id="c", kind="drain", generation=1, reason="repair"))
     c.round()

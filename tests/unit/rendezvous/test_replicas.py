@@ -33,8 +33,7 @@ def training(engine: StoreEngine, names: str, *, size: int = 1, standbys: str = 
     return nodes
 
 
-def test_a_replica_of_two_nodes_forms_although_neither_is_an_observer() -> None:
-    engine = StoreEngine()
+def test_a_replica_of_two_nodes_forms_although_neither_is_an_observer(engine: StoreEngine) -> None:
     with as_large():
         nodes = [Node(engine, name, min_nodes=4, max_nodes=4, quorum=Quorum(replica_nodes=2)) for name in "abcd"]
         let(*nodes, ms=2000)
@@ -42,9 +41,8 @@ def test_a_replica_of_two_nodes_forms_although_neither_is_an_observer() -> None:
         assert [node.round().formed.master_address for node in nodes] == ["addr-a", "addr-a", "addr-c", "addr-c"]
 
 
-def test_the_rest_of_a_broken_replica_is_stopped_when_the_run_succeeds() -> None:
+def test_the_rest_of_a_broken_replica_is_stopped_when_the_run_succeeds(engine: StoreEngine) -> None:
     """Its workers never end with 0, so torch would wait for ever."""
-    engine = StoreEngine()
     a, b, c, _ = training(engine, "abcd", size=2)
     let(a, b, c, ms=2 * TIMEOUT)
     commit(engine, 2, finished=(0,))
@@ -154,8 +152,7 @@ def test_a_damaged_state_is_banned_only_for_its_replica() -> None:
     assert [[ban.step for ban in node.agent.own.banned()] for node in nodes] == [[], [64]]
 
 
-def test_the_wait_for_a_standby_ends_although_the_last_plan_waits_for_another_vault() -> None:
-    engine = StoreEngine()
+def test_the_wait_for_a_standby_ends_although_the_last_plan_waits_for_another_vault(engine: StoreEngine) -> None:
     settings = {"quorum": Quorum(min_replicas=2), "checkpointing": Checkpointing(enabled=True, directory="/files")}
     a, b = (Node(engine, name, **settings) for name in "ab")
 

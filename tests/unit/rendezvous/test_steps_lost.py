@@ -3,7 +3,7 @@
 import pytest
 
 from lmres.rendezvous.protocol.levels import steps_made
-from tests.golden.test_detections import watched
+from tests.golden.story import watched
 
 
 @pytest.mark.parametrize(("has_gpus", "made"), [(True, 10), (False, 28)])

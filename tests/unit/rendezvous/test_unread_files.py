@@ -10,8 +10,8 @@ from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
 from lmres.rendezvous.protocol.rounds import Freeze
 from lmres.store.tcp.engine import StoreEngine
 from tests.golden.story import Story, started
+from tests.unit.rendezvous.holdings_kit import let_tell, nodes_of
 from tests.unit.rendezvous.kit import TIMEOUT, let
-from tests.unit.rendezvous.test_agent_holdings import let_tell, nodes_of
 
 OLDER = ("0@90/1", "1@90/1")
 MEMORY = (*OLDER, "0@100/1")

@@ -6,6 +6,7 @@ from lmres.rendezvous.protocol.records import Hold, Keys, Member, Ready, Registr
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import StoreEntry
 from tests.golden.story import Story, started
+from tests.samples import member_of
 
 KEYS = Keys(run="r")
 
@@ -133,15 +134,6 @@ def test_the_door_names_the_last_agent_to_register() -> None:
 
 def test_node_ids_with_a_common_prefix_are_different_nodes() -> None:
     story = Story()
-    member = Member(
-        node_id="a1",
-        incarnation="a1.1",
-        address="::1",
-        host="h",
-        boot_id="b",
-        pid=1,
-        pid_start=1,
-        failure_domain="a1",
-    )
+    member = member_of("a1", address="::1", boot_id="b")
     story.put(story.keys.of(Member, "a1"), member)
     assert story.view.member("a") is None

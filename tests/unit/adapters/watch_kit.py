@@ -1,0 +1,37 @@
+"""A progress page within one process."""
+
+from __future__ import annotations
+
+import itertools
+import mmap
+from types import SimpleNamespace
+from typing import Any
+
+from lmres.adapters.runtime import page
+from lmres.adapters.watch.marks import WorkerWatch
+from lmres.rendezvous.workers.progress import PageView, ProgressPage
+
+PID = 4321
+
+
+class Pages:
+    """A progress page with its writer and its reader."""
+
+    def __init__(self) -> None:
+        self.reader = ProgressPage()
+        self.memory = mmap.mmap(self.reader.fd, page.PAGE_BYTES)
+        page.HEAD.pack_into(self.memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, PID)
+        self.told: list[str] = []
+        inner: Any = SimpleNamespace(page=self.memory, events=itertools.count(1))
+        self.watch = WorkerWatch(inner, "/nowhere/torch/", self.told.append)
+        self.watch.begin()
+
+    def view(self) -> PageView:
+        view = self.reader.look(PID)
+        assert view is not None, self.reader.blind
+        return view
+
+    def close(self) -> None:
+        self.watch._page = bytearray()
+        self.memory.close()
+        self.reader.close()

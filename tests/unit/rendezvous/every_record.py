@@ -1,0 +1,164 @@
+"""One record of each kind."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart
+from lmres.rendezvous.protocol import records
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, ExceptionInfo, Plan, Quarantined, Streak, Strike
+from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, WorkerObservation
+from lmres.scout.health.pairs import PairCheck, PairResult
+
+CAUSE = Cause(
+    failure_class="user_exception",
+    node_id="b",
+    incarnation="b.1",
+    host="host-b",
+    detail="ValueError: zu groß \U0001f600 \udc80",
+    rank=1,
+    exit_status=1,
+    exception=ExceptionInfo(type_name="ValueError", message="zu groß", last_lines=("a", "b")),
+    step=41,
+)
+PLAN = Plan(
+    plan_id="g2-x",
+    generation=2,
+    from_generation=1,
+    action="replace",
+    failure_class="user_exception",
+    active=(ActiveNode(slot=0, node_id="a", incarnation="a.1"), ActiveNode(slot=1, node_id="c", incarnation="c.1")),
+    standby=("d",),
+    quarantined=(Quarantined(node_id="b", generation=2, reason="struck"),),
+    reason="because",
+    recovery_source={"0": "none", "1": "none"},
+    cause=CAUSE,
+    charged=("b",),
+    dismissed={"b": "no restarts"},
+    strikes=(Strike(node_id="b", at_run_ms=5),),
+    streak=Streak(signature="s", count=2),
+    run_ms=99,
+)
+RECORDS: tuple[Any, ...] = (
+    records.Signalled(generation=1, node_id="a", incarnation="a.1", number=1, name="SIGTERM"),
+    records.Delivery(revision=7),
+    records.FirstObservers(node_ids=("a", "b")),
+    records.Roster(revision=9, others=(("s", "s.1"),), rows=(records.RosterRow(3, "10.0.0.1", 1, "", ("", 2, None)),)),
+    PairCheck(node_id="s", by="a", token="t", ring=("s", "a"), results={"s": PairResult(seconds=0.5)}),
+    records.OwnCheckpoint(use="saved"),
+    PLAN,
+    records.Begun(has_begun=True),
+    records.Epoch(
+        number=4, members=(records.EpochMember(slot=1, life="l", pulses=("10.0.0.1 29402",)),), finished=(0,)
+    ),
+    records.GroupBanned(group=1, step=8, origin=2, reason="damaged"),
+    records.GroupFormed(generation=3, group=0, master_address="10.0.0.1", master_port=29500),
+    records.LeaveRequest(generation=3, group=1),
+    records.Stepped(generation=3, node_id="a", incarnation="i", step=12),
+    records.VaultAddress(node_id="a", incarnation="i", address="10.0.0.1", port=29401),
+    records.Removed(number=2, generation=7, paths=("ctl/plan/3", "ctl/ready/3/")),
+    records.Call(node_id="a", incarnation="i", generation=3, pause=True, target=12, pause_at=12, going=("b",)),
+    records.RunConfig(
+        min_nodes=2,
+        max_nodes=3,
+        local_world_size=1,
+        role="r",
+        heartbeat_interval_ms=500,
+        heartbeat_timeout_ms=5000,
+        policy=None,
+        written_by="a",
+        version="1",
+    ),
+    records.Member(
+        node_id="a",
+        incarnation="a.1",
+        address="::1",
+        host="h",
+        boot_id="b",
+        pid=1,
+        pid_start=2,
+        failure_domain="rack",
+    ),
+    records.RegistrationFence(node_id="a", incarnation="a.1"),
+    records.Lease(incarnation="a.1", counter=3, step=None),
+    records.Gone(node_id="a", incarnation="a.1", how="lost", reason="quiet", by="b"),
+    records.Hold(node_id="a", kind="drain", generation=3, reason="m"),
+    records.StopRequest(reason="enough"),
+    records.Rehearsal(number=1, generation=2, reason="asked"),
+    records.Declined(number=1, reason="not protected"),
+    records.Rollback(number=1, generation=2, step=40, reason="a spike"),
+    records.RollbackDeclined(number=1, reason="not kept"),
+    records.PreemptionNotice(node_id="a", incarnation="a.1", reason="SIGTERM", within_ms=30_000),
+    records.Saved(generation=2, node_id="a", incarnation="a.1", step=5, origin=2, problem="no space"),
+    records.Growth(generation=2, number=1, nodes=(ActiveNode(slot=2, node_id="c", incarnation="c.1"),)),
+    records.GrowthDeclined(generation=2, number=1, reason="not protected"),
+    records.Refused(node_id="e", host="host-e", reason="another policy"),
+    records.LastOutput(generation=2, node_id="a", incarnation="a.1", lines=("step 7", "loss 0.5")),
+    records.Evidence(
+        generation=2, reporter="b", incarnation="b.1", weight="primary", cause=CAUSE, boot_id="x", at_ms=7, fit=False
+    ),
+    records.Ready(generation=2, node_id="a", incarnation="a.1", address="::1", master_port=1, restarts_left=None),
+    records.Formed(generation=2, master_address="::1", master_port=1),
+    records.ProgramImports(node_id="a", incarnation="a.1", names="eJwrLkksSgEABkICEQ=="),
+    records.Done(generation=2, node_id="a", incarnation="a.1"),
+    records.Unprotected(generation=2, node_id="a", reason="r"),
+    records.Unsought(generation=2, node_id="a", warning="w"),
+    records.Recovered(generation=2, node_id="a", cause="c", phases={"detect_s": 0.25, "stop_s": None}),
+    records.Finished(outcome="succeeded", exit_code=0, reason="r", generation=2),
+    records.Banned(step=5, origin=2, reason="not finite"),
+    records.PeerLoss(node_id="b", incarnation="i", by="a", by_incarnation="j", number=2, back=True),
+    records.HostHealth(node_id="a", incarnation="a.1", fit=False, reason="no link"),
+    records.Paused(generation=2, node_id="a", incarnation="a.1", reach=8, step=7),
+    HangReport(
+        generation=2,
+        node_id="a",
+        incarnation="a.1",
+        number=1,
+        alarm=True,
+        timeout_ms=3000,
+        workers=(
+            WorkerObservation(
+                rank=0,
+                local_rank=0,
+                pid=7,
+                step=5,
+                phase="backward",
+                phase_ms=3100,
+                quiet_ms=3100,
+                groups=(
+                    GroupObservation(
+                        name="0",
+                        ranks=(0, 1),
+                        entered=4,
+                        left=3,
+                        recent=(OpMark(number=4, op="allreduce", shape="float32[8]", step=5),),
+                    ),
+                ),
+                stack=("train.py:7 main",),
+            ),
+        ),
+    ),
+    Holdings(
+        node_id="a",
+        incarnation="a.1",
+        generation=2,
+        address="::1",
+        port=4000,
+        copies=(
+            Copy(
+                rank=0,
+                step=5,
+                origin=2,
+                shared=StatePart(digest="0" * 32, length=7),
+                own=StatePart(digest="1" * 32, length=8),
+                log=StatePart(digest="2" * 32, length=0),
+                has=("shared", "log"),
+                place="memory",
+                finite=True,
+                trust="unverified",
+                topology="1 ranks as 1 nodes of 1",
+            ),
+        ),
+        ever=True,
+    ),
+)
