@@ -62,7 +62,7 @@ class CharModel(nn.Module):
         return logits
 
 
-def main() -> None:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=200, help="optimizer steps (default 200)")
     parser.add_argument("--log-every", type=int, default=10, metavar="N", help="print the loss every N steps")
@@ -73,9 +73,17 @@ def main() -> None:
     parser.add_argument(
         "--step-s", type=float, default=0, help="shortest time of a step in seconds, to slow the training down"
     )
+    parser.add_argument("--pause-file", type=Path, help="make no step while this file exists")
+    parser.add_argument("--save", type=Path, help="a file for the final weights (DDP only)")
     parser.add_argument("--fsdp", action="store_true", help="shard the model with FSDP2, instead of DDP")
     arguments = parser.parse_args()
+    if arguments.fsdp and arguments.save:
+        parser.error("--save: not with --fsdp, where no rank has all weights")
+    return arguments
 
+
+def main() -> None:
+    arguments = parse_arguments()
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.manual_seed(0)  # all ranks start with the same parameters; the sampler gives each its own windows
@@ -84,7 +92,7 @@ def main() -> None:
     sampler: DistributedSampler[tuple[Tensor, Tensor]] = DistributedSampler(windows, seed=0)
     loader = DataLoader(windows, batch_size=arguments.batch, sampler=sampler, drop_last=True)
     if len(loader) == 0:
-        parser.error("--characters: too few to give every rank one batch")
+        raise SystemExit("--characters: too few to give every rank one batch")
     model: nn.Module = CharModel(arguments.width)
     if arguments.fsdp:
         from torch.distributed.fsdp import fully_shard
@@ -104,6 +112,8 @@ def main() -> None:
             loss.backward()
             optimizer.step()
             time.sleep(max(0.0, began + arguments.step_s - time.monotonic()))
+            while arguments.pause_file and arguments.pause_file.exists():
+                time.sleep(0.1)
             began = time.monotonic()
             step += 1
             if rank == 0 and (step % arguments.log_every == 0 or step == arguments.steps):
@@ -111,6 +121,8 @@ def main() -> None:
             if step == arguments.steps:
                 break
         epoch += 1
+    if arguments.save and rank == 0:
+        torch.save(model.state_dict(), arguments.save)
     dist.barrier()  # otherwise a rank that ends early breaks the connections of the others
     dist.destroy_process_group()
 

@@ -20,7 +20,9 @@ workers:
 
 # The training state in memory. By default it is captured as often as 1 % of the step time allows.
 checkpoint:
-  interval_steps: 1   # after every step, whatever it costs: a fault then costs at most one step
+  # After every step, unless the last one is still being copied. A fault costs the steps since the newest snapshot that
+  # another host has too: one or two, and more on a busy host. `lmres status` shows how many it would be.
+  interval_steps: 1
 
 recovery:
   evidence_window_s: 0.5   # after a failure, wait this long for more evidence before deciding

@@ -1,4 +1,5 @@
-"""The demonstration behind quickstart.sh: a training run loses a worker, then a whole node, and still finishes.
+"""The demonstration behind quickstart.sh: a training run loses a worker, then a whole node, and still finishes
+with the weights of a run without failures.
 
 It starts three torchrun agents on this host, two active and one standby. Each has its own node id and state folder, as
 if it ran on its own host. They train examples/char_lm.py, which contains nothing about lmres. All processes are ended
@@ -20,14 +21,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lmres.drill.cluster import Cluster, ClusterError, Node, exit_on_signals, wait_until
+from lmres.drill.cluster import C10D, Cluster, ClusterError, Node, exit_on_signals, wait_until
 from lmres.observer.event_files import read_events
 from lmres.observer.events import incidents_of_events
 from lmres.rendezvous.phases import PHASES
 
 EXAMPLES = Path(__file__).resolve().parent
-LEAST_S = 24
+LEAST_S = 20
 """The training takes at least this long, so that a fast machine also has time for two failures."""
+PAUSE_FILE, WEIGHTS_FILE = "pause", "weights.pt"
 TITLES = ("detected", "decided", "stopped", "connected", "started", "restored", "next step", "total")
 LOSS = re.compile(r"^step +(\d+) +loss ([\d.]+)$", re.MULTILINE)
 
@@ -41,6 +43,7 @@ class Demo:
         self.timeout_s = timeout_s
         self.started_s = time.monotonic()
         self.after = 0
+        self.pause_file, self.weights_file = cluster.folder / PAUSE_FILE, cluster.folder / WEIGHTS_FILE
         self.leader: Node
 
     def say(self, text: str, style: str = "") -> None:
@@ -63,22 +66,29 @@ class Demo:
 
         return wait_until(f"step {step} in the log of {self.leader.name}", reached, self.timeout_s)
 
-    def wait_warm(self, generation: int, *, before_step: int) -> str:
-        """Wait until every agent has warm workers, but stop waiting at ``before_step``. Returns the last step."""
-        self.wait_step(1)
+    def wait_warm(self, generation: int, *, step: int) -> str:
+        """Wait for this step, and until every agent has warm workers. Returns the text of the last step.
+
+        The agents start them beside the training. A real one lasts long enough for that; this one pauses if it must.
+        """
         self.say("waiting until the warm workers are ready")
-        warm = partial(self.cluster.is_warm, generation)
-        wait_until("warm workers on every agent", lambda: warm() or self.progress()[0] >= before_step, self.timeout_s)
-        if not warm():
-            self.say("they are not ready yet, but the training would end soon; this recovery will take longer")
+        self.wait_step(step)
+        if not self.cluster.is_warm(generation):
+            self.pause_file.touch()
+            self.say("the training pauses meanwhile, or it would end too soon")
+            wait_until("warm workers on every agent", partial(self.cluster.is_warm, generation), self.timeout_s)
+            self.pause_file.unlink()
+            self.wait_step(self.progress()[0] + 1)
         return self.progress()[1]
 
     def wait_recovered(self, generation: int, killed_s: float, what: str) -> None:
         started = self.leader.wait_event("generation_started", self.timeout_s, generation=generation)
         self.after = len(self.leader.log)
         done = self.leader.wait_event("recovery_completed", self.timeout_s, generation=generation)
-        where = f"from step {started['resume_step']}" if started["resume_step"] else "from the beginning"
-        self.say(f"training continues {where}, {done['time'] - killed_s:.1f} s after the kill: {what}", "green")
+        if not done["exact"]:
+            raise ClusterError(f"the training has not continued exactly: {done['level']}, {done['reason']}")
+        where, lost = f"from step {started['resume_step']}", f"steps made again: {done['steps_lost']}"
+        self.say(f"training continues {where}, {done['time'] - killed_s:.1f} s after the kill: {what}; {lost}", "green")
 
 
 def styled(text: str, style: str) -> str:
@@ -97,7 +107,13 @@ def demonstrate(demo: Demo) -> None:
     print("Three torchrun agents on this host play the role of three hosts. This is the command of the first one:\n")
     options = [shlex.quote(option) for option in cluster.arguments("alpha")]
     torchrun = short(Path(sys.executable).with_name("torchrun"))
-    lines = [" ".join([torchrun, *options[:3]]), " ".join(options[3:6]), options[6], " ".join(options[7:])]
+    lines = [
+        " ".join([torchrun, *options[:3]]),
+        " ".join(options[3:6]),
+        options[6],
+        " ".join(options[7:-2]),
+        " ".join(options[-2:]),
+    ]
     print("  " + " \\\n      ".join(lines))
     print("\nThe others differ only in node_id and state_dir. On separate hosts, all commands are the same.\n")
     *_, charlie = cluster.form("alpha", "bravo", "charlie")
@@ -106,14 +122,14 @@ def demonstrate(demo: Demo) -> None:
     # Rank 0 prints the progress and is in slot 0. Its worker is killed first; later the other node is killed.
     active = cluster.active(1)
     demo.leader, lost = active[0], active[1]
-    line = demo.wait_warm(1, before_step=demo.steps * 2 // 5)
+    line = demo.wait_warm(1, step=demo.steps * 3 // 10)
     pid = demo.leader.worker_pids(1)[0]
     demo.say(f"{line}: killing the training process on {demo.leader.name} (pid {pid})", "bold")
     killed_s = time.time()
     os.kill(pid, signal.SIGKILL)
     demo.wait_recovered(2, killed_s, "new processes on the same nodes")
 
-    line = demo.wait_warm(2, before_step=demo.steps * 4 // 5)
+    line = demo.wait_warm(2, step=demo.steps * 6 // 10)
     demo.say(f"{line}: killing the node {lost.name} (its agent and all processes below it)", "bold")
     killed_s = lost.kill_node()
     demo.wait_recovered(3, killed_s, f"{charlie.name} has taken the place of {lost.name}")
@@ -127,6 +143,24 @@ def demonstrate(demo: Demo) -> None:
     wait_until("the end of all processes of the run", lambda: not cluster.processes(), 10)
     names = " and ".join(node.name for node in survivors)
     demo.say(f"{line}: the training is finished; {names} ended with exit code 0, and no process is left", "green")
+
+
+def compare_with_plain_torchrun(demo: Demo) -> None:
+    """Train once more, without lmres and without failures. Raises ClusterError if the weights are others."""
+    demo.say("training once more under plain torchrun, without failures, to compare")
+    with tempfile.TemporaryDirectory(prefix="lmres-quickstart-") as folder:
+        weights = Path(folder, "weights.pt")
+        program = [str(EXAMPLES / "char_lm.py"), f"--steps={demo.steps}", f"--save={weights}"]
+        with Cluster(Path(folder), nnodes="1", nproc=2, program=program) as cluster:
+            node = cluster.start("plain", args={**C10D, "--local-addr": "127.0.0.1"})
+            import torch  # meanwhile, since it takes seconds
+
+            if node.wait_exit(demo.timeout_s) != 0:
+                raise ClusterError(f"plain torchrun has failed:\n{node.log[-4000:]}")
+        expected, found = torch.load(weights), torch.load(demo.weights_file)
+    if differing := [name for name in expected if not torch.equal(expected[name], found[name])]:
+        raise ClusterError(f"these weights differ from those of a run without failures: {', '.join(differing)}")
+    demo.say("the final weights of both runs are the same, bit for bit", "green")
 
 
 def show_timeline(cluster: Cluster) -> None:
@@ -163,11 +197,14 @@ def main() -> int:
     exit_on_signals()
     folder = (arguments.folder or Path(tempfile.mkdtemp(prefix="lmres-quickstart-"))).resolve()
     pace = [f"--steps={steps}", f"--log-every={max(1, steps // 20)}", f"--step-s={round(LEAST_S / steps, 3)}"]
-    program = [short(EXAMPLES / "char_lm.py"), *pace]
+    files = [f"--pause-file={folder / PAUSE_FILE}", f"--save={folder / WEIGHTS_FILE}"]
+    program = [short(EXAMPLES / "char_lm.py"), *pace, *files]
     policy = Path(short(EXAMPLES / "policy.yaml"))
     try:
         with Cluster(folder, max_restarts=3, policy=policy, program=program) as cluster:
-            demonstrate(Demo(cluster, steps=steps, timeout_s=arguments.timeout_s))
+            demo = Demo(cluster, steps=steps, timeout_s=arguments.timeout_s)
+            demonstrate(demo)
+            compare_with_plain_torchrun(demo)
             show_timeline(cluster)
     except ClusterError as error:
         print(styled(f"\nquickstart failed: {error}", "red"), file=sys.stderr)

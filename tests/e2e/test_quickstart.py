@@ -1,7 +1,6 @@
 """The demonstration of the README, with fewer steps: it recovers from both failures and leaves no process behind."""
 
-from __future__ import annotations
-
+import json
 import os
 import re
 import signal
@@ -27,14 +26,20 @@ def test_recovers_from_both_failures_and_reports_them(tmp_path: Path) -> None:
     acts, timeline = done.stdout.split("Where the time went")
     assert len(re.findall(r"training continues from step \d+, \d+\.\d s after the kill", acts)) == 2, acts
     assert acts.count("waiting until the warm workers are ready") == 2, acts
-    assert "step 40, loss" in acts
+    assert "step 40, loss" in acts and "bit for bit" in acts
+    for name, generation in (("alpha", 1), ("bravo", 1), ("alpha", 2), ("charlie", 2)):
+        events = [
+            (e["event"], e["generation"])
+            for e in map(json.loads, (folder / name / "state/events.jsonl").read_text().splitlines())
+        ]
+        assert events.index(("warm_workers_ready", generation)) < events.index(("plan_committed", generation + 1))
     assert re.search(r"^  process killed( +(\d+\.\d\d|-))+$", timeline, re.MULTILINE), timeline
     assert re.search(r"^  node killed( +(\d+\.\d\d|-))+$", timeline, re.MULTILINE), timeline
     assert re.search(r"process killed: .*SIGKILL", timeline), timeline
     assert re.search(r"node killed: .*node bravo", timeline), timeline
 
     assert processes_of(folder, but=COMMAND[1]) == []
-    assert sorted(path.name for path in folder.iterdir()) == ["alpha", "bravo", "charlie"]
+    assert sorted(path.name for path in folder.iterdir()) == ["alpha", "bravo", "charlie", "weights.pt"]
 
 
 def test_ends_its_processes_after_ctrl_c(tmp_path: Path) -> None:
