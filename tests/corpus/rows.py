@@ -121,7 +121,7 @@ SMALL = [
     *small("new_names.py", env={"STAMP": "120000"}, again={"STAMP": "120500"}, needs_files=True, varies=["*-120*"],
         expected="bitwise"),
     *small("hidden_position.py", "step-{}/state, step-{}/model/state, state-{}", env={"BEGIN": "0"}),
-    *small("persistent.py", "generated, listed, table"),
+    *small("persistent.py", "generated, listed, table", first=(5,)),
     *small("drawing_stream.py", "0 0.1, 20 0", steps=range(1, 41)),
     *small("drawing_stream.py", "20 0.1", steps=range(1, 41), expected="state"),
     *streams("""map 2 999, map 1 16, map 2 30 persistent, stream 0 999, stream 0 11, stream 0 60,

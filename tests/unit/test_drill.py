@@ -1,15 +1,16 @@
 """The local cluster, with other processes in place of agents."""
 
-from __future__ import annotations
-
+import random
 import socket
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from lmres.adapters.variables.scopes import is_program
 from lmres.drill.cluster import Cluster, ClusterError, GrowingFile, free_port, wait_until
+from lmres.drill.nodes import LETHAL, DrillNodes
 
 
 def test_a_free_port_is_reserved_for_its_server() -> None:
@@ -69,3 +70,12 @@ def test_the_default_program_counts_as_the_users_own(tmp_path: Path) -> None:
     """Otherwise its variables would count as those of a library, and its calls would not be fenced."""
     (program,) = Cluster(tmp_path).program
     assert Path(program).is_file() and is_program(program)
+
+
+@pytest.mark.parametrize("kind", sorted(LETHAL))
+def test_the_last_agent_is_not_killed(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    """The store would end with it, and that is no fault from which a run can recover."""
+    last = SimpleNamespace(name="standby" if kind == "kill_standby" else "active")
+    monkeypatch.setattr(DrillNodes, "_roles", lambda _: {"a": last, "b": SimpleNamespace(name="gone")})
+    nodes = DrillNodes(cluster=None, watch=None, names=("a", "b"), chance=random.Random(0), observer=None)
+    assert nodes.plant(kind, 1, 1.0) is None

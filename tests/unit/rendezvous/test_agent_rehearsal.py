@@ -49,6 +49,15 @@ def test_the_result_is_that_of_the_least_exact_node_in_the_attempt_that_worked()
     assert "the data order differs" in result.message
 
 
+def test_there_is_a_result_also_if_the_workers_report_no_level():
+    story = started(checkpointing=True)
+    held(story.operator_rehearses().stands("a", 7).stands("b", 7)).commits(step=7)
+    recovered(story, "a", 3.0)
+    recovered(story, "b", 2.0)
+    result = result_of(story.view, REQUEST, "run")
+    assert result.restarted and not result.level
+
+
 def test_a_recovery_that_comes_first_is_no_rehearsal():
     story = started(checkpointing=True)
     held(story.operator_rehearses().exits("b", -9, step=7)).commits()

@@ -1,7 +1,5 @@
 """A round is repeated while the store does not answer, but not for ever."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,6 +8,7 @@ import pytest
 from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
 from lmres.rendezvous.agent import driver
 from lmres.rendezvous.agent.driver import JOIN_RETRY_S, LEAVE_S, REFUSED_S, SHORT_TRIES, Driver
+from lmres.rendezvous.agent.fencing import LeaseFence
 from lmres.rendezvous.protocol.planner.preemption import Notice
 from lmres.rendezvous.protocol.rounds import Inputs, Leave
 from lmres.store.api import Txn, TxnResult
@@ -25,6 +24,7 @@ class Host:
         monkeypatch: pytest.MonkeyPatch,
         errors: list[Exception],
         first_request_ms: int | None = None,
+        lease: LeaseFence | None = None,
         **inputs: Any,
     ) -> None:
         self.now_s, self.errors, self.tries, self.pauses = 100.0, errors, 0, list[float]()
@@ -41,6 +41,7 @@ class Host:
             heartbeat_interval_s=0.3,
             heartbeat_timeout_s=5.0,
             first_request_ms=first_request_ms,
+            lease=lease,
         )
 
     def round(self, _inputs: Inputs) -> Any:
@@ -54,6 +55,15 @@ class Host:
         if self.errors:
             raise self.errors.pop(0)
         return TxnResult(succeeded=True, revision=1, reads=())
+
+
+def test_the_workers_of_a_host_that_is_cut_off_are_stopped_long_before_it_gives_up(monkeypatch) -> None:
+    ends_s: list[float] = []
+    lease = LeaseFence(timeout_s=5.0, is_cut_off=lambda _: True, on_end=ends_s.append)
+    host = Host(monkeypatch, [StoreUnavailable("silent")] * 6, lease=lease)
+    lease.renewed(host.now_s)
+    host.driver.round()
+    assert ends_s
 
 
 def test_a_short_outage(monkeypatch: pytest.MonkeyPatch) -> None:
