@@ -1,7 +1,5 @@
 """Several vaults: copies of snapshots, the safe key, and restoring from any complete copy."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal
@@ -58,9 +56,15 @@ def test_vaults_that_captured_different_steps_meet_at_the_gate(stack: ExitStack,
     until(lambda: group.nodes[1].told("captured")[-1]["step"] == gate + 1, "the later snapshot")
     capture(early, gate, size=SIZE)
     until(lambda: early.gate > gate, "the next gate")
-    for worker in workers:
-        wait_grant(worker)
-    group.advance(workers, early.gate)
+    step = gate + 1
+    for _ in range(3):  # the hub may still be hearing of the earlier misses, and then names another gate
+        step = max(step + 1, early.gate, late.gate)
+        for worker in workers:
+            capture(worker, step, size=SIZE)
+        until(lambda step=step: group.nodes[0].safe_step() == step or early.gate > step, "a safe step or a gate")
+        if early.gate <= step:
+            break
+    group.until_safe(step)
 
 
 def group_that_captured(stack: ExitStack, tmp_path: Path) -> Group:
