@@ -1,6 +1,6 @@
 """Every row of the corpus is as good as expected. ``python -m tests.corpus`` tries more steps of each."""
 
-from __future__ import annotations
+import os
 
 import pytest
 
@@ -9,8 +9,8 @@ from tests.corpus.row import Row
 from tests.corpus.rows import ROWS
 from tests.corpus.ways import run
 
-STEPS = 3
-"""Of a small program. The others, which need a start of their own for each failure, get one."""
+STEPS = 3 if "LMRES_TESTS_THOROUGH" in os.environ else 1
+"""Of a small program; ``tests/run.sh --all`` tries three. The others need a start for each failure, and get one."""
 
 
 @pytest.mark.timeout(1800)

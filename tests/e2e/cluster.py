@@ -12,7 +12,7 @@ import re
 import signal
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -72,9 +72,12 @@ class Cluster(drill.Cluster):
     own_tmp: bool = False  # with another TMPDIR, the agents would not be forked
     policy: str | Path | None = ""
     preload: bool = True
+    is_forked: bool = True  # else agents and workers start as a user's do, which takes some seconds more
+    conf: Mapping[str, str] = field(default_factory=dict)  # for --rdzv-conf of all agents
     imported: tuple[str, ...] = ()  # modules that agents and their fork servers have from the start
 
     def __post_init__(self) -> None:
+        self.preload &= self.is_forked
         if isinstance(self.policy, str):
             self.policy = policy_text(self.policy, preload=self.preload)
         super().__post_init__()
@@ -87,13 +90,13 @@ class Cluster(drill.Cluster):
             path = self.folder / f"policy-{len(self.nodes)}.yaml"
             path.write_text(policy_text(policy, preload=self.preload))
             conf = {"lm_resiliency_worker_config": str(path), **(conf or {})}
-        return super().start(name, conf=conf, **more)
+        return super().start(name, conf={**self.conf, **(conf or {})}, **more)
 
     def spawn(self, command: list[str], env: dict[str, str], output: int) -> AgentProcess:
         """Fork the agent, also into another network. With another prefix before its command it is a new process."""
         network = command[len(IN_NETWORK)] if command[: len(IN_NETWORK)] == IN_NETWORK else ""
         agent = command[len(IN_NETWORK) + 1 :] if network else command
-        if agent[: len(AGENT) + 1] != [self.python, *AGENT]:
+        if not self.is_forked or agent[: len(AGENT) + 1] != [self.python, *AGENT]:
             return super().spawn(command, env, output)
         return start_torchrun(
             agent[len(AGENT) + 1 :], env, output, network=network, python=self.python, imported=self.imported

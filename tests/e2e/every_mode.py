@@ -10,8 +10,6 @@ themselves. To try another version, install it with ``pip install --no-deps --ta
 PYTHONPATH to that folder.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Iterator

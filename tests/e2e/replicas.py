@@ -107,11 +107,13 @@ def training(
     nproc: int = 1,
     program: str = "quorum_ddp.py",
     policy: str = "",
+    pause_s: float = 0.03,
     **settings: Any,
 ) -> Iterator[Run]:
+    """Start these agents. ``pause_s``: after each step, so that the program leaves the cores to what it waits for."""
     notes = folder / "notes"
     notes.mkdir(parents=True, exist_ok=True)
-    command = (str(PROGRAMS / program), str(notes), "0.01")
+    command = (str(PROGRAMS / program), str(notes), str(pause_s))
     with cluster(
         folder / "run", program=command, nnodes=nnodes, nproc=nproc, policy=f"mode: quorum\n{policy}", **settings
     ) as agents:

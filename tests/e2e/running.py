@@ -40,7 +40,9 @@ AS_WORKER = {
 
 
 @cache
-def clean_end(program: tuple[str, ...], ranks: int, python: str = sys.executable) -> dict[int, str]:
+def clean_end(
+    program: tuple[str, ...], ranks: int, python: str = sys.executable, imported: tuple[str, ...] = ()
+) -> dict[int, str]:
     """Return the last words of each rank in a run without failures and without lmres."""
     with TemporaryDirectory() as folder, ExitStack() as started:
 
@@ -48,7 +50,7 @@ def clean_end(program: tuple[str, ...], ranks: int, python: str = sys.executable
             with Path(folder, log).open("ab") as file:
                 env = {**os.environ, **AS_WORKER, "FINAL_DIR": folder, **more}
                 env["PYTHONPATH"] = os.pathsep.join(filter(None, [env.get("PYTHONPATH"), DEVICE_PACKAGES]))
-                process = start_python(command, env, file.fileno(), file.fileno(), python=python)
+                process = start_python(command, env, file.fileno(), file.fileno(), python=python, imported=imported)
             started.callback(process.wait, 10)
             started.callback(process.kill)
             return process
@@ -157,6 +159,13 @@ class Run:
     def kill_worker(self, chance: random.Random, how: signal.Signals = signal.SIGKILL) -> None:
         node = chance.choice(self.active())
         os.kill(chance.choice(node.worker_pids(self.generation())), how)
+
+    def kill_when_held(self, *names: str, seed: int = 1) -> list[Node]:
+        """Start these agents, and kill a worker when all stand still after step HOLD_AT."""
+        nodes = self.cluster.form(*names)
+        self.wait_held()
+        self.kill_worker(random.Random(seed))
+        return nodes
 
     def lose_both_before_the_holds(self, chance: random.Random, *, early: int = 0) -> None:
         """Kill a worker after step HOLD_AT, and a node after step HOLD_AGAIN_AT, or up to ``early`` steps before. So a

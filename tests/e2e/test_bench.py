@@ -1,7 +1,5 @@
 """``lmres bench`` on this host: it measures the recovery from both faults and leaves no process behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

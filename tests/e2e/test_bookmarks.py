@@ -1,7 +1,5 @@
 """More loaders with workers than ``contract/test_bookmarks.py`` has time for."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Jobs whose files are in a real S3 server, which fails in each way. Each job has new state folders."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Captures and files outside the regular interval, with real agents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

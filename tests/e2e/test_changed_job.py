@@ -1,7 +1,5 @@
 """A program is edited while it runs, and its job comes back with other arguments. Its state is kept throughout."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import signal

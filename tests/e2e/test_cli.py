@@ -1,7 +1,5 @@
 """The ``lmres`` command with a real run: status, incidents, drain, readmit, stop."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -2,8 +2,6 @@
 
 The first test installs them (``tests/frameworks_current.txt``, ``tests/environments.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Errors of the simulated device under real agents, and warm starts of programs that use it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.contract.warm_kit import Pair

@@ -1,7 +1,5 @@
 """A rank whose GPU or host hangs is named, whatever the other hosts have queued, and the result is the same."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

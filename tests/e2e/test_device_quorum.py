@@ -1,7 +1,5 @@
 """Quorum mode on GPUs, with side streams that run late: replicas die or hang, and the others go on bit for bit."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,8 +1,6 @@
 """A program for GPUs comes back bit for bit while its side streams run late, and its protection costs the device
 nothing: no memory, no wait of the host, no pinning after the first captures."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """On GPUs a slow device, host or input is named, and never a healthy rank, whichever ranks wait for their loss."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

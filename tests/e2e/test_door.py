@@ -1,7 +1,5 @@
 """Who may come in, by which endpoint, with which configuration."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """``lmres drill smoke``: a run survives the usual failures, and the drill says so."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A program under ``lmres.enable`` continues on another number of ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``lmres.enable`` with a real S3 server that is slow, fails or refuses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """How a run ends well."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

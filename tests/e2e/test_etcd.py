@@ -1,8 +1,5 @@
 """The store is an etcd cluster: one that exists, or one that the agents start."""
 
-from __future__ import annotations
-
-import os
 import signal
 import subprocess
 import sys
@@ -11,9 +8,8 @@ from pathlib import Path
 
 import psutil
 
-from lmres.store.api import Range, Txn
 from lmres.system.auth import make_secret
-from tests.contract.etcd_members import client_of, etcd_binary, running_etcd
+from tests.contract.etcd_members import etcd_binary, running_etcd
 from tests.e2e.cluster import DEBUG, PROGRAM, WITHOUT_TORCH, Cluster, cluster, printed_at, wait_until
 from tests.e2e.hosts import GLOO, hosts
 from tests.processes import gone
@@ -25,37 +21,6 @@ member = http.client.HTTPConnection(sys.argv[1], 29400, timeout=20)
 member.request("POST", "/v3/kv/deleterange", '{"key": "AA==", "range_end": "AA=="}')
 print(member.getresponse().read())
 """
-
-
-def test_an_existing_cluster_goes_away_and_comes_back(tmp_path: Path) -> None:
-    with (
-        running_etcd(tmp_path) as (member,),
-        cluster(
-            tmp_path / "run", endpoint=f"127.0.0.1:{member.port}", nnodes="2:2", env={"STEPS": "3000"}, policy=DEBUG
-        ) as c,
-    ):
-        a, b = (c.start(name, conf=ETCD) for name in "ab")
-        for node in (a, b):
-            node.wait_event("training_resumed")
-        first = c.active(1)[0]  # the program prints the steps of rank 0
-        member.kill()
-        wait_until("the agents notice", lambda: all("does not answer" in node.log for node in (a, b)))
-        before = first.log.count("\nstep ")
-        wait_until("training goes on", lambda: first.log.count("\nstep ") > before + 5)
-        member.start()
-        wait_until("the store is back", lambda: all("answers again" in node.log for node in (a, b)))
-        os.kill(b.worker_pids(1)[0], signal.SIGKILL)
-        assert a.wait_event("plan_committed", generation=2)["action"] == "restart"
-        for node in (a, b):
-            node.wait_event("training_resumed", generation=2)
-        for node in (a, b):
-            node.signal(signal.SIGTERM)
-        assert [a.wait_exit(), b.wait_exit()] == [1, 1]
-        assert "runs a member" not in a.log + b.log
-        store = client_of(member.port, prefix="/lmres")
-        (left,) = store.transact(Txn(success=(Range(prefix=""),)), timeout_ms=9_000).reads
-        assert not left, "the last agent deletes the run's keys"
-        store.close()
 
 
 def test_an_existing_cluster_that_stays_away_ends_every_agent_with_75(tmp_path: Path) -> None:

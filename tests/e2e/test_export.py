@@ -1,7 +1,5 @@
 """``lmres checkpoints`` on what real runs have written, in a bucket, and its memory."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A new job continues from the files under its id, waits for them, or refuses. It does not start at step 0."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator

@@ -1,45 +1,20 @@
-"""A new job continues from the files that each release has written (``tests/stored``)."""
+"""A new job continues from the files of earlier releases. ``tests/contract/test_formats.py`` has all of them."""
 
 import json
 import os
-import random
 import subprocess
 import sys
 
-import pytest
-
-from tests.e2e.running import clean_end, running
 from tests.stored import kit
-from tests.stored.make import PROGRAMS, RANKS, STEP, managed, settings
-
-PROGRAM = str(PROGRAMS / "train.py")
+from tests.stored.make import PROGRAMS, STEP, managed
 
 
-def continued(folder, files, *arguments, **env):
-    return running(folder, PROGRAM, *arguments, env={"FILES": str(files), **env}, **settings(files))
-
-
-@pytest.mark.parametrize("arguments", [(), ("own",)], ids=["from the start", "from its own checkpoint"])
-@pytest.mark.parametrize("name", kit.NAMES)
-def test_a_new_job_continues_from_the_files_of_each_release(tmp_path, name, arguments):
-    """The further restart is from a state of the present format."""
-    files = kit.unpack(name, tmp_path)
-    with continued(tmp_path, files, *arguments, HOLD_AT=str(STEP + 7)) as run:
-        run.expected = clean_end((PROGRAM,), RANKS)
-        run.cluster.form("a")
-        run.wait_held()
-        run.kill_worker(random.Random(1))
-        run.assert_bitwise()
-        first, second = (plan["recovery_step"] for plan in run.cluster.all_events("plan_committed"))
-        assert first == STEP < second
-        assert run.cluster.all_events("protection_off") == []
-        degraded = run.cluster.all_events("resume_degraded")
-        assert [(told["to"], told["step"]) for told in degraded] == [("state", STEP)] * (name in kit.WITHOUT_LOOPS)
-        assert all("no record of the loops" in told["reason"] for told in degraded)
+def test_a_job_that_loads_its_own_checkpoint_continues_from_a_state_without_loops(tmp_path):
+    kit.continue_and_lose_a_worker(tmp_path, "format-4", "own")
 
 
 def test_what_the_first_release_did_not_store_is_named(tmp_path):
-    with continued(tmp_path, kit.unpack("f634b89", tmp_path), "more") as run:
+    with kit.continued(tmp_path, kit.unpack("f634b89", tmp_path), "more") as run:
         (node,) = run.cluster.form("a")
         assert node.wait_exit() == 0, run.logs()
         (told,) = run.cluster.all_events("resume_degraded")
@@ -50,7 +25,7 @@ def test_what_the_first_release_did_not_store_is_named(tmp_path):
 def test_what_is_stored_changes_only_with_the_format(tmp_path):
     """If this fails, follow ``tests/stored/README.md``."""
     stored = kit.structure(kit.newest(kit.unpack(kit.PRESENT, tmp_path) / "durable"))
-    with continued(tmp_path, tmp_path / "new", STEP_S="0.15") as run:
+    with kit.continued(tmp_path, tmp_path / "new", STEP_S="0.15") as run:
         (node,) = run.cluster.form("a")
         assert node.wait_exit() == 0, run.logs()
     in_the_loop = sorted((tmp_path / "new").rglob("rank-000000.json"))[-2]  # the newest is of the loop's end

@@ -1,7 +1,5 @@
 """The loaders of torchdata and the streams of Hugging Face come back to their place without fetching."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,8 +8,6 @@ import pytest
 from tests.contract.bookmarks_kit import NEAR, STEPS, comes_back, fails_twice, fetched
 from tests.contract.resume_kit import Nursery, Trial
 from tests.e2e.frameworks import nursery_with
-
-pytestmark = pytest.mark.frameworks
 
 
 @pytest.fixture(scope="module")

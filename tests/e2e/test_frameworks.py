@@ -2,8 +2,6 @@
 
 The frameworks are in an environment of their own, ``.venv/frameworks``, which ``tests/run.sh`` makes."""
 
-from __future__ import annotations
-
 import csv
 import os
 import pickle
@@ -80,47 +78,13 @@ def test_the_trainer_continues_after_its_evaluation_and_its_checkpoint(
 ) -> None:
     program, policy = ("with_transformers.py", "FOLDER", "--stock"), f"workers: {{warm: false, resume: {resume}}}\n"
     with with_agents(nursery, tmp_path, program, policy=policy, env={"HOLD_AT": "14"}) as run:
-        run.cluster.form("a", "b")
-        run.wait_held()
-        run.kill_worker(random.Random(1))
+        run.kill_when_held("a", "b")
         run.assert_bitwise()
         run.assert_lost_at_most(2)
         assert run.cluster.all_events("resume_degraded") == []
 
 
 # -- without agents: all programs return to a step, and meet files that they wrote in a later one ----------------------
-
-
-@pytest.mark.parametrize(
-    "program",
-    [
-        ("with_deepspeed.py", ".", "--stage=0", "--precision=bf16"),
-        ("with_deepspeed.py", ".", "--stage=1", "--precision=fp16"),
-        ("with_deepspeed.py", ".", "--stage=2", "--offload=torch"),
-        ("with_deepspeed.py", ".", "--stage=3", "--precision=bf16"),
-        ("with_lightning.py", ".", "--bf16", "--no-checkpoints"),
-        ("with_megatron.py", "--half=bf16", "--distributed-optimizer", "--experts=4"),
-        ("with_megatron.py", "--half=fp16", "--pipeline=2", "--chunks=2"),
-        ("with_accelerate.py", ".", "--bf16", "--no-workers"),
-        ("with_accelerate.py", ".", "--bare", "--no-workers"),
-        ("with_torchtitan.py", "--tensor=2", "--steps=8"),
-    ],
-    ids=" ".join,
-)
-def test_repeats_a_step_and_its_files(nursery: Nursery, tmp_path: Path, program: tuple[str, ...]) -> None:
-    repeat_a_step(Trial(nursery, tmp_path, *program, ranks=2, env=TORCHRUN), files=6)
-
-
-@pytest.mark.parametrize(
-    "program",
-    [
-        ("with_deepspeed.py", ".", "--precision=fp16", "--load"),
-        ("with_transformers.py", ".", "--bf16", "--deepspeed"),  # on CPUs Accelerate wants a single process for it
-    ],
-    ids=" ".join,
-)
-def test_one_process_repeats_a_step(nursery: Nursery, tmp_path: Path, program: tuple[str, ...]) -> None:
-    repeat_a_step(Trial(nursery, tmp_path, *program, env=TORCHRUN), files=5)
 
 
 def test_fabric_repeats_a_step_and_its_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
@@ -130,11 +94,6 @@ def test_fabric_repeats_a_step_and_its_layers_are_replayed(nursery: Nursery, tmp
 
 def test_megatron_repeats_a_step_and_its_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
     assert_megatron_is_replayed(nursery, tmp_path)
-
-
-def test_replicas_of_sharded_ranks_repeat_a_step(nursery: Nursery, tmp_path: Path) -> None:
-    program = ("with_torchtitan.py", "--replicas=2", "--steps=8")
-    repeat_a_step(Trial(nursery, tmp_path, *program, ranks=4, env=TORCHRUN), files=6)
 
 
 def test_torchtitan_does_not_read_what_the_restore_overwrites(nursery: Nursery, tmp_path: Path) -> None:

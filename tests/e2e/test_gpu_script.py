@@ -1,7 +1,5 @@
 """``tests/gpu.sh`` itself, without a GPU and with little data: so that it works when it is needed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Where the page tells its reader to wait, the test waits. It changes only the port, so that guides can run side by side.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

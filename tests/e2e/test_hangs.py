@@ -1,7 +1,5 @@
 """Workers that make no progress are detected from outside and localized, and the run ends with the same result."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -69,12 +67,6 @@ def assert_recovered(run: Run) -> None:
     run.cluster.assert_nothing_left(within_s=15)
 
 
-def figures(name: str, began: float, fault: dict[str, Any], run: Run) -> None:
-    """Print (with -s) the seconds from the fault to its detection, and to the next step."""
-    resumed = min(e["time"] for e in run.cluster.all_events("training_resumed", generation=2))
-    print(f"\n{name}: noticed after {fault['time'] - began:.2f} s, next step after {resumed - began:.2f} s")
-
-
 @pytest.mark.parametrize(
     ("kind", "at", "words"),
     [
@@ -84,14 +76,7 @@ def figures(name: str, began: float, fault: dict[str, Any], run: Run) -> None:
     ],
 )
 def test_a_rank_that_does_not_arrive(tmp_path: Path, kind: str, at: int, words: tuple[str, ...]) -> None:
-    assert_hang_is_found(tmp_path, kind, at, words)
 
-
-def test_a_rank_that_sleeps_is_named(tmp_path: Path) -> None:
-    assert_hang_is_found(tmp_path, "sleep", 12, ("in the program's own code", "hangs.py:"))
-
-
-def assert_hang_is_found(tmp_path: Path, kind: str, at: int, words: tuple[str, ...]) -> None:
     with three(tmp_path, "--fault", kind, "--at", str(at)) as run:
         began = planted_at(tmp_path)
         fault = first_fault(run, "hang")
@@ -103,7 +88,6 @@ def assert_hang_is_found(tmp_path: Path, kind: str, at: int, words: tuple[str, .
         assert f"after step {at}" in fault["detail"]
         assert fault["time"] - began > TIMEOUT_S - 0.5
         assert_recovered(run)
-        figures(kind, began, fault, run)
 
 
 @pytest.mark.parametrize(
@@ -117,7 +101,7 @@ def assert_hang_is_found(tmp_path: Path, kind: str, at: int, words: tuple[str, .
 def test_ranks_that_disagree_about_a_collective(tmp_path: Path, kind: str, words: tuple[str, ...]) -> None:
     """The backend may hang or kill an innocent rank; the recorded operations show which rank is at fault."""
     with three(tmp_path, "--fault", kind, "--at", "12") as run:
-        began = planted_at(tmp_path)
+        planted_at(tmp_path)
 
         def found() -> list[dict[str, Any]]:
             return run.cluster.all_events("fault_detected", failure_class="collective_desync")
@@ -132,7 +116,6 @@ def test_ranks_that_disagree_about_a_collective(tmp_path: Path, kind: str, words
         plan = run.cluster.nodes["a"].wait_event("plan_committed", to_generation=2)
         assert plan["failure_class"] == "collective_desync", plan["reason"]
         assert_recovered(run)
-        figures(kind, began, fault, run)
 
 
 def test_a_stopped_worker_of_a_run_with_one_rank(tmp_path: Path) -> None:

@@ -1,7 +1,5 @@
 """Unhealthy hosts, as reported by the site's own command: replaced without losing a step, or not chosen at all."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A healthy program cannot tell that lmres is there."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Agents on hosts of their own: addresses, a pulled cable, the store's host."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

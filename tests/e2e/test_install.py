@@ -3,8 +3,6 @@
 The versions are those of ``constraints.txt``. With ``UNPINNED=1``, pip chooses them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The Job of the recipe for Kubernetes under the real Job controller. The test plays the kubelet."""
 
-from __future__ import annotations
-
 import copy
 import subprocess
 import sys

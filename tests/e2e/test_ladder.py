@@ -1,7 +1,5 @@
 """Never worse than plain torchrun: a part of ours that fails costs exactness, never the run."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 
@@ -41,16 +39,13 @@ def test_a_broken_part_does_not_end_the_run(tmp_path: Path, planted: str) -> Non
         run.cluster.assert_nothing_left()
 
 
-@pytest.mark.timeout(800)
 @pytest.mark.parametrize("planted", BROKEN_WAYS_BACK)
 def test_a_broken_part_of_the_way_back_does_not_cost_the_state(tmp_path: Path, planted: str) -> None:
     env = {"PLANT": planted, "HOLD_AT": "8"}
-    policy = POLICY + "detection: {hang_timeout_s: 15}\n"
-    with running(tmp_path, "faulty.py", "--steps", "12", nnodes="2:2", max_restarts=1, env=env, policy=policy) as run:
-        a, b = run.cluster.form("a", "b")
-        run.wait_held()
-        run.kill_worker(random.Random(1))
-        assert (a.wait_exit(700), b.wait_exit()) == (0, 0)  # the agent ends a hang after 135 s, the next after 405
+    settings = {"policy": POLICY + "detection: {hang_timeout_s: 3}\n", "imported": ("tests.e2e.short_limits",)}
+    with running(tmp_path, "faulty.py", "--steps", "12", nnodes="2:2", max_restarts=1, env=env, **settings) as run:
+        a, b = run.kill_when_held("a", "b")
+        assert (a.wait_exit(300), b.wait_exit()) == (0, 0)  # the agent ends a hang after 27 s, the next after 81
         (step,) = {plan["recovery_step"] for plan in a.events("plan_committed")[1:]}
         assert step > 0 and a.events("training_resumed")[-1]["step"] == step + 1
         (recovery,) = a.events("recovery_completed")
@@ -73,9 +68,7 @@ def test_the_own_checkpoint_is_the_next_rung(tmp_path: Path) -> None:
     env = {"PLANT": "restore:raises", "HOLD_AT": "15"}
     policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"
     with running(tmp_path, "faulty.py", "--own", "FOLDER/own.pt", nnodes="2:2", env=env, policy=policy) as run:
-        run.cluster.form("a", "b")
-        run.wait_held()
-        run.kill_worker(random.Random(1))
+        run.kill_when_held("a", "b")
         run.assert_bitwise()
         told = run.cluster.all_events("resume_degraded")
         assert {(e["from"], e["to"], e["generation"]) for e in told} == {("exact", "own_checkpoint", 5)}
@@ -88,7 +81,5 @@ def test_a_cache_of_the_set_up_is_no_checkpoint(tmp_path: Path) -> None:
     env = {"PLANT": "restore:raises", "HOLD_AT": "15"}
     policy = f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"
     with running(tmp_path, "faulty.py", "--cache", "FOLDER/tokens.pt", nnodes="2:2", env=env, policy=policy) as run:
-        a, b = run.cluster.form("a", "b")
-        run.wait_held()
-        run.kill_worker(random.Random(1))
+        a, b = run.kill_when_held("a", "b")
         assert (a.wait_exit(), b.wait_exit()) == (75, 75) and "rather than train again from step 0" in a.log

@@ -1,7 +1,5 @@
 """What makes the start of a large model slow: its own checkpoint, and compiling. An incident names the slowest part."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

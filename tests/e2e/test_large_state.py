@@ -1,7 +1,5 @@
 """A real run whose vaults are as slow as with a very large state."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The end of the training is recorded, and nothing that happens then costs it."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """A rank that computes wrongly is named in the layouts of large models, where no two ranks hold the same state."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A program whose memory grows until it is killed, again and again, still reaches its end."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

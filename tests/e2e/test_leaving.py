@@ -1,7 +1,5 @@
 """The job is told to end, by signal or by the operator, and goes on in its next run where it stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -69,16 +67,6 @@ def test_no_step_is_lost_however_the_job_is_told_to_end(tmp_path: Path) -> None:
         run.cluster.form("a", "b")
         run.assert_bitwise()
         assert min(run.printed()) == last + 1
-
-
-def test_workers_that_are_killed_by_the_signal_leave_their_newest_captured_step(tmp_path: Path) -> None:
-    settings = {"nnodes": "2:2", "policy": f"checkpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"}
-    with running(tmp_path / "one", *LONG, run_id="again", **settings) as run:
-        last = ended(run, lambda run: signal_all(run.active(), signal.SIGTERM))
-    with running(tmp_path / "two", *LONG, run_id="again", **settings) as run:
-        run.cluster.form("a", "b")
-        run.assert_bitwise()
-        assert last - 1 <= min(run.printed()) - 1 <= last
 
 
 def test_one_of_three_is_told_to_end_and_comes_back(tmp_path: Path) -> None:

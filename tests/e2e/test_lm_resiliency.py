@@ -1,7 +1,5 @@
 """A command that was written for LM Resiliency."""
 
-from __future__ import annotations
-
 import json
 import stat
 from pathlib import Path

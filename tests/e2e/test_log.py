@@ -1,7 +1,5 @@
 """A host's log says in a few lines whether the run is protected, what happened, and what to do."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

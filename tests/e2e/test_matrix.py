@@ -1,7 +1,5 @@
 """Other versions of torch and Python (``tests.environments``) pass the tests that kill, reshard and export."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

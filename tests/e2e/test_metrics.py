@@ -1,7 +1,5 @@
 """Metrics of a real run, read by a real Prometheus and sent to a receiver of OpenTelemetry."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

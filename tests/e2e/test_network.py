@@ -1,7 +1,5 @@
 """The network of the program fails while the agents still reach the store: a link, an RDMA port, or all of it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs without any failure, on a noisy machine, with everything looked for: no verdict, no second generation."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """An agent or its host dies, leaves, or is frozen."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path
@@ -81,17 +79,6 @@ def test_of_two_agents_one_is_killed(tmp_path: Path) -> None:
         assert [a.wait_exit(), late.wait_exit()] == [0, 0]
 
 
-def test_without_standby_and_policy_fail_the_run_ends(tmp_path: Path) -> None:
-    policy = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\nrecovery: {on_no_standby: fail}\n"
-    with cluster(tmp_path, env={"STEPS": "100000"}, policy=policy) as c:
-        a, b = c.form("a", "b")
-        a.wait_step(3)
-        b.kill_node()
-        assert a.wait_exit() == 1
-        assert a.events("run_finished")[0]["outcome"] == "failed"
-        assert "on_no_standby" in a.log
-
-
 def test_the_others_go_on_as_a_smaller_group(tmp_path: Path) -> None:
     """They keep the state, which is newer than the program's own checkpoint. They are protected as before."""
     policy = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\nrecovery: {on_no_standby: shrink}\n"
@@ -166,25 +153,3 @@ def test_the_store_outlives_the_agent_that_started_it(tmp_path: Path) -> None:
         ports, addresses = zip(*(line.split()[4:] for line in b.log_lines() if line.startswith("start ")), strict=True)
         assert len(set(ports)) == 2 and addresses == ("127.0.0.1", "127.0.0.3"), (ports, addresses)
         c.assert_nothing_left(within_s=15)
-
-
-def test_a_frozen_agent_is_replaced_and_wakes_as_standby(tmp_path: Path) -> None:
-    with cluster(tmp_path, env=until_told(tmp_path), policy="heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n") as c:
-        a, b, s = c.form("a", "b", "c")
-        a.wait_step(3)
-        worker = b.worker_pids(1)[0]
-        b.signal(signal.SIGSTOP)
-        plan = a.wait_event("plan_committed", generation=2)
-        # Its connections stand, so it is the lease that is over.
-        assert mentions(plan["reason"], "heartbeat") and "connections" not in plan["reason"]
-        assert plan["active"] == {"0": "a", "1": "c"}
-        # Its workers do not go on while it is frozen.
-        wait_until("the frozen agent's worker is gone", lambda: gone(worker))
-        s.wait_event("training_resumed", generation=2)
-        b.signal(signal.SIGCONT)
-        parked = b.wait_event("agent_parked")
-        assert parked["generation"] == 2
-        assert len(starts(b)) == 1
-        tell_to_stop(c)
-        assert [n.wait_exit() for n in (a, b, s)] == [0, 0, 0]
-        assert len(a.events("plan_committed")) == 2

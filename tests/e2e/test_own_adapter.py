@@ -1,7 +1,5 @@
 """The example of an adapter that a user has written: the program ends bitwise as if nothing had happened."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

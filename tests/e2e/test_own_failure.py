@@ -1,7 +1,5 @@
 """A run that lmres itself ends says so, and its exit code does not blame the program."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

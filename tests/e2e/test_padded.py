@@ -1,7 +1,5 @@
 """Frameworks train on padded batches, so their ranks meet new shapes at other steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``mode: quorum``: an unchanged program, real agents. Replicas die, the others go on in the same processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -455,13 +453,3 @@ def test_an_older_state_is_used_if_the_newest_files_are_damaged(tmp_path: Path) 
         assert new[0]["step"] > 1
         run.stop()
         assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
-
-
-def test_agents_start_the_replicas_of_a_manager(tmp_path: Path) -> None:
-    with training(tmp_path, "a", "b", program="quorum_managed.py", nproc=2, policy="quorum: {world: dynamic}\n") as run:
-        pids = [run.pid(slot) for slot in range(4)]
-        os.kill(pids[3], signal.SIGKILL)
-        run.wait_back(3, pids[3])
-        run.end(shards=2)
-        assert {note["pid"] for note in run.notes(0)} == {pids[0]}
-        assert run.agents.all_events("quorum_changed", members=[0], reason="replica 1 left")

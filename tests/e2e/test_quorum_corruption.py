@@ -1,7 +1,5 @@
 """``mode: quorum``: a replica whose state or results differ is named, removed and healed. Real agents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``mode: quorum`` finds replicas that are slow, hang, or call other collectives than the rest."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

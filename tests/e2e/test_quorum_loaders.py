@@ -1,7 +1,5 @@
 """``mode: quorum``: a new replica does not fetch the batches of the whole run, and slow steps are captured early."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``quorum: {world: dynamic}``: the vaults keep the state of a ``lmres.quorum.Manager``, with real agents."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """``mode: quorum`` with several kinds of parallelism within a replica: FSDP2 with tensor parallel, and TorchTitan."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``mode: quorum`` with ranks that do not all do the same."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``mode: quorum``: a new replica repeats no step, and keeps its own share of the data."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -113,7 +111,6 @@ def test_the_next_job_seeks_the_same_step_on_all_replicas(tmp_path: Path, resume
         run.end()
 
 
-@pytest.mark.frameworks
 @pytest.mark.parametrize(("trainer", "is_lost"), [("lightning", False), ("transformers", True)])
 def test_a_trainer_comes_back_with_its_own_data(tmp_path: Path, trainer: str, is_lost: bool) -> None:
     imported = (*BEFORE_IMPORTS, "torch._dynamo", *IMPORTED[f"with_{trainer}.py"])

@@ -1,7 +1,5 @@
 """``mode: quorum`` with processes that are stopped (SIGSTOP): all of the job, or one worker."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal
@@ -40,12 +38,11 @@ def test_a_suspended_job_goes_on_without_a_plan(tmp_path: Path, stopped: str) ->
         assert not any("is lost" in node.log for node in run.agents.nodes.values())
 
 
-@pytest.mark.parametrize("nproc", [1, 2])
-def test_a_frozen_worker_is_named_and_replaced(tmp_path: Path, nproc: int) -> None:
+def test_a_frozen_worker_is_named_and_replaced(tmp_path: Path) -> None:
     """Long before its hang timeout, and before a grace period would be over."""
     policy = "detection: {hang_timeout_s: 3600}\nworkers: {stop_grace_s: 3600}\n"
-    with training(tmp_path, "a", "b", nproc=nproc, policy=policy) as run:
-        rank = 2 * nproc - 1
+    with training(tmp_path, "a", "b", nproc=2, policy=policy) as run:
+        rank = 3
         first, victim = run.pid(0), run.pid(rank)
         node = run.holder(victim)
         os.kill(victim, signal.SIGSTOP)

@@ -1,7 +1,5 @@
 """What the commands say about a run in ``mode: quorum``, against what its program has noted."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

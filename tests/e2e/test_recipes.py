@@ -1,7 +1,5 @@
 """The recipes in ``examples``, run by the real Slurm and ssh, and by a stand-in for Kubernetes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

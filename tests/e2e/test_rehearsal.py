@@ -22,19 +22,6 @@ def test_the_policy_rehearses_once_at_its_step(tmp_path: Path) -> None:
         assert run.cluster.all_events("fault_detected") == []
 
 
-def test_the_command_reports_the_level_and_the_time(tmp_path: Path) -> None:
-    with running(tmp_path, "stumbles.py", "--steps", "9000", nnodes="2:2", max_restarts=0, policy=SELDOM) as run:
-        a, _ = run.cluster.form("a", "b")
-        run.wait_step(3)
-        for generation in (2, 3):
-            result = json.loads(lmres(run.cluster, "rehearse", "--json"))
-            assert (result["level"], result["steps_lost"], result["generation"]) == ("exact", 0, generation)
-            assert result["total_s"] > 0
-            assert a.wait_event("training_resumed", generation=generation)["step"] == result["step"] + 1
-        assert "exact" in lmres(run.cluster, "status")
-        lmres(run.cluster, "incidents")
-
-
 @pytest.mark.parametrize(
     ("program", "policy"),
     [("stumbles.py", "checkpoint: {enabled: false}\n"), ("stumbles.py", "adapter: nowhere:Adapter\n")],

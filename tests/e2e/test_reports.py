@@ -1,7 +1,5 @@
 """Reports say what the workers did, and missing protection is known before a failure."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal
@@ -26,9 +24,7 @@ def not_covered(made):
 
 def killed_at_the_hold(run):
     """Return the agents, and the step that the first plan after the kill restores."""
-    nodes = run.cluster.form("a", "b")
-    run.wait_held()
-    run.kill_worker(random.Random(1))
+    nodes = run.kill_when_held("a", "b")
     return nodes, nodes[0].wait_event("plan_committed", generation=2)["recovery_step"]
 
 

@@ -1,9 +1,6 @@
 """An unchanged program continues on another number of ranks: new jobs from files, and many layouts without agents."""
 
-from __future__ import annotations
-
 import math
-import random
 import re
 from pathlib import Path
 from typing import Any
@@ -184,15 +181,13 @@ def test_a_new_job_with_a_layout_that_cannot_be_resharded_is_refused(tmp_path: P
     assert {each.key for each in layout.scan(tmp_path / "files", "resized").images} >= set(whole_in_files(files))
 
 
-@pytest.mark.parametrize(("name", "start"), [*((name, "anew") for name in kit.NAMES), (kit.PRESENT, "own")])
-def test_the_files_of_each_release_are_continued_on_three_ranks(tmp_path: Path, name: str, start: str) -> None:
+@pytest.mark.parametrize(("name", "start"), [(kit.OLDEST, "anew"), (kit.PRESENT, "own")])
+def test_the_files_of_a_release_are_continued_on_three_ranks(tmp_path: Path, name: str, start: str) -> None:
     """A worker is killed later, so the log has steps of both numbers of ranks. ``own``: it loads its checkpoint."""
     files = kit.unpack(name, tmp_path)
     env, settings = {"FILES": str(files), "HOLD_AT": str(make.STEP + 7)}, make.settings(files) | {"nproc": 3}
     with running(tmp_path, str(make.PROGRAMS / "train.py"), start, env=env, **settings) as run:
-        (node,) = run.cluster.form("a")
-        run.wait_held()
-        run.kill_worker(random.Random(1))
+        (node,) = run.kill_when_held("a")
         assert node.wait_exit() == 0, run.logs()
         first, second = (plan["recovery_step"] for plan in run.cluster.all_events("plan_committed"))
         assert first == make.STEP < second

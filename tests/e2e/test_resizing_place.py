@@ -1,7 +1,5 @@
 """More loops and schedules than ``tests/contract/test_resizing_place.py`` has."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

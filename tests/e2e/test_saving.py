@@ -1,7 +1,5 @@
 """A healthy rank may finish the program's checkpoint before it is stopped."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

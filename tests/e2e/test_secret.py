@@ -1,8 +1,6 @@
 """A run with ``secret_file``: agents, vaults and commands that know the secret work together, and no others. They use
 the ports that the site has opened."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

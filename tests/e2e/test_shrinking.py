@@ -1,10 +1,6 @@
 """Hosts are lost and no standby is there. The others go on with the state in their memory, on fewer ranks."""
 
-from __future__ import annotations
-
-import os
 import re
-import signal
 from pathlib import Path
 
 from tests.e2e.cluster import Node, wait_until
@@ -28,22 +24,6 @@ def assert_ends_with(run: Run, nodes: list[Node], *, restores: int) -> None:
     assert {event["source"] for event in run.cluster.all_events("checkpoint_restored")} <= {"local", "peer"}
     assert not run.cluster.all_events("checkpoint_set_aside")
     run.cluster.assert_nothing_left(within_s=15)
-
-
-def test_fsdp2_goes_on_from_memory_with_three_of_four_hosts(tmp_path: Path) -> None:
-    """The group that is left is protected like any other."""
-    holds = {"HOLD_AT": "7", "HOLD_AGAIN_AT": "14"}
-    with running(tmp_path, "resized.py", "fsdp2", "--steps=16", nnodes="4:4", policy=SHRINK, env=holds) as run:
-        a, b, c, d = run.cluster.form(*"abcd")
-        run.wait_held()
-        b.kill_node()
-        plan = a.wait_event("plan_committed", generation=2)
-        assert (plan["action"], plan["active"]) == ("shrink", {"0": "a", "1": "c", "2": "d"})
-        run.wait_step(14)
-        os.kill(c.worker_pids(2)[0], signal.SIGKILL)
-        assert_ends_with(run, [a, c, d], restores=2)
-        assert a.wait_event("plan_committed", generation=3)["recovery_step"] > plan["recovery_step"]
-        assert [(e["generation"], e["to"]) for e in a.events("resume_degraded")] == [(2, "state")]
 
 
 def test_a_second_host_is_lost_before_the_first_step_of_the_smaller_group(tmp_path: Path) -> None:

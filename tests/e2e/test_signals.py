@@ -1,7 +1,5 @@
 """Each signal of a scheduler, to each part of a job: no success before the end, and at most one step is made again."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal
@@ -16,10 +14,16 @@ from tests.e2e.running import Run, clean_end, ends, running
 PROGRAM = ("endings.py", "--workers", "1")
 STEPS = 24
 TARGETS, HANDLERS = ("worker", "agent", "all"), ("none", "flag", "exits")
-TABLE = [
-    *itertools.product(["restart"], (*END_SIGNALS, *USER_SIGNALS), TARGETS, HANDLERS),
-    *itertools.product(["quorum"], (signal.SIGTERM, signal.SIGUSR2), TARGETS, HANDLERS),
+SIGNALS = [
+    *itertools.product(["restart"], (*END_SIGNALS, *USER_SIGNALS)),
+    *itertools.product(["quorum"], (signal.SIGTERM, signal.SIGUSR2)),
 ]
+TABLE = [
+    (mode, number, target, HANDLERS[(row + column) % len(HANDLERS)])
+    for row, (mode, number) in enumerate(SIGNALS)
+    for column, target in enumerate(TARGETS)
+]
+"""A Latin square: each signal meets each target and each handler once, and each target meets each handler."""
 
 
 @pytest.fixture(autouse=True)

@@ -1,7 +1,5 @@
 """The manual as a site, in a real browser."""
 
-from __future__ import annotations
-
 import functools
 import subprocess
 import sys

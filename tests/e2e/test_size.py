@@ -1,7 +1,5 @@
 """As many real workers and agents as one machine can hold: a kill, and an exact return."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A slow first batch and a long resume are no hangs. A hang in either is found. The limits are ``short_limits``."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from pathlib import Path

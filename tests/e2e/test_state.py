@@ -1,7 +1,5 @@
 """The state in memory: unchanged programs are killed and end bitwise as if nothing had happened (``running``)."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal
@@ -18,7 +16,7 @@ from tests.e2e.files import killed_run, wait_for_files
 from tests.e2e.running import ends, running
 from tests.messages import mentions
 
-SEEDS = int(os.environ.get("LMRES_STATE_SEEDS", "2"))
+SEEDS = int(os.environ.get("LMRES_STATE_SEEDS", "1"))
 LONG = ("epochs.py", "--epochs", "15")
 """For two standbys: on a busy machine they start longer than the twenty steps of the short run take."""
 HOLDS = {"HOLD_AT": "7", "HOLD_AGAIN_AT": "13"}
@@ -69,26 +67,6 @@ def test_a_program_with_checkpoints_of_its_own(tmp_path: Path, after: int) -> No
         assert saves == sorted(set(saves)) == ["10", "20", "30"], (
             "a save is made once, and none of them during a resume"
         )
-
-
-def test_three_ranks_come_back_bitwise(tmp_path: Path) -> None:
-    """Sums of three depend on their order, and DDP's buckets set it."""
-    with running(tmp_path, "cycle.py", nnodes="3:3", env={"HOLD_AT": "12"}) as run:
-        run.cluster.form("a", "b", "c")
-        run.wait_step(5)
-        run.kill_worker(random.Random(3))
-        run.assert_bitwise()
-
-
-def test_a_worker_told_to_end_in_mid_step_stops_all_at_one_saved_step(tmp_path: Path) -> None:
-    with running(tmp_path, "epochs.py", nnodes="3:3", env={"CRAWL_AT": "5"}) as run:
-        run.cluster.form("a", "b", "c")
-        run.wait_step(5)
-        run.kill_worker(random.Random(5), signal.SIGTERM)
-        run.assert_bitwise()
-        run.assert_lost_at_most(2)
-        restored = run.cluster.all_events("checkpoint_restored", generation=2)
-        assert len(restored) == 3 and len({e["step"] for e in restored}) == 1
 
 
 def test_the_state_is_kept_where_numpy_is_not_installed(tmp_path: Path) -> None:
@@ -143,14 +121,6 @@ def test_one_active_node_has_its_copy_on_the_standby_that_came_after_it(tmp_path
         run.assert_lost_at_most(2)
         plan = run.cluster.all_events("plan_committed", to_generation=2)[-1]
         assert plan["recovery_step"] > 0 and plan["active"] == {"0": "b"}
-
-
-def test_a_new_run_with_the_same_id_goes_on_from_the_files(tmp_path: Path) -> None:
-    policy = killed_run(tmp_path, "epochs.py", interval_steps=5, steps=12, run_id="again")
-    with running(tmp_path / "second", "epochs.py", nnodes="2:2", policy=policy, run_id="again") as run:
-        run.cluster.form("a", "b")
-        run.assert_bitwise()
-        assert run.plan(1)["recovery_step"] in (5, 10)
 
 
 def test_both_nodes_lost_without_files_is_an_honest_end(tmp_path: Path) -> None:

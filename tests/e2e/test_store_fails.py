@@ -1,7 +1,5 @@
 """The store is frozen, for a while or for good, or gone."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

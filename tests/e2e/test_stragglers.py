@@ -1,7 +1,5 @@
 """Ranks that are slower than their peers are reported with their cause; similar ranks are never reported."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A recovery needs neither a reader of the agents' output nor a file in a temporary folder."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A vault takes no more memory than its limit allows, and none that is of no use."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,8 +1,5 @@
 """The two most used trainers under real agents. ``test_frameworks`` has their variants, and the other frameworks."""
 
-from __future__ import annotations
-
-import random
 from pathlib import Path
 
 import pytest
@@ -17,8 +14,6 @@ def test_a_trainer_continues_bitwise(tmp_path: Path, monkeypatch: pytest.MonkeyP
         monkeypatch.setenv(*each.split("="))
     settings = {"python": str(PYTHON), "preload": False, "policy": f"checkpoint: {{interval_steps: 1}}\n{COLD}"}
     with running(tmp_path, program, "FOLDER", nnodes="1:1", env={"HOLD_AT": "7"}, **settings) as run:
-        (agent,) = run.cluster.form("a")
-        run.wait_held()
-        run.kill_worker(random.Random(0))
+        (agent,) = run.kill_when_held("a", seed=0)
         run.assert_bitwise()
         assert [each["level"] for each in agent.events("recovery_completed")] == ["exact"]

@@ -1,7 +1,5 @@
 """Runs with what users have and type: a mounted bucket, variables in paths, a file as the endpoint."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,9 +1,6 @@
 """A program trains with a version of a framework that lmres has never seen, and a worker is killed."""
 
-from __future__ import annotations
-
 import os
-import random
 import signal
 from pathlib import Path
 
@@ -19,9 +16,7 @@ GONE = "torchtitan.components.optim.optimizer"
 def test_the_state_is_restored(tmp_path: Path, env: dict[str, str]) -> None:
     with running(tmp_path, "unknown_version.py", "--steps=18", env={"HOLD_AT": "12", **env}) as run:
         run.reference = ("faulty.py", "--steps=18")
-        run.cluster.form("a", "b")
-        run.wait_held()
-        run.kill_worker(random.Random(1))
+        run.kill_when_held("a", "b")
         run.assert_bitwise()
         assert len(run.cluster.all_events("checkpoint_restored", generation=2)) == 2
         assert run.cluster.all_events("protection_off") == []

@@ -1,7 +1,5 @@
 """Warm workers under torchrun itself: streams, modules, exit codes, and nothing left behind."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An operator watches a real run: in a terminal with ``lmres top``, and in Chromium with the keyboard alone."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

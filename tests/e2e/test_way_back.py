@@ -16,12 +16,6 @@ def with_files(folder, **more):
     return {"nnodes": "2:2", "run_id": "again", "policy": policy, **more}
 
 
-def killed_once(run):
-    run.cluster.form("a", "b")
-    run.wait_held()
-    run.kill_worker(random.Random(1))
-
-
 def plans(run):
     return run.cluster.nodes["a"].events("plan_committed")
 
@@ -42,7 +36,7 @@ def contents(folder):
 def test_the_next_try_uses_the_same_state(tmp_path: Path, kind: str) -> None:
     env, policy = {"HOLD_AT": "8", "STUMBLE": f"{kind}:2"}, "detection: {hang_timeout_s: 5}\n" * (kind == "hangs")
     with running(tmp_path, "stumbles.py", nnodes="2:2", max_restarts=1, env=env, policy=policy) as run:
-        killed_once(run)
+        run.kill_when_held("a", "b")
         run.assert_bitwise()
         _, first, second = plans(run)
         assert second["recovery_step"] == first["recovery_step"] > 0 and second["charged"] == []
@@ -67,7 +61,7 @@ def test_an_old_run_loses_a_worker_and_then_a_node(tmp_path: Path, monkeypatch: 
 def test_the_third_try_restores_the_state_directly(tmp_path: Path) -> None:
     env = {"HOLD_AT": "8", "STUMBLE": "raises:2,3"}
     with running(tmp_path, "stumbles.py", nnodes="2:2", max_restarts=1, env=env) as run:
-        killed_once(run)
+        run.kill_when_held("a", "b")
         assert exit_codes(run) == {0}
         (step,) = {plan["recovery_step"] for plan in plans(run)[1:]}
         assert {(e["to"], e["step"]) for e in run.cluster.all_events("resume_degraded")} == {("state", step)}
@@ -77,7 +71,7 @@ def test_an_error_in_the_set_up_ends_the_run_and_the_state_is_set_aside(tmp_path
     with running(
         tmp_path, "stumbles.py", nnodes="2:2", max_restarts=9, env={"HOLD_AT": "8", "STUMBLE": "set-up:2,3,4"}
     ) as run:
-        killed_once(run)
+        run.kill_when_held("a", "b")
         assert exit_codes(run) == {76}
         (step,) = {plan["recovery_step"] for plan in plans(run)[1:-1]}
         (directory,) = {Path(event["directory"]) for event in run.cluster.all_events("checkpoint_set_aside")}
@@ -88,7 +82,7 @@ def test_an_error_in_the_set_up_ends_the_run_and_the_state_is_set_aside(tmp_path
 def test_a_crash_after_each_restore_ends_the_run_with_its_state_in_files(tmp_path: Path) -> None:
     settings = with_files(tmp_path, max_restarts=2, env={"HOLD_AT": "8", "STUMBLE": "end"})
     with running(tmp_path, "stumbles.py", **settings) as run:
-        killed_once(run)
+        run.kill_when_held("a", "b")
         assert exit_codes(run) == {76}
         assert [plan["recovery_step"] for plan in plans(run)[2:]] == [20, 20, 20]
         assert 20 in steps_in(tmp_path)

@@ -1,7 +1,5 @@
 """``observe.webhook`` with real agents: each thing is posted once, and the URL is written nowhere."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """All that ``state_dict`` gives comes back: the extra state of modules, and torchao's tensor subclasses."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

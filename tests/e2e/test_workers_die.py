@@ -1,7 +1,5 @@
 """A worker dies: who is blamed, what it costs, when the run ends."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``--no-python run.sh`` with real agents, and the time that torchrun's user gives the workers to end."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Unpack the stored files, and describe what they are made of."""
+"""Unpack the stored files, continue from them, and describe what they are made of."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ from lmres.adapters.capture.image import META
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.resume import contents
 from lmres.adapters.variables import nodes
-from tests.stored.make import HERE
+from tests.e2e.running import clean_end, running
+from tests.stored.make import HERE, PROGRAMS, RANKS, STEP, settings
 
+PROGRAM = str(PROGRAMS / "train.py")
 PRESENT = f"format-{FORMAT}"
+OLDEST = "f634b89"
 NAMES = sorted({PRESENT, *(path.name.removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz"))})
 WITHOUT_LOOPS = [name for name in NAMES if not name.startswith("format-") or int(name.removeprefix("format-")) < 5]
 
@@ -27,6 +30,25 @@ def unpack(name: str, folder: Path) -> Path:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(archive.extractfile(entry).read())
     return folder / "files"
+
+
+def continued(folder: Path, files: Path, *arguments: str, **env: str):
+    """Return a job that has these files."""
+    return running(folder, PROGRAM, *arguments, env={"FILES": str(files), **env}, **settings(files))
+
+
+def continue_and_lose_a_worker(folder: Path, name: str, *arguments: str) -> None:
+    """Check a job that starts from this archive. Its further restart is from a state of the present format."""
+    with continued(folder, unpack(name, folder), *arguments, HOLD_AT=str(STEP + 7)) as run:
+        run.expected = clean_end((PROGRAM,), RANKS)
+        run.kill_when_held("a")
+        run.assert_bitwise()
+        first, second = (plan["recovery_step"] for plan in run.cluster.all_events("plan_committed"))
+        assert first == STEP < second
+        assert run.cluster.all_events("protection_off") == []
+        degraded = run.cluster.all_events("resume_degraded")
+        assert [(told["to"], told["step"]) for told in degraded] == [("state", STEP)] * (name in WITHOUT_LOOPS)
+        assert all("no record of the loops" in told["reason"] for told in degraded)
 
 
 def newest(files: Path) -> Path:

@@ -1,7 +1,5 @@
 """Pages name files, functions and tests. Each must exist, and a path through the code stays short enough to follow."""
 
-from __future__ import annotations
-
 import pkgutil
 import re
 from functools import cache, reduce
@@ -141,14 +139,12 @@ def test_a_behaviour_is_a_short_path_of_functions_that_exist(title: str) -> None
         assert callable(pkgutil.resolve_name(f"lmres.{function}")), function
 
 
-def test_each_guarantee_names_a_test_that_exists() -> None:
+def test_each_guarantee_names_a_test() -> None:
+    """``tests/check/test_seconds.py`` checks that these exist and are run."""
     text = (ROOT / "docs" / "guarantees.md").read_text(encoding="utf-8")
     rows = [
         line for line in text.splitlines() if line.startswith("| ") and "tested by" not in line and "---" not in line
     ]
     assert len(rows) > 10
     for row in rows:
-        names = re.findall(r"`(test_\w+)\.(test_\w+)`", row)
-        assert names, row
-        for module, test in names:
-            assert f"def {test}(" in sources()[f"tests.e2e.{module}"], test
+        assert re.search(r"`test_\w+\.test_\w+`", row), row

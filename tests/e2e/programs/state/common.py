@@ -54,7 +54,8 @@ def pace(step):
 
 
 def bits(tensor):
-    """The bytes of a tensor, also of a type that NumPy does not have."""
+    """The bytes of a tensor, also of a type that NumPy does not have. Of a sharded one, those of this rank."""
+    tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor
     return tensor.detach().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
 
 

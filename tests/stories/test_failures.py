@@ -1,0 +1,101 @@
+"""Workers and nodes fail in each way, one after the other, and the training ends as if nothing had happened."""
+
+import signal
+
+import psutil
+
+from tests.e2e.cluster import wait_until
+from tests.e2e.commands import incidents_in_files, lmres
+from tests.e2e.corruption import corruptions
+from tests.messages import mentions
+from tests.processes import gone
+from tests.stories.story import story
+
+
+def test_a_worker_is_killed_then_raises_and_then_a_node_is_lost(tmp_path):
+    """Agents and workers start as a user's do, and the policy is the default one."""
+    with story(tmp_path, is_forked=False, policy="checkpoint: {interval_steps: auto}\n", env={"STEP_S": "0.15"}) as run:
+        a, b, s = run.begin("a", "b", "s")
+        run.wait("warm workers", lambda: run.cluster.is_warm(1))
+
+        run.signal_worker(b)
+        plan = run.recovers("process_crash", "ab")
+        assert (plan["action"], plan["charged"]) == ("restart", ["b"])
+        assert run.cause()["suspects"] == [{"node_id": "b", "rank": 1}]
+        assert {each["source"] for each in run.cluster.all_events("checkpoint_restored")} == {"local"}
+        assert [line for line in b.log_lines() if " starts " in line] == ["rank 1 starts cold", "rank 1 starts warm"]
+
+        run.plant("0 raises")
+        plan = run.recovers("user_exception", "ab")
+        assert mentions(plan["reason"], "rank 0", "ValueError", "planted"), "the first cause, not a broken connection"
+
+        a.kill_node()  # the store outlives the agent that has started it
+        assert run.recovers("node_lost", "sb")["action"] == "replace"
+        assert "rank 0 starts warm" in s.log_lines()
+        run.end()
+        assert [each[:2] for each in incidents_in_files(run.cluster)] == [("recovered", "exact")] * 3
+
+
+def test_a_rank_hangs_another_is_frozen_and_then_an_agent(tmp_path):
+    policy = "detection: {hang_timeout_s: 3}\nheartbeat: {interval_s: 0.3, timeout_s: 4}\n"
+    with story(tmp_path, nnodes="3:4", policy=policy) as run:
+        a, _, c, _ = run.begin("a", "b", "c", "s")
+
+        run.plant("1 hangs")
+        run.recovers("hang", "abc")
+        assert (run.cause()["verdict"], run.cause()["suspects"]) == ("attributed", [{"node_id": "b", "rank": 1}])
+        assert mentions(run.cause()["detail"], "own code", "program.py:", "after step")
+
+        run.signal_worker(a, signal.SIGSTOP)
+        run.recovers("hang", "abc")
+        assert run.cause()["suspects"] == [{"node_id": "a", "rank": 0}]
+
+        (worker,) = c.worker_pids(run.now)
+        c.signal(signal.SIGSTOP)
+        reason = run.recovers("node_lost", "abs")["reason"]
+        assert "heartbeat" in reason and "connections" not in reason
+        wait_until("the end of the frozen agent's worker", lambda: gone(worker))
+        c.signal(signal.SIGCONT)
+        assert c.wait_event("agent_parked")["generation"] == run.now and len(c.events("generation_started")) == 3
+        run.end()
+
+
+def test_a_bit_flips_and_then_a_layer_computes_wrongly(tmp_path):
+    with story(tmp_path, nnodes="3:4", policy="detection: {corruption: {interval_steps: 2}}\n") as run:
+        a, *_ = run.begin("a", "b", "c", "s")
+
+        run.plant("1 flips")
+        plan = run.recovers("silent_corruption", "asc")
+        assert (plan["trust"], plan["quarantined"]) == ("verified", ["b"])
+
+        lmres(run.cluster, "readmit", "b")
+        run.wait("a replayed step", lambda: a.events("checkpoint_verified", origin=2, checks=["state", "replay"]))
+        run.plant("c is wrong")  # its gradients spoil the state of all ranks alike
+        plan = run.recovers("silent_corruption", "asb", may_go_back=True)
+        assert (plan["trust"], plan["quarantined"]) == ("verified", ["c"])
+        found = corruptions(run)
+        assert [each["suspects"] for each in found] == [[{"node_id": "b", "rank": 1}], [{"node_id": "c", "rank": 2}]]
+        assert "Linear" in found[1]["detail"]
+        run.end()
+
+
+def test_a_sharded_state_outlives_a_vault_a_worker_and_a_node(tmp_path):
+    with story(tmp_path, "fsdp2", policy="recovery: {node_strikes: 1}\n") as run:
+        a, b, s = run.begin("a", "b", "s")
+
+        (vault,) = (each for each in psutil.Process(a.process.pid).children() if "vault.main" in str(each.cmdline()))
+        vault.kill()
+        a.wait_event("protection_armed", adapter="vault", parts=["checkpoint"])
+        run.wait_steps(2)
+        run.trains(after=run.steps())
+
+        run.signal_worker(b)
+        assert run.recovers("process_crash", "as")["quarantined"] == ["b"]
+
+        lmres(run.cluster, "readmit", "b")
+        run.trains(after=run.steps())
+        a.kill_node()
+        run.recovers("node_lost", "bs")
+        assert not run.cluster.all_events("checkpoint_restored", source="durable")
+        assert s.events("checkpoint_restored", generation=2, rank=1)
+        run.end()
