@@ -1,20 +1,19 @@
-"""What holds for all tests: each is marked with its part of the check (``parts``), and ends what it starts
+"""What holds for all tests: each is marked with its part (``check.parts``), and ends what it starts
 (``leaks``)."""
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from tests import journal, leaks, parts
+from tests import leaks
+from tests.check import parts
 from tests.contract.resume_kit import Nursery
 from tests.device.needs import why_skipped
 
-JOURNAL = pytest.StashKey[str]()
+pytest.register_assert_rewrite("tests.e2e.running", "tests.stored.kit", "tests.stories.story")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -24,34 +23,21 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "gpus(count): a case of the simulated device that also runs on so many real GPUs"
     )
-    # The processes of pytest get the journal. Those that a test starts do not.
-    given = getattr(config, "workerinput", None)
-    if path := given.get("journal") if given is not None else os.environ.pop(journal.VARIABLE, None):
-        config.stash[JOURNAL] = path
-        config.pluginmanager.register(journal.Journal(Path(path), writes=given is None))
     leaks.mark_descendants()
     # A shell makes its background jobs ignore SIGINT, and all programs that they start.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-@pytest.hookimpl(optionalhook=True)
-def pytest_configure_node(node) -> None:
-    node.workerinput["journal"] = node.config.stash.get(JOURNAL, "")
-
-
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        test = f"{item.path.relative_to(parts.TESTS).as_posix()}::{item.name.partition('[')[0]}"
-        seed = item.callspec.params.get("seed", 0) if hasattr(item, "callspec") else 0
-        item.add_marker(part := parts.part_of(test, seed))
-        item.user_properties.append(("part", part))
-        if test.startswith("e2e/"):
+        item.add_marker(parts.part_of(item.nodeid))
+        if item.nodeid.startswith(("tests/e2e/", "tests/stories/")):
             item.add_marker("e2e")
-        if parts.runs_alone(test):
+        if parts.runs_alone(item.nodeid):
             item.add_marker("alone")
-        if reason := why_skipped(test):
+        if reason := why_skipped(item.nodeid.removeprefix("tests/")):
             item.add_marker(pytest.mark.skip(reason=reason))
 
 
@@ -76,8 +62,10 @@ def leaves_nothing(request: pytest.FixtureRequest, module_leaves_nothing: leaks.
         leaks.fail_if_left(before, {})
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def nursery() -> Iterator[Nursery]:
+    """All files share it, since its start takes longer than most of their tests."""
     found = Nursery()
+    leaks.SHARED_PROCESSES.add(found.pid)
     yield found
     found.close()

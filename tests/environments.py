@@ -1,6 +1,9 @@
-"""Environments with other versions of torch and of Python, with the Python of conda-forge, and with current frameworks.
+"""The environments that tests need beside the present one. All lie in its folder.
 
-They lie in the folder ``matrix`` of the present environment, and are brought up to date each time they are used. uv
+*Layers* add packages to it: the frameworks, torchao, and the libraries of the corpus.
+
+The others have other versions of torch and of Python, the Python of conda-forge, or current frameworks. They lie in the
+folder ``matrix``, and are brought up to date each time they are used. uv
 installs the packages; it follows its own variables (``UV_CACHE_DIR``), and those of pip that name an index.
 
     python -m tests.environments [NAME...]     builds them without a test, and prints their interpreters
@@ -14,6 +17,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +28,7 @@ ROOT = Path(__file__).parent.parent
 FOLDER = Path(sys.prefix) / "matrix"
 PINNED = re.findall(r"^torch==(\S+)", (ROOT / "constraints.txt").read_text(encoding="utf-8"), re.MULTILINE)[0]
 INSTALL_S = 1800
+_PIP_OPTIONS = ("--no-input", "--no-cache-dir", "--no-compile", "--disable-pip-version-check")
 _FROM_PIP = {
     "PIP_INDEX_URL": "UV_DEFAULT_INDEX",
     "PIP_EXTRA_INDEX_URL": "UV_INDEX",
@@ -53,9 +58,40 @@ ENVIRONMENTS = {
 """Those of the part ``matrix``."""
 OTHERS = {"current_frameworks": Environment("3.12", "2.16", more="frameworks_current")}
 
+LAYERS = {
+    "frameworks": ("", {"agents", "corpus", "frameworks", "modes", "slurm"}),
+    "torchao": ("", {"agents"}),
+    "libraries": ("frameworks", {"corpus"}),
+}
+"""For each, the layer below it and the parts that need it. ``tests/NAME.txt`` has its packages, and ``NAME_alone.txt``
+those that are installed without their dependencies."""
+
 
 class Missing(Exception):
     """This machine lacks a program without which the environment cannot be built."""
+
+
+def add_layers(parts: set[str]) -> None:
+    """Install the layers that these parts need, unless they are up to date."""
+    for name, (below, users) in LAYERS.items():
+        folder, packages, alone = Path(sys.prefix, name), ROOT / f"tests/{name}.txt", ROOT / f"tests/{name}_alone.txt"
+        wanted, installed = (
+            "".join(each.read_text() for each in (packages, alone) if each.exists()),
+            folder / "installed.txt",
+        )
+        if not users & parts or (installed.exists() and installed.read_text() == wanted):
+            continue
+        print(f"setting up {folder} (only once)", flush=True)
+        _run(sys.executable, "-m", "venv", "--clear", "--without-pip", folder)
+        own, lower = (
+            sysconfig.get_path("purelib", "posix_prefix", {"base": Path(sys.prefix, each)}) for each in (name, below)
+        )
+        Path(own, "first.pth").write_text(f"import site; site.addsitedir({lower!r})\n")
+        pip = (sys.executable, "-m", "pip", "--python", folder / "bin" / "python", "install", *_PIP_OPTIONS)
+        _run(*pip, "-c", ROOT / "constraints.txt", "-r", packages)
+        if alone.exists():
+            _run(*pip, "--no-deps", "-r", alone)
+        installed.write_text(wanted)
 
 
 def build(name: str) -> Path:

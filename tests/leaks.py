@@ -27,6 +27,8 @@ GRACE_S = 10.0
 """How long a thread or process may need to end after it was told to."""
 SHARED_PROGRAMS = ("multiprocessing.resource_tracker", "multiprocessing.forkserver", "torch_shm_manager")
 """Python and torch start these once, and they end with this process."""
+SHARED_PROCESSES: set[int] = set()
+"""Those of fixtures that last for the session."""
 SHARED_THREADS = ("lmres-limits", "fsspecIO", "gcsfs-deferred-close")
 """Started once in a process: together with a signal handler, and by fsspec and its back ends."""
 
@@ -99,7 +101,7 @@ def _thread(number: int) -> str | None:
 def _process(number: int) -> str | None:
     process, me = psutil.Process(number), os.getpid()
     helpers = getattr(sys.modules.get("tests.e2e.forked"), "HELPERS", ())
-    if number in helpers or process.status() == psutil.STATUS_ZOMBIE:
+    if number in helpers or number in SHARED_PROCESSES or process.status() == psutil.STATUS_ZOMBIE:
         return None
     if process.environ().get(MARK) != str(me) and all(parent.pid != me for parent in process.parents()):
         return None

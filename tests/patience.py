@@ -1,6 +1,6 @@
 """Settings of hypothesis: no example fails for taking long, and a commit always gets the same examples.
 
-With LMRES_SIM_SEEDS, which ``tests/run.sh --all`` sets, each run searches among new ones.
+With LMRES_TESTS_THOROUGH, which ``tests/run.sh --all`` sets, each run searches among new ones.
 """
 
 import os
@@ -11,6 +11,6 @@ settings.register_profile(
     "patient",
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
-    derandomize="LMRES_SIM_SEEDS" not in os.environ,
+    derandomize="LMRES_TESTS_THOROUGH" not in os.environ,
 )
 settings.load_profile("patient")

@@ -78,6 +78,10 @@ class Nursery:
         self._command = [python, "-m", "tests.contract.resume_kit", *modules]
         self._process = _start(self._command)
 
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
     def life(
         self,
         mode: Mode,

@@ -1,26 +1,23 @@
-"""The parts of the check. Each test is in exactly one, and has its name as a marker: ``pytest -m guarantees``.
+"""The parts of the tests, by what they need. Each test is in one, and has its name as a marker: ``pytest -m stories``.
 
-``tests/run.sh`` says which parts each of its commands runs. A new test needs no entry here, unless it needs what not
-every machine has (``NEEDS``) or is a test of detection (``ALONE``). Entries name a file below ``tests``, or one
-function in it.
+A new test needs no entry here, unless it needs what not every machine has (``NEEDS``) or is a test of detection
+(``ALONE``). Entries name a file below ``tests``, or one function in it.
 """
 
 from __future__ import annotations
 
-import math
-import re
 from collections.abc import Collection
-from functools import cache
 from pathlib import Path
 
-TESTS = Path(__file__).parent
-GUARANTEES = TESTS.parent / "docs" / "guarantees.md"
-QUICK_SEEDS = {"sim/test_seeds.py": 100, "sim/quorum/test_seeds.py": 24, "sim/test_resizing.py": 12}
+ROOT = Path(__file__).resolve().parents[2]
+TESTS = ROOT / "tests"
 
 PARTS = {
-    "quick": "unit, golden and property tests, and the first seeds of the simulator",
-    "contracts": "contract suites, tests on the simulated device, and the bugs that are planted in the simulator",
-    "guarantees": "the end-to-end tests that guarantees.md names, unless they are in one of the parts below",
+    "source": "formatting, lint, types, the rules of imports, and the site",
+    "quick": "unit, golden and property tests",
+    "seeds": "the simulator: its seeds, and the bugs that are planted in it",
+    "contracts": "contract suites, and tests on the simulated device",
+    "stories": "runs of real agents with several faults each",
     "agents": "the other end-to-end tests on one host",
     "signals": "each signal of a scheduler to each part of a job, with and without a handler",
     "namespaces": "hosts made of network namespaces; needs root",
@@ -29,18 +26,26 @@ PARTS = {
     "browser": "the dashboard and the site in Chromium",
     "frameworks": "other training frameworks",
     "current_frameworks": "Megatron Core and TorchTitan in versions that need Python 3.12",
-    "corpus": "all programs of tests/corpus, also those of other libraries, each with failures at some steps",
+    "corpus": "the programs of tests/corpus, also those of other libraries, each with a failure",
     "modes": "every mode of every framework under real agents",
     "matrix": "kills in both modes with other versions of torch and Python, and with conda's; installs about 20 GB",
     "install": "the wheel and a git URL, installed with pip into a new environment; needs a package index",
     "size": "16 workers on 2 agents, 32 agents with workers, and 4,096 played hosts; needs 10 GiB of memory",
-    "seeds": "more seeds of the simulator",
 }
+FOLDERS = {
+    "contract": "contracts",
+    "corpus": "corpus",
+    "device": "contracts",
+    "e2e": "agents",
+    "sim": "seeds",
+    "stories": "stories",
+}
+"""The part of the tests in a folder. Those of other folders are quick."""
 
 NEEDS = {
+    "check/test_source.py": "source",
     "contract/quorum/test_links.py": "namespaces",
     "contract/test_old_loops.py::test_the_loop_of_a_library_continues": "corpus",
-    "corpus/test_all.py": "corpus",
     "e2e/every_mode.py": "modes",
     "e2e/test_current_frameworks.py": "current_frameworks",
     "e2e/test_etcd.py::test_all_nodes_are_cut_off_from_the_store_and_none_is_replaced": "namespaces",
@@ -48,6 +53,7 @@ NEEDS = {
     "e2e/test_etcd.py::test_half_of_the_hosts_are_cut_off": "namespaces",
     "e2e/test_export.py::test_a_layout_of_a_framework_is_exported_whole_or_refused": "frameworks",
     "e2e/test_export.py::test_from_pretrained_loads_the_export_of_a_trainer": "frameworks",
+    "e2e/test_framework_loaders.py": "frameworks",
     "e2e/test_frameworks.py": "frameworks",
     "e2e/test_guides.py::test_a_framework": "frameworks",
     "e2e/test_guides.py::test_slurm": "slurm",
@@ -62,6 +68,7 @@ NEEDS = {
     "e2e/test_padded.py::test_a_small_llama": "frameworks",
     "e2e/test_quorum.py::test_only_one_side_of_a_divided_network_goes_on": "namespaces",
     "e2e/test_quorum_meshes.py::test_torchtitan_goes_on_without_a_replica": "frameworks",
+    "e2e/test_quorum_resume.py::test_a_trainer_comes_back_with_its_own_data": "frameworks",
     "e2e/test_recipes.py": "namespaces",
     "e2e/test_recipes.py::test_slurm_requeues_a_job_that_can_continue": "slurm",
     "e2e/test_recipes.py::test_three_jobs_with_a_time_limit_end_like_one": "slurm",
@@ -73,9 +80,9 @@ NEEDS = {
     "e2e/test_size.py": "size",
     "e2e/test_torchft.py::test_torchtitan_with_its_option_for_torchft": "frameworks",
     "e2e/test_stragglers.py::test_the_host_with_a_delayed_link_is_named_and_stays": "namespaces",
+    "e2e/test_trainers.py": "frameworks",
     "e2e/test_watching.py": "browser",
     "sim/test_size.py": "size",
-    "sim/quorum/test_size.py": "seeds",
 }
 """The part of tests that need root, a large program or the frameworks. A function's entry counts before its file's."""
 
@@ -100,31 +107,34 @@ ALONE = {
 planted, so no other test runs beside them."""
 
 
-@cache
-def guaranteed() -> frozenset[str]:
-    """Return the tests that ``guarantees.md`` names."""
-    names = re.findall(r"`(test_\w+)\.(test_\w+)`", GUARANTEES.read_text(encoding="utf-8"))
-    return frozenset(f"e2e/{module}.py::{function}" for module, function in names)
+def files() -> list[str]:
+    """Return the files with tests, in the order in which they run."""
+    found = [*TESTS.rglob("test_*.py"), TESTS / "e2e" / "every_mode.py"]
+    return sorted(path.relative_to(ROOT).as_posix() for path in found)
 
 
-def part_of(test: str, seed: int = 0) -> str:
-    """Return the part of ``FILE::FUNCTION``. ``seed``: its parameter of that name."""
-    if entry := _entry(test, NEEDS):
-        return NEEDS[entry]
-    if test.startswith("e2e/"):
-        return "guarantees" if test in guaranteed() else "agents"
-    if test.startswith(("contract/", "corpus/", "device/", "sim/test_mutants.py", "sim/quorum/test_mutants.py")):
-        return "contracts"
-    return "seeds" if seed >= QUICK_SEEDS.get(test.partition("::")[0], math.inf) else "quick"
+def part_of(test: str) -> str:
+    """Return the part of a test, which is given by pytest's id."""
+    entry = _entry(test, NEEDS)
+    return NEEDS[entry] if entry else FOLDERS.get(test.removeprefix("tests/").partition("/")[0], "quick")
+
+
+def first_check(test: str) -> str:
+    """Return the check of a test that ``tests/seconds.txt`` does not have yet."""
+    part = part_of(test)
+    if part in ("source", "quick", "seeds", "contracts", "stories"):
+        return "default"
+    return "all" if part in ("current_frameworks", "kubernetes", "matrix", "modes", "size") else "full"
 
 
 def runs_alone(test: str) -> bool:
     return _entry(test, ALONE) is not None
 
 
+def has_alone(file: str) -> bool:
+    return any(f"tests/{entry}".partition("::")[0] == file for entry in ALONE)
+
+
 def _entry(test: str, table: Collection[str]) -> str | None:
-    return next((entry for entry in (test, test.partition("::")[0]) if entry in table), None)
-
-
-if __name__ == "__main__":
-    print("\n".join(f"{name:20}{holds}" for name, holds in PARTS.items()))
+    function = test.removeprefix("tests/").partition("[")[0]
+    return next((entry for entry in (function, function.partition("::")[0]) if entry in table), None)

@@ -1,0 +1,58 @@
+"""A plugin of pytest that chooses the tests of a check, and writes their results to the journal."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+
+from tests.check import journal, seconds
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--journal", type=Path, required=True)
+    parser.addoption("--check", choices=seconds.CHECKS, default="all", help="only the tests of this check")
+    parser.addoption("--only", type=Path, help="a file with the ids of the only tests or files to run, one in a line")
+    parser.addoption("--without", type=Path, help="the same, of those to leave out")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not hasattr(config, "workerinput"):  # the first process gets the reports of the others
+        config.pluginmanager.register(Recorder(config.option.journal))
+
+
+@pytest.hookimpl(wrapper=True)  # before -m and -k, so that it sees all cases of a function
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
+    lines = seconds.of_cases((item.nodeid for item in items), seconds.read())
+    only, without = (
+        None if file is None else set(file.read_text().splitlines())
+        for file in (config.option.only, config.option.without)
+    )
+    items[:] = [
+        item
+        for item in items
+        if seconds.includes(config.option.check, lines[item.nodeid])
+        and (only is None or item.nodeid in only or seconds.file_of(item.nodeid) in only)
+        and (without is None or item.nodeid not in without)
+    ]
+    return (yield)
+
+
+class Recorder:
+    """Writes one result for each test, of its set-up, call and teardown together."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._reports: dict[str, list[pytest.TestReport]] = defaultdict(list)
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        if report.failed:
+            journal.append(self._path, report.nodeid, "failed", 0.0)
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        reports = self._reports[report.nodeid]
+        reports.append(report)
+        if report.when == "teardown" or report.failed:  # a process that has crashed makes no teardown
+            outcome = next(each for each in ("failed", "skipped", "passed") if each in {r.outcome for r in reports})
+            journal.append(self._path, report.nodeid, outcome, sum(each.duration for each in reports))

@@ -1,0 +1,80 @@
+"""The command of the checks, in a small project of its own."""
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.check.parts import ROOT
+
+SOURCE = '''"""A module."""
+from __future__ import annotations
+import os, signal
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+def unused():
+    return 1
+'''
+TESTS = """
+import subprocess, sys
+def test_good():
+    assert subprocess.run([sys.executable, "-c", "import lmres; lmres.die()"]).returncode == -9
+def test_bad():
+    assert "mended" == "broken"
+def test_slow():
+    pass
+"""
+
+
+@pytest.fixture
+def check(tmp_path):
+    """Return a function that runs the command, and returns its exit code, its last line and all that it has printed."""
+    shutil.copytree(ROOT / "tests/check", tmp_path / "tests/check", ignore=shutil.ignore_patterns("test_*"))
+    files = {
+        "lmres/__init__.py": SOURCE,
+        "pytest.ini": "[pytest]\naddopts = -q\n",
+        "tests/__init__.py": "",
+        "tests/conftest.py": "def pytest_itemcollected(item):\n    item.add_marker('quick')\n",
+        "tests/e2e/every_mode.py": "",
+        "tests/environments.py": "def add_layers(parts):\n    pass\n",
+        "tests/seconds.txt": "tests/test_a.py\n  full 9 1 test_slow\n  default 1 1 test_gone\n",
+        "tests/test_a.py": TESTS,
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    own = {"LMRES_TESTS_STATE": str(tmp_path / "state"), "JOBS": "0", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    env = {**{k: v for k, v in os.environ.items() if k != "REPORTS"}, **own, "PYTEST_PLUGINS": "xdist.plugin"}
+
+    def run(*words):
+        command = [sys.executable, "-m", "tests.check", *words]
+        done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120, check=False)
+        return done.returncode, (done.stdout or done.stderr).splitlines()[-1], done.stdout
+
+    return run
+
+
+def test_after_an_edit_only_what_has_failed_runs_again(check, tmp_path):
+    assert check()[:2] == (1, "total: 1 passed, 1 failed, 0 skipped")
+    assert check("--failed")[:2] == (1, "total: 0 passed, 1 failed, 0 skipped")
+    (tmp_path / "tests/test_a.py").write_text(TESTS.replace('"broken"', "'mended'  # now"))
+    assert check("--failed")[:2] == (0, "total: 1 passed, 0 failed, 0 skipped")
+    code, last, printed = check("--continue")
+    assert (code, last) == (0, "total: 2 passed, 0 failed, 0 skipped") and "= 2 passed" not in printed
+    assert check("--full", "-k", "good")[0] == 64
+
+
+def test_seconds_are_renewed_and_a_killed_process_counts_for_the_coverage(check, tmp_path):
+    code, last, printed = check("--full", "--renew", "--coverage")
+    assert (code, last) == (1, "total: 2 passed, 1 failed, 0 skipped") and "80.0 %  FAILED" in printed
+    assert (tmp_path / "state/not-run.txt").read_text().endswith("lmres/__init__.py:7\n")
+    assert not list((tmp_path / "lmres").rglob("*.pyc"))
+    rows = [line.split() for line in (tmp_path / "tests/seconds.txt").read_text().splitlines() if line[:1] == " "]
+    assert [(row[0], row[3]) for row in rows] == [
+        ("default", "test_good"),
+        ("default", "test_bad"),
+        ("full", "test_slow"),
+    ]
+    assert float(rows[0][1]) > 0 and float(rows[2][1]) < 9

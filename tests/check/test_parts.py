@@ -1,0 +1,46 @@
+"""The tables of ``parts`` name tests that exist."""
+
+import re
+
+import pytest
+
+from tests.check import parts
+from tests.device import needs
+
+
+@pytest.mark.parametrize("entry", sorted({*parts.NEEDS, *parts.ALONE}))
+def test_an_entry_names_what_exists(entry):
+    file, _, function = entry.partition("::")
+    source = (parts.TESTS / file).read_text(encoding="utf-8")
+    assert not function or f"def {function}(" in source
+
+
+@pytest.mark.parametrize(
+    ("test", "part", "check"),
+    [
+        ("tests/new_folder/test_new.py::test_new", "quick", "default"),
+        ("tests/contract/test_new.py::test_new[e2e/a::b]", "contracts", "default"),
+        ("tests/e2e/test_new.py::test_new", "agents", "full"),
+        ("tests/e2e/test_recipes.py::test_new", "namespaces", "full"),
+        ("tests/e2e/test_recipes.py::test_three_jobs_with_a_time_limit_end_like_one[x]", "slurm", "full"),
+        ("tests/e2e/test_matrix.py::test_new", "matrix", "all"),
+    ],
+)
+def test_the_part_and_the_check_of_a_new_test(test, part, check):
+    assert (parts.part_of(test), parts.first_check(test)) == (part, check)
+
+
+def test_the_simulated_device_knows_the_pinned_torch() -> None:
+    """Otherwise its tests would be skipped everywhere."""
+    (pinned,) = re.findall(r"^torch==(\d+\.\d+)", (parts.ROOT / "constraints.txt").read_text(), re.MULTILINE)
+    assert pinned in needs.BUILDS["KNOWN_TORCH"]
+
+
+def test_only_tests_of_the_simulated_device_are_skipped_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    reason = needs.BUILDS["why_unknown"](needs.BUILDS["KNOWN_TORCH"][0], is_for_gpus=True)
+    monkeypatch.setattr(needs, "_why_no_device", lambda: reason)
+    monkeypatch.delenv("REAL_GPUS", raising=False)
+    tests = ("device/test_new.py::test_new", "e2e/test_device_new.py::test_new", "e2e/test_new.py::test_new")
+    assert reason and [needs.why_skipped(test) for test in tests] == [reason, reason, ""]
+    monkeypatch.setenv("REAL_GPUS", "2")
+    assert not needs.why_skipped(tests[1])

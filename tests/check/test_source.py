@@ -1,0 +1,37 @@
+"""Formatting, lint, types, the rules of imports, and the site. ``tests/fix.sh`` repairs the first two."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.check.parts import ROOT
+
+
+def check(tool, *arguments, **env):
+    command = [Path(sys.executable).with_name(tool), *arguments]
+    done = subprocess.run(command, cwd=ROOT, env={**os.environ, **env}, capture_output=True, text=True, check=False)
+    if done.returncode:
+        pytest.fail(f"{tool} {' '.join(arguments)}\n{done.stdout}{done.stderr}", pytrace=False)
+
+
+def test_formatting():
+    check("ruff", "format", "--check", ".")
+
+
+def test_lint():
+    check("ruff", "check", ".")
+
+
+def test_types():
+    check("mypy")
+
+
+def test_imports():
+    check("lint-imports", "--no-logo")
+
+
+def test_the_site_is_built_without_a_warning(tmp_path):
+    check("mkdocs", "build", "--strict", f"--site-dir={tmp_path}", NO_MKDOCS_2_WARNING="1")
