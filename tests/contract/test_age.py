@@ -1,7 +1,5 @@
 """However old a run is, no step before the captured one is made again."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

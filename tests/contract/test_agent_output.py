@@ -1,7 +1,5 @@
 """An agent whose standard error is blocked goes on."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

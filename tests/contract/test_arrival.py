@@ -1,7 +1,5 @@
 """A loop that cannot be sought is known before a failure, and a program that has not arrived has not resumed."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

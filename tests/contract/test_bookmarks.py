@@ -1,7 +1,5 @@
 """Data loaders come back to their place without fetching. The tests count fetched batches, and compare all bits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Snapshots on a mount without rename are the same files, and each is complete or absent."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import multiprocessing

@@ -1,7 +1,5 @@
 """Buckets that have real folders, played by stand-ins that follow the documents of AWS and Google."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

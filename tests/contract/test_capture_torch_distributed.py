@@ -4,8 +4,6 @@ In each case a program trains, is captured, and continues. A second program with
 must end bit for bit like the first.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Restore an image in a new process, which must end bit for bit like the one that made the image."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

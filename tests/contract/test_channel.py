@@ -1,7 +1,5 @@
 """The vault reads what a process has sent, also if it ended right after."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

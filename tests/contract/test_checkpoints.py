@@ -1,7 +1,5 @@
 """``lmres checkpoints list`` and ``verify`` on real files, and which step an export takes."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Bundles of compiled code travel through the store to a standby: once, whole, and within a limit."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

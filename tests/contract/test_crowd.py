@@ -1,7 +1,5 @@
 """Many agents join one run at the same moment. Requests are counted, not times."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ A listener with a full queue answers no further connection, like a host that is 
 stands for a frozen process: the kernel answers for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

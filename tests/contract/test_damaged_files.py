@@ -1,7 +1,5 @@
 """Each kind of file that cannot be used gets one message: its path, what is wrong, the step instead, and what to do."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 from collections.abc import Callable, Iterator

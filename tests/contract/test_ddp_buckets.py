@@ -1,7 +1,5 @@
 """A new DDP module gets the order of another one's buckets without a step. All tests share four gloo processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

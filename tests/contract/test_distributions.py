@@ -1,7 +1,5 @@
 """The wheel and the source distribution: complete, of one version, and without a dead link."""
 
-from __future__ import annotations
-
 import ast
 import email
 import json

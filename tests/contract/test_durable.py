@@ -1,7 +1,5 @@
 """Snapshots in files: each one is complete or absent, and every file is checked before use."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import multiprocessing

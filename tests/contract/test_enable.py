@@ -1,7 +1,5 @@
 """``lmres.enable`` in the program of its page: it is killed and started again, and ends like a run that was not."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

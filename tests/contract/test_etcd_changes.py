@@ -1,7 +1,5 @@
 """The changes of an area come from a watch, and are exactly those of a range, whatever happens to the watch."""
 
-from __future__ import annotations
-
 import random
 import signal
 import threading

@@ -1,7 +1,5 @@
 """What is special to etcd: members that fail, access, and keys that nobody needs any more."""
 
-from __future__ import annotations
-
 import http.server
 import signal
 import socket

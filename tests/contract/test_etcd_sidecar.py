@@ -1,7 +1,5 @@
 """An etcd member that an agent has started."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from pathlib import Path

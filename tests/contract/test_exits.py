@@ -1,7 +1,5 @@
 """The state at the end of a loop: a new process runs only what follows, unless its loop goes further."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.contract.resume_kit import Trial

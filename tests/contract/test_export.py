@@ -1,7 +1,5 @@
 """What ``lmres checkpoints export`` writes is what torch itself says of the model and its optimizer, to the bit."""
 
-from __future__ import annotations
-
 import copy
 import resource
 import signal

@@ -1,7 +1,5 @@
 """The states of real groups of ranks are exported to the bit as torch itself gathers them, or refused."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pickle

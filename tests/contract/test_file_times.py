@@ -1,7 +1,5 @@
 """Files that are written within one tick of their clock are told apart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from lmres.system.file_times import dividing_time

@@ -1,7 +1,5 @@
 """No state in files is overlooked or removed by mistake, and a state that is given up is written first."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """What the agent does about the GPUs of its workers: their memory, the driver in the fork server, and aborts."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import signal

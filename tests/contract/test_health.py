@@ -1,7 +1,5 @@
 """Health checks on this host: the readers, the site's command, and all checks together."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node's health as its agent tells it: the record for the protocol, and the events."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Real vaults whose link, digests or disk are as slow as with a large state: waits, the lag, and reuse of memory."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real vaults keep a step on which the workers insist, and mark the last step in files."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real vaults write files by time, and keep the multiples of ``keep_every``."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A program that does not repeat itself still continues from its step, and the level of the restore says how."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

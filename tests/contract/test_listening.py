@@ -1,7 +1,5 @@
 """Ports from a range, as a site opens them between its hosts."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Names that are resolved slowly, as where the first name server is dead."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """What an agent offers to Prometheus, without an agent; and the alerts, judged by Prometheus' own tool."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Telling processes that the kernel killed because memory ran out from those that were killed otherwise."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The output of a restarted program is as complete as that of a clean run, also in a new place."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Workers that are asked to stand still, by real pages and channels: their group asks, and learns where."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Connections between neighbours over real sockets: what breaks is told, what says goodbye or is silent is not."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Real vaults write files in the background: each shared part once, and whatever the store does."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import ExitStack

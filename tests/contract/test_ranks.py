@@ -1,8 +1,6 @@
 """Ranks that talk in each step, or whose batches have other shapes, continue without computing or sending anything for
 earlier steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Boxes of stored tensors are read from real files, and no wrong byte passes the check of the digests."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

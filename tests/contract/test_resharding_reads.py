@@ -1,7 +1,5 @@
 """What one rank reads to continue from the files of many. The ranks are played, one after the other."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from pathlib import Path

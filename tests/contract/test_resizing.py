@@ -1,7 +1,5 @@
 """An unchanged program continues on another number of ranks. ``tests/e2e/test_resizing.py`` has more cases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

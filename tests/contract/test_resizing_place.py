@@ -1,7 +1,5 @@
 """On another number of ranks a program keeps its place in the epoch and in its schedule."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What a resumed program does besides ending like a clean run, which ``tests/corpus`` checks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A vault saves its snapshots at the agent's request, because the host is about to go."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

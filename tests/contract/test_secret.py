@@ -1,7 +1,5 @@
 """Who does not know the run's secret gets nothing from its store and its vaults."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A reader of files finds the rank that has written a shared part, without reading the manifests of all lower ranks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Who acts on a termination signal first: this agent, or torch."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -3,8 +3,6 @@
 ``LMRES_TEST_DIRECTORY`` adds a store of your own, such as ``gs://bucket/tests``. The tests leave their files there.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """The contract of the store port, rule by rule, for every type of store."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What lmres makes of the answers that an S3 server may give, sent by a scripted server on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import traceback

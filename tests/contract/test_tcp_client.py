@@ -1,7 +1,5 @@
 """The client of the store process: other services on its port, deadlines, names and addresses, binding and starting."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """The store process: its lifetime, the effect of a freeze, and clients that send invalid data."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Transfers of parts: a part arrives complete and correct, or the pull fails, whatever the network and the peer do."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """A restarted program reads of its own checkpoint only what the restore does not overwrite, and cannot tell."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An untested version of a framework is tried."""
 
-from __future__ import annotations
-
 from tests.contract.resume_kit import Start
 
 PROGRAM = ("unknown_version.py", "--steps=8")

@@ -1,7 +1,5 @@
 """One vault process: a host's state survives the death of workers and agents."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """What a real vault leaves in files when its run goes back to an older step."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real vaults with several ranks each and a tight limit. The memory is measured as the kernel counts it."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Several vaults that compare replicas: a key that differs is never safe, and keys certified by replay are kept."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any

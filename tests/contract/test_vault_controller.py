@@ -1,7 +1,5 @@
 """What an agent orders of its vault, with real vaults: which are killed, and standbys that come late."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

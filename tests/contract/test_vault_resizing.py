@@ -1,7 +1,5 @@
 """Real vaults whose group changes its size. They get the orders that agents would make from the choice."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

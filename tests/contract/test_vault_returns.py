@@ -1,7 +1,5 @@
 """A vault dies in the middle of a generation, and another one replaces it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Readers of a step in the memory of real vaults: ranges of parts, holders that are gone, and holding the step."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ After each failure the group chooses a step and restores it. A safe state is nev
 complete.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

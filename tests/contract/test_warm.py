@@ -1,7 +1,5 @@
 """Warm workers behave the same as cold ones for a program and for torch. In doubt, the worker starts cold."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

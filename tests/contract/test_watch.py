@@ -1,7 +1,5 @@
 """What a real worker records on its page, as read from outside: phases, collectives, waiting, stacks."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

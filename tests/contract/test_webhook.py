@@ -1,7 +1,5 @@
 """The webhook with a real store and a real server: one message for all agents, whatever fails."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

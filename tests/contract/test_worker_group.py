@@ -1,7 +1,5 @@
 """The workers of a node as the protocol sees them: late starts, held exits, junk reports."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -1,7 +1,5 @@
 """A line of lmres in a worker waits for no reader."""
 
-from __future__ import annotations
-
 import os
 import socket
 

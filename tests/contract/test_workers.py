@@ -1,7 +1,5 @@
 """The control of worker processes, tested with real processes: the gate, the monitor, stopping and the guardian."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

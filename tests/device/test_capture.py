@@ -1,7 +1,5 @@
 """What captures cost a program on a device, and that they are right when streams run late."""
 
-from __future__ import annotations
-
 import json
 import re
 

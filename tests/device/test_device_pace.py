@@ -1,7 +1,5 @@
 """The pace that a worker writes to its page, with real collectives on the simulated device."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.device import kit

@@ -1,7 +1,5 @@
 """The simulated device behaves as CUDA does, and shows the bugs that CUDA would."""
 
-from __future__ import annotations
-
 import re
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Bugs planted in lmres's capture. The simulated device must show each, or it has a hole."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.device import kit

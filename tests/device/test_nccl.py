@@ -1,7 +1,5 @@
 """The simulated NCCL behaves as torch's ``ProcessGroupNCCL`` does, and shows the bugs that a real one would."""
 
-from __future__ import annotations
-
 import signal
 from subprocess import CompletedProcess
 

@@ -1,7 +1,5 @@
 """The part of a check in pairs that needs GPUs."""
 
-from __future__ import annotations
-
 from tests.device import kit
 
 TWO_HOSTS = """

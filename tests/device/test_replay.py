@@ -1,7 +1,5 @@
 """On a device, replay accuses no healthy rank, never makes the host wait, and stays within the program's peak."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.device import kit

@@ -1,7 +1,5 @@
 """What a worker's page says of its device, with real collectives on the simulated one."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.device import kit

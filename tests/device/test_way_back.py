@@ -1,7 +1,5 @@
 """The resume needs no more device memory than the program itself, and ends bit for bit as the clean run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

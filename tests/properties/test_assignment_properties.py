@@ -1,7 +1,5 @@
 """Whichever replicas die and join, each sample is used exactly once."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Properties of the memory budget of a host."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """On any mesh, with any program, and wherever the hosts stop: a hung rank is named, and no other."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from hypothesis import given

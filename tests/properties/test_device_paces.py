@@ -1,7 +1,5 @@
 """Stragglers among ranks with GPUs, in a model of hosts that run ahead of their devices and meet in collectives."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from dataclasses import dataclass

@@ -1,8 +1,6 @@
 """Replicas die in the middle of collectives and of reconfigurations, and new ones join. All always have the same
 results."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Whatever is in the file: a policy or a ConfigError that names the file, nothing else, and never slowly."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import fields
 from typing import Any, get_type_hints

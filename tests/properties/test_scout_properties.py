@@ -1,7 +1,5 @@
 """Properties of localization and straggler detection that hold for any group and any fault."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -4,8 +4,6 @@ The memory of one process is too small for so many agents. So three agents are t
 that only follows. Every other host writes what that one writes, under its own name and with its own rank.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import replace

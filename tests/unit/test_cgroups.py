@@ -1,7 +1,5 @@
 """Reading control groups of both versions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from lmres.system import cgroups

@@ -1,7 +1,5 @@
 """``lmres bench``: wrong arguments, and its output."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Commands that read or change a run, tested with records in a memory store and with event files."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import socket

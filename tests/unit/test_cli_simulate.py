@@ -1,7 +1,5 @@
 """``lmres simulate``: its arguments, its output, and rates from an earlier run."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Whether a container ends with its agent, and the variables that say so."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

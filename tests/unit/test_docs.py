@@ -1,7 +1,5 @@
 """The README and the pages: links lead somewhere, and commands and policies in them are accepted."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path

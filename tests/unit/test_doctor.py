@@ -1,7 +1,5 @@
 """What ``lmres doctor`` says about schedulers, and about the hosts of a run."""
 
-from __future__ import annotations
-
 import errno
 import subprocess
 import sys

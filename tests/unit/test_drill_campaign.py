@@ -1,7 +1,5 @@
 """Campaign files, and the times of their faults."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

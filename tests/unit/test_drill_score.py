@@ -1,7 +1,5 @@
 """What a drill says about a fault, given what was caused and what the agents wrote."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

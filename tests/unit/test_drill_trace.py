@@ -1,7 +1,5 @@
 """The trace of real faults."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How long an etcd member lives that agents have started."""
 
-from __future__ import annotations
-
 from lmres.store.etcd.embedded.lifetime import SETTLE_MS, MemberLifetime
 from tests.messages import mentions
 

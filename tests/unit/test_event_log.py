@@ -1,7 +1,5 @@
 """The file with an agent's events does not fill the disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

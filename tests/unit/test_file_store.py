@@ -1,7 +1,5 @@
 """``store_type=file`` joins the agents of one host: the doctor checks its port, and an agent warns of other hosts."""
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The handshake and the frames, without sockets."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """The check for leaks finds threads, children and orphans."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

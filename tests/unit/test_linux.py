@@ -1,7 +1,5 @@
 """A Python without the calls for memfds and pidfds, as that of conda-forge, and a kernel without pidfds."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

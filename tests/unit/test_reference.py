@@ -1,7 +1,5 @@
 """The reference: its pages show the tables of the code, and these agree with what the code does."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -1,7 +1,5 @@
 """torchrun's ``--shutdown-timeout``, read while torchrun's own code is on the stack."""
 
-from __future__ import annotations
-
 import pytest
 from torch.distributed import run as torchrun
 from torch.distributed.launcher import api

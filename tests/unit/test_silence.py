@@ -1,7 +1,5 @@
 """Time in which an observer was itself stopped is no peer's silence."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres.system.silence import Silence

@@ -1,7 +1,5 @@
 """The build of the site refuses broken links, also in the files outside ``docs`` that it takes in."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

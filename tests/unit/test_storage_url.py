@@ -1,7 +1,5 @@
 """The directory may be a URL, as people type it. No secret in it is ever shown."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How long a store process lives, rule by rule."""
 
-from __future__ import annotations
-
 from lmres.store.tcp.lifetime import Lifetime
 
 

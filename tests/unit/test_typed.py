@@ -1,7 +1,5 @@
 """Paths and values mean what they say, wherever they are typed. What could mean two things is refused."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which differences between the environments of a fork server and a worker are allowed."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres.adapters.runtime.agent_link import CHECKPOINT_VARIABLE, WATCH_VARIABLE

@@ -1,7 +1,5 @@
 """What ``lmres top``, the dashboard and the files of ``lmres incidents`` show, with records in a memory store."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

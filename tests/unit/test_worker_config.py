@@ -1,7 +1,5 @@
 """The worker configuration and the keys of LM Resiliency."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

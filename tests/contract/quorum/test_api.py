@@ -1,7 +1,5 @@
 """Programs for torchft find its names here, and a clear error where quorum mode can not do the same."""
 
-from __future__ import annotations
-
 import importlib
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta

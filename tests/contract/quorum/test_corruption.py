@@ -1,7 +1,5 @@
 """The search for corruption over real groups, with the replicas in threads: entries and deaths at a comparison."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

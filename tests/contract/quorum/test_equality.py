@@ -1,7 +1,5 @@
 """Replicas that do not hold the same state can not continue without each other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The living replicas go on, whatever happens to one that joins."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import struct

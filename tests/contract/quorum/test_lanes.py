@@ -1,7 +1,5 @@
 """Replicas of several ranks: these must agree, although each has its own collectives with the other replicas."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

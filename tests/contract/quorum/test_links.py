@@ -1,7 +1,5 @@
 """Replicas go on if some of them can not reach each other, although all reach the store."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

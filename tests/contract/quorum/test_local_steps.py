@@ -1,7 +1,5 @@
 """Replicas that average now and then are equal after each average."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The list of the living replicas stays right when processes, requests or the store fail."""
 
-from __future__ import annotations
-
 import errno
 import os
 import queue

@@ -1,7 +1,5 @@
 """The rules around NCCL, with a communicator that fails in its ways."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """A large state is sent beside the training. Whatever happens to that, all replicas stay equal bit for bit."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable

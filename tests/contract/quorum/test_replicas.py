@@ -1,7 +1,5 @@
 """Replicas are killed; the others finish the same steps, and all parameters stay equal bit for bit."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Time in which a worker was itself stopped ends none of its limits."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Recognise boundaries whose state cannot be restored, because a later backward needs an older graph."""
 
-from __future__ import annotations
-
 from lmres.adapters.resume.boundaries import PATIENCE, TRIES, Boundaries
 
 CRITIC, MAKER = 1, 2

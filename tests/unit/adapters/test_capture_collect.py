@@ -1,7 +1,5 @@
 """Collect a training state, and refuse what cannot be captured."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -1,7 +1,5 @@
 """Copy in the background: a copy is complete, or it is reported as torn."""
 
-from __future__ import annotations
-
 import gc
 import mmap
 import os

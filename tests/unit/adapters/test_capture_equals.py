@@ -1,7 +1,5 @@
 """Compute which ranks may have the same shared part."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

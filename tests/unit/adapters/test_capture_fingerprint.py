@@ -1,7 +1,5 @@
 """Compute the fingerprint of a program's parameters."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

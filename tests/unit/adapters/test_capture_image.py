@@ -1,7 +1,5 @@
 """Lay out a state as bytes: a valid safetensors file, stable between steps, in which every wrong field is refused."""
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

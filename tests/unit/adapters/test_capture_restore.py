@@ -1,7 +1,5 @@
 """Restore a state in place, and refuse one that does not fit."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

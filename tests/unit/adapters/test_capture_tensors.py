@@ -1,7 +1,5 @@
 """The bytes of single tensors, also of those whose length needs more than 31 or 32 bits."""
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Restore values with their exact types, and refuse invalid ones."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter, OrderedDict, deque

@@ -1,7 +1,5 @@
 """Tell a new setting from the other values that a set-up makes differently after a restart."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The checksum by which a replica is compared without a copy."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

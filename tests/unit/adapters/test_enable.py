@@ -1,7 +1,5 @@
 """``lmres.enable``: arguments, messages, which steps are kept, and when a round of a loop ends."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """``lmres.enable`` never takes files that it cannot read for absent, and never removes them."""
 
-from __future__ import annotations
-
 import errno
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The head of an outer loop runs once more during a resume. It replaces no file, and sends nothing again."""
 
-from __future__ import annotations
-
 import shutil
 import textwrap
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Read and write the variables and iterators of a running function. This needs no torch, so any Python can run it:
 ``python -m pytest --noconftest tests/unit/adapters/test_frames.py tests/unit/adapters/test_bytecode.py``."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import weakref

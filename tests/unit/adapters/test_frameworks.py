@@ -1,7 +1,5 @@
 """The versions of training frameworks that the adapters were written for, and the checkpoints of frameworks."""
 
-from __future__ import annotations
-
 import re
 import sys
 from importlib import metadata

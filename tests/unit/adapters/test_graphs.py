@@ -1,7 +1,5 @@
 """Steps recorded in a CUDA graph: each replay counts as a step, and our code does not run while a graph is recorded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any

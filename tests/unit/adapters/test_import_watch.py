@@ -1,7 +1,5 @@
 """``ImportWatch`` reports the import of a module once, whatever other import hooks do."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import sys

@@ -1,7 +1,5 @@
 """A pass over a data loader is moved to its place, without the batches before it."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Iterator

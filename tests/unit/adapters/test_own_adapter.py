@@ -1,7 +1,5 @@
 """A warm worker looks up the user's adapter where Python will look for the program's modules."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import ModuleType

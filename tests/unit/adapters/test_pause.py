@@ -1,7 +1,5 @@
 """Pause a worker at the agent's request. A sleep only advances the fake clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

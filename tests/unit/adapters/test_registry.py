@@ -1,7 +1,5 @@
 """Number the program's objects without keeping them alive."""
 
-from __future__ import annotations
-
 from lmres.adapters.resume.registry import WeakRegistry
 
 

@@ -1,7 +1,5 @@
 """Replaying parts of a model: replicas get equal results, and nothing is left behind."""
 
-from __future__ import annotations
-
 import collections
 import copy
 import functools

@@ -1,7 +1,5 @@
 """Replaying whole layers in a program with several models."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

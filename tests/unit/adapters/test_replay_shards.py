@@ -1,7 +1,5 @@
 """Replaying sharded and compiled models, with generated parameters."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import warnings

@@ -1,7 +1,5 @@
 """The public API ``lmres.session()``."""
 
-from __future__ import annotations
-
 import mmap
 from types import SimpleNamespace
 from typing import Any

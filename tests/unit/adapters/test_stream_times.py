@@ -1,7 +1,5 @@
 """How the times of events split a step of a GPU rank. Host and device have the same clock unless a test says so."""
 
-from __future__ import annotations
-
 from lmres.adapters.watch.stream_times import WAITING, StreamTimes, Times
 
 USER, FORWARD, LOADER = 0, 1, 4

@@ -1,7 +1,5 @@
 """The device's timeline, with events that the test completes. ``tests/device`` has real collectives."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from types import SimpleNamespace

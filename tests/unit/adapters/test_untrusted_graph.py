@@ -1,7 +1,5 @@
 """A graph may come from a file or from another host. Writing it runs no code that it names, and imports nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

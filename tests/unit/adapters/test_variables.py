@@ -1,7 +1,5 @@
 """What a loop has changed is there again after a new set-up. What cannot be written is named."""
 
-from __future__ import annotations
-
 import argparse
 import array
 import collections

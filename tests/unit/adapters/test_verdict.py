@@ -1,7 +1,5 @@
 """The level of a restore follows from what was found, and from the hashes that the earlier process has left."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any

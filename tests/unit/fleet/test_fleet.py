@@ -1,7 +1,5 @@
 """A planned run: its faults, who holds the slots, and the lost time."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from random import Random

@@ -1,7 +1,5 @@
 """The memory budget of a host with 8 GPUs and 2 TB, of which a vault may use half."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres.gemini.protocol.budget import MemoryNeeds, RankNeed, budget, match_sizes, memory_factor, shortage

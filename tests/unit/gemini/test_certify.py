@@ -1,7 +1,5 @@
 """Comparing replicas: which ranks are replicas, what differs, and what replay certifies."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The part of a vault's report that says which keys it has."""
 
-from __future__ import annotations
-
 from lmres.gemini.vault.replication.coordinator_link import whole_keys
 from tests.unit.gemini.reports import key
 

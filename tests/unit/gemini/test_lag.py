@@ -1,7 +1,5 @@
 """The lag of the newest safe step, from the times of captures and verdicts."""
 
-from __future__ import annotations
-
 from lmres.gemini.protocol.lag import WINDOW_S, LagMeter, MeasuredLag
 from lmres.gemini.protocol.limits import MAX_ROUND_S, round_limit_s
 

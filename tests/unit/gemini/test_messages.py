@@ -1,7 +1,5 @@
 """The messages of a vault, and how they are read from a socket."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Which steps a vault removes after writes have failed. The files are real; the threads and the loop are not."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 from pathlib import Path

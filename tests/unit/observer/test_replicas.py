@@ -1,7 +1,5 @@
 """A run in ``mode: quorum`` as status, drain and incidents show it. The planner makes its plans."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

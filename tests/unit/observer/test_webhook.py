@@ -1,7 +1,5 @@
 """Which events become messages, how they look, and that the URL stays secret."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

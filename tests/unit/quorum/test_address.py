@@ -1,7 +1,5 @@
 """The addresses that torchft's programs give."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres.quorum.lighthouse.address import host_and_port

@@ -1,7 +1,5 @@
 """Which replica ends if their collectives differ, and when a collective gets a barrier."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres.quorum.collectives.desync import LanePosition, SizeHistory, deviation

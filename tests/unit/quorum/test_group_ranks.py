@@ -1,7 +1,5 @@
 """Which process groups a program may have in quorum mode. There are three replicas with four ranks each."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

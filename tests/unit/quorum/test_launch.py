@@ -1,7 +1,5 @@
 """What an agent in mode quorum passes on to its workers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from lmres.quorum.launch import conf_of_replicas

@@ -1,7 +1,5 @@
 """What a policy in ``mode: quorum`` asks of the run."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres import assembly

@@ -1,7 +1,5 @@
 """What a rank keeps when it takes the state of another one."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

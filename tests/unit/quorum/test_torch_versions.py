@@ -1,7 +1,5 @@
 """The groups of quorum mode fit the installed version of torch."""
 
-from __future__ import annotations
-
 import inspect
 
 import pytest

@@ -1,7 +1,5 @@
 """What the digests of a lane mean, and what the agent makes of a worker's report."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Agents that were told to end: what they publish, what they wait for, and when each of them ends."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Agents that ask their workers to pause: which agents, when, for how long, and what ends the pause."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lmres.rendezvous.protocol.pausing import NEXT_BOUNDARY, PAUSE_MS

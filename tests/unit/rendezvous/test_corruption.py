@@ -1,7 +1,5 @@
 """Turn the differences that vaults find into evidence."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lmres.rendezvous.protocol.codec import encode

@@ -1,7 +1,5 @@
 """Unhealthy nodes are replaced if possible, and are not chosen for a slot."""
 
-from __future__ import annotations
-
 from lmres.rendezvous.protocol.planner.decide import Wait
 from tests.golden.story import Story, started
 from tests.messages import mentions

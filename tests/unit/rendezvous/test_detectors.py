@@ -1,7 +1,5 @@
 """The control thread judges the vault's findings, because it owns the records. A bad finding never ends it."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Which etcd members a run starts for itself."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres.errors import ConfigError

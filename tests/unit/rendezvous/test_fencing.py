@@ -1,7 +1,5 @@
 """The workers of a host that is cut off are stopped before its lease ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres.rendezvous.agent import fencing

@@ -1,7 +1,5 @@
 """The watch over a node's workers, one turn at a time, with progress pages that the test writes."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

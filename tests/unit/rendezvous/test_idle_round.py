@@ -1,7 +1,5 @@
 """While no record changes, a round does no work for each member, in the agent or in the store. Lines are counted."""
 
-from __future__ import annotations
-
 import sys
 
 from lmres.rendezvous.agent.usable_agents import UsableAgents

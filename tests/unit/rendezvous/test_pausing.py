@@ -1,7 +1,5 @@
 """The step at which workers pause, computed from the reports of all nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

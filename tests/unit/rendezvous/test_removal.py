@@ -1,7 +1,5 @@
 """Old records are removed, and nothing that the run still needs is lost with them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Frames from the output of ``faulthandler``."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """On devices, what a rank has started counts, and not what its host has queued."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which ranks are compared with each other, and which host a slow link points to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """How long a worker may be quiet, and how its quiet time is measured."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres.scout.hangs.report import PHASES, Phase

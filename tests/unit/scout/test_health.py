@@ -1,7 +1,5 @@
 """The rules about a host's health, and how readings become a verdict."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres.scout.health import verdict as health

@@ -1,7 +1,5 @@
 """Real lines of kernel logs, and what they mean for the host."""
 
-from __future__ import annotations
-
 import pytest
 
 from lmres.scout.health.kernel_log import judge_lines

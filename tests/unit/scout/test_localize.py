@@ -1,7 +1,5 @@
 """Which ranks are named for a hang, with which verdict and which words."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from types import FrameType

@@ -1,7 +1,5 @@
 """Which host a check in pairs names, and what the RDMA ports of a host say."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

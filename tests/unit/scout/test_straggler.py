@@ -1,7 +1,5 @@
 """Finding ranks that are slower than their peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import pytest

@@ -1,7 +1,5 @@
 """The limits for a first batch and for the resume, and the excuses that go with them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest
