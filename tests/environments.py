@@ -75,10 +75,8 @@ def add_layers(parts: set[str]) -> None:
     """Install the layers that these parts need, unless they are up to date."""
     for name, (below, users) in LAYERS.items():
         folder, packages, alone = Path(sys.prefix, name), ROOT / f"tests/{name}.txt", ROOT / f"tests/{name}_alone.txt"
-        wanted, installed = (
-            "".join(each.read_text() for each in (packages, alone) if each.exists()),
-            folder / "installed.txt",
-        )
+        wanted = "".join(each.read_text() for each in (packages, alone) if each.exists())
+        installed = folder / "installed.txt"
         if not users & parts or (installed.exists() and installed.read_text() == wanted):
             continue
         print(f"setting up {folder} (only once)", flush=True)

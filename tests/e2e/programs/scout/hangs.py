@@ -100,8 +100,6 @@ def main():
         sampler.set_epoch(epoch)
         for x, y in loader:
             loss = F.cross_entropy(model(x), y)
-            if planted(args, "sleep", step):
-                time.sleep(FOR_EVER_S)
             if planted(args, "spin", step):
                 spin_in_c()
             loss.backward()
