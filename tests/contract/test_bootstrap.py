@@ -446,3 +446,12 @@ def test_the_helper_waits(tmp_path: Path) -> None:
     (tmp_path / "there").write_text("text")
     assert read_when_there(tmp_path / "there") == "text"
     assert until(lambda: 1, "at once") == 1
+
+
+@pytest.mark.parametrize(("step", "status", "printed"), [("0", 0, "trained\n"), ("7", 1, "")])
+def test_a_python_without_lmres_says_so_and_does_not_begin_again(workers: Attached, step, status, printed) -> None:
+    workers.write("other/lmres.py", "raise ImportError('broken')")
+    workers.write("other/torch.py", "")
+    env = {"PYTHONPATH": str(workers.path / "other"), "LMRES_RESUME_STEP": step}
+    out, err = workers.output(workers.script("import torch\nprint('trained')", env=env), status)
+    assert out == printed and "runs without protection" in err and "ImportError('broken')" in err
