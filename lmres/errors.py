@@ -145,5 +145,9 @@ class ReshardRefused(ResumeError):
     """The state is of another number of ranks, and its layout can not be resharded. Use the old number of ranks."""
 
 
+class Unproved(ResumeError):
+    """This way to the step would not continue the same training. The state is intact: try the next way."""
+
+
 class NotExact(ResumeError):
     """The state is restored, but the run would differ from a clean one, and the policy forbids that. End the run."""

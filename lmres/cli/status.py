@@ -114,7 +114,8 @@ def way_back_text(tried: WayBack) -> str:
     took = f", {tried.total_s:.2f} s" if tried.total_s is not None else ""
     lost = f", {lost_text(tried.steps_lost)}" if tried.steps_lost is not None else ""
     reason = f": {tried.reason}" if tried.reason else ""
-    return f"{tried.level} at the last try (generation {tried.generation}{took}{lost}){reason}"
+    proof = f"; proved by {tried.proved_by}" if tried.proved_by else "; not proved yet" * (tried.level == "exact")
+    return f"{tried.level} at the last try (generation {tried.generation}{took}{lost}){reason}{proof}"
 
 
 def lag_text(lag: MeasuredLag) -> str:

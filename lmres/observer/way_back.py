@@ -22,6 +22,7 @@ class WayBack:
     - ``failed``: the workers made no step; ``unknown``: they did, but have not reported a level.
 
     ``total_s``: the time until the first step on the slowest node. ``reason``: why the level is not ``exact``.
+    ``proved_by``: the way that the last try has taken, if repeated steps have proved it then or before.
     ``unsought``: a sentence on the loop or object that the workers could not restore after a failure; empty if none.
     ``now_steps``, ``now_s`` and ``is_measured`` are constant: seeking repeats no step. Scripts may read these keys.
     """
@@ -31,6 +32,7 @@ class WayBack:
     total_s: float | None = None
     steps_lost: int | None = None
     reason: str = ""
+    proved_by: str = ""
     unsought: str = ""
     now_steps: int = 0
     now_s: float = 0.0
@@ -55,6 +57,7 @@ def _last_try(view: View) -> WayBack:
                 total_s=max((t for r in reports if (t := r.phases.get("total_s")) is not None), default=None),
                 steps_lost=max((r.steps_lost for r in reports if r.steps_lost is not None), default=None),
                 reason=worst.reason,
+                proved_by=worst.proved_by or "",
             )
         following = next(iter(view.plans_after(plan.generation)), None)
         if plan.recovery_step and following is not None and has_made_no_step(view, plan.generation):

@@ -404,6 +404,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         captured=note("captured"),
         restored=note("restored"),
         returned=note("returned"),
+        proved=note("proved"),
         nonfinite=note("nonfinite"),
         off=note("off"),
         armed=note("armed"),

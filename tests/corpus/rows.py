@@ -161,7 +161,19 @@ EFFECTS = [
     *own("effects", "two_phases.py", edge=24, save=17),
     *own("effects", "rounds.py"),
     *own("effects", "best_at_the_head.py", save=11),
+    *own("effects", "first_effects.py", server="http"),
+    *own("effects", "pending_save.py", varies=["*/.metadata"], needs_files=True),
+    *own("effects", "sweep.py", needs_files=True),
     *own("effects", "bucket.py", "file, buffer", server="s3"),
+]
+
+BUILT = [
+    *own("built", "once.py", """hooks, hooks epochs, registers, registers epochs, prunes, parametrizes epochs,
+        recomputes, casts, clips epochs""", edge=24),
+    *own("built", "once.py", "wraps epochs", ranks=2, edge=24),
+    *own("built", "sources.py", "reader, process, queue, future, epochs"),
+    *own("built", "sources.py", "process saves", save=20),
+    *own("built", "sources.py", "sampler", edge=32, python="frameworks", imports=("torchdata.stateful_dataloader",)),
 ]
 
 NATIVE = [
@@ -231,6 +243,6 @@ LIBRARIES = [
     *library("trl_trainer.py", "sft, dpo", *TRL, save=21),
 ]
 
-FORKED = [*SMALL, *FAILING, *EFFECTS, *NATIVE, *FRAMEWORKS, *LIBRARIES]
+FORKED = [*SMALL, *FAILING, *EFFECTS, *BUILT, *NATIVE, *FRAMEWORKS, *LIBRARIES]
 ROWS = [*FORKED, *(replace(row, way="agents") for row in FORKED if row.kills)]
 assert len({row.name for row in ROWS}) == len(ROWS), "two rows have the same name"

@@ -108,7 +108,7 @@ def build(
     tensorboard.install(engine)
     contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
     saves, evidence = OwnCheckpoints(engine, report, settings.job_began_s), Evidence(vault.log)
-    verdict = Verdict(evidence, settings, report, on_failure)
+    verdict = Verdict(engine, evidence, settings, report, on_failure)
     checkpointer = Checkpointer(engine, settings, vault, report, contents, saves, evidence, verdict)
     engine.protect_with(checkpointer)
     session = agent_link.current()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import zlib
 from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 import torch
 import xxhash
@@ -34,19 +35,18 @@ def fingerprint(roots: Iterable[torch.nn.Module]) -> int:
 class Sample:
     """The elements that are hashed. They are chosen once, and then read together each time."""
 
-    def __init__(self, roots: Iterable[torch.nn.Module]) -> None:
+    def __init__(self, roots: Iterable[torch.nn.Module], *, with_buffers: bool = False) -> None:
         """Choose the elements. Raises CaptureError for parameters that cannot be captured."""
         roots = tuple(roots)
         with quiet():
             shards = sharded_parameters(roots)
+            modules = [module for root in roots for _, module in walk(root)]
             parameters = [
-                (module._parameters, key, tensor)
-                for root in roots
-                for _, module in walk(root)
-                for key, tensor in module._parameters.items()
-                if tensor is not None
+                (m._parameters, *pair) for m in modules for pair in m._parameters.items() if pair[1] is not None
             ]
-            self._places = parameters[:: max(1, -(-len(parameters) // MAX_TENSORS))]
+            buffers = [(m._buffers, *pair) for m in modules for pair in m._buffers.items() if _is_sampled(pair[1])]
+            buffers = buffers if with_buffers else []
+            self._places = [each for kind in (parameters, buffers) for each in _spread(kind)]
             parts = [core(first_part(shards.get(id(t), t), "a parameter")) for _, _, t in self._places]
             self._sources = [_sample_of(part) for part in parts]
             self._memory = [part.data_ptr() for part in parts]
@@ -57,10 +57,11 @@ class Sample:
             devices = dict.fromkeys(part.device for part in parts) or [torch.device("cpu")]
             self._gathered = {device: torch.zeros(total, dtype=torch.uint8, device=device) for device in devices}
             self._is_late = any(device.type == "cuda" for device in devices)
-            self._into, at = [], 0
+            self._into, self._spans, at = [], [], 0
             for source in self._sources:
                 size = source.numel() * source.element_size()
                 self._into.append(self._gathered[source.device][at : at + size].view(source.dtype))
+                self._spans.append(slice(at, at + size))
                 at += _aligned_size(source)
 
     def holds(self) -> bool:
@@ -79,16 +80,16 @@ class Sample:
             if self._into:
                 torch._foreach_copy_(self._into, self._sources)
             gathered = list(self._gathered.values())
-            return Late(gathered, self._seed) if self._is_late else _number(gathered[0], self._seed)
+            return Late(gathered, self._seed, self._spans) if self._is_late else _number(gathered[0], self._seed)
 
 
 class Late:
     """A number whose elements have not arrived from a device yet."""
 
-    def __init__(self, gathered: Sequence[torch.Tensor], seed: int) -> None:
+    def __init__(self, gathered: Sequence[torch.Tensor], seed: int, spans: Sequence[slice]) -> None:
         self._here = [part.clone() for part in gathered if not part.is_cuda]
         self._arriving = [Arriving(part) for part in gathered if part.is_cuda]
-        self._seed = seed
+        self._seed, self._spans = seed, spans
 
     @property
     def is_there(self) -> bool:
@@ -96,9 +97,25 @@ class Late:
 
     def number(self) -> int:
         """Wait for the elements and return the number."""
+        return _number(self._gathered(), self._seed)
+
+    def pieces(self) -> list[bytes]:
+        """Wait for the elements and return those of each tensor."""
+        return list(map(as_bytes(self._gathered()).__getitem__, self._spans))
+
+    def _gathered(self) -> torch.Tensor:
         parts = [*self._here, *(part.wait() for part in self._arriving)]
         with quiet():
-            return _number(functools.reduce(torch.bitwise_or, parts), self._seed)
+            return functools.reduce(torch.bitwise_or, parts)
+
+
+def _spread(places: list[Any]) -> list[Any]:
+    return places[:: max(1, -(-len(places) // MAX_TENSORS))]
+
+
+def _is_sampled(buffer: Any) -> bool:
+    is_plain = type(buffer) is torch.Tensor and buffer.layout is torch.strided and not buffer.is_meta
+    return is_plain and buffer.is_floating_point() and buffer.untyped_storage().nbytes() > 0
 
 
 def _number(gathered: torch.Tensor, seed: int) -> int:

@@ -1,6 +1,7 @@
 """The table of Lightning's ``CSVLogger``: it continues after a restart, and has each row once.
 
-1. A new process would remove the table. A process that returns to its step keeps it.
+1. A new process would remove the table. A process that returns to its step keeps it, and so does one that has been led
+   into this folder and then continues from a checkpoint of its own.
 2. The resume writes nothing, because these rows are already there.
 3. The number of written rows is captured with the state. Later rows are from lost steps. The first write after a
    restart replaces them, from the row on that it repeats. In doubt a row stays.
@@ -27,9 +28,12 @@ def keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
     def is_there() -> bool:
         return engine.resume_step > 0 and engine.phase != "live"
 
+    def is_kept() -> bool:
+        return is_there() or NO_REPEAT in engine.learned
+
     def patched_create(self: Any, *args: Any, **kwargs: Any) -> None:
         create(self, *args, **kwargs)
-        if not is_there():
+        if not is_kept():
             own.add(self)
             with fit.tried("logs"):
                 engine.learned[_count_name(self)] = 0
@@ -54,7 +58,7 @@ def keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
     patches.wrap(table.LIGHTNING, kind, "__init__", lambda _: patched_create)
     patches.wrap(table.LIGHTNING, kind, "save", lambda _: patched_save)
     if check is not None:
-        unless_there = functools.wraps(check)(lambda *args, **kwargs: None if is_there() else check(*args, **kwargs))
+        unless_there = functools.wraps(check)(lambda *args, **kwargs: None if is_kept() else check(*args, **kwargs))
         patches.put(table.LIGHTNING, kind, "_check_log_dir_exists", unless_there)
 
 

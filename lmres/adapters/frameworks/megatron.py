@@ -20,6 +20,7 @@ from typing import Any, ClassVar
 import torch
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.resume import route
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit
 from lmres.adapters.spi.framework import Counters, Framework, Running
@@ -47,6 +48,9 @@ class Megatron(Framework):
         changes: dict[str, Callable[[Engine, Any], None]] = {
             "tensor_parallel.random": self._keep_state,
             "optimizer.optimizer": lambda engine, module: _count_overflows(engine, self.fit, module),
+            "pipeline_parallel.schedules": lambda _, module: route.WITHIN_A_STEP.update(
+                each.__code__ for name, each in vars(module).items() if name.startswith("forward_backward_")
+            ),
             "distributed.fsdp.mcore_fsdp_adapter": _refuse_fsdp,
         }
         for name, patch in changes.items():

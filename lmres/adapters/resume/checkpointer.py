@@ -27,6 +27,7 @@ from lmres.adapters.capture.state import ProgramSnapshot
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.player import Player
 from lmres.adapters.resume import ranks
+from lmres.adapters.resume.background import Background
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.engine import Arguments, Moment, ResumeEngine
 from lmres.adapters.resume.evidence import STEPS, Evidence, awaited, hash_of_batch
@@ -38,6 +39,7 @@ from lmres.adapters.resume.pace import OVERDUE_S, CapturePace
 from lmres.adapters.resume.pause import MAX_PAUSE_S, PAUSE_ROUNDS, CanNotSave, WorkerPause
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import Verdict
+from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
@@ -97,7 +99,9 @@ class Checkpointer(ReleasedState):
         self._engine, self._settings, self._vault, self._report = engine, settings, vault, report
         self._contents, self._own, self._evidence, self._verdict = contents, own, evidence, verdict
         self._saves = ranks.Saves()
+        self._background = Background()
         own.on_save = self._after_own_save
+        own.before_save.append(lambda: setattr(self._background, "has_saved", True))
         self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
         self._saved_step = self._nonfinite_step = self._flushing_step = -1
         self._is_asked = self._has_begun = False
@@ -187,6 +191,9 @@ class Checkpointer(ReleasedState):
                 self._begin()
         if not self._contents.set_up and is_in_loop:
             self._guarded(lambda: self._end_set_up(frame))
+        self._verdict.before_step()
+        if is_in_loop and not (engine.is_followed or self.is_at_forwards):
+            self._guarded(lambda: self._contents.watch_sources(frame, arguments))
         if self._gradients.are_watched:
             self._guarded(lambda: self._check_gradients((frame, arguments)))
         if engine.steps < self._evidence.until:
@@ -196,6 +203,11 @@ class Checkpointer(ReleasedState):
         if player is not None and engine.steps and player.is_due(engine.steps) and engine.steps != self._replayed_step:
             self._replayed_step = engine.steps
             self._replay(player, engine.steps, arguments)
+
+    def at_backward(self, tensors: Sequence[Any]) -> None:
+        """Handle the beginning of a backward from these tensors."""
+        if self._engine.steps < self._evidence.until and not graphs.is_recording():
+            self._guarded(lambda: self._verdict.note_loss(tensors))
 
     def _end_set_up(self, frame: FrameType) -> None:
         self._contents.begin(frame)
@@ -230,7 +242,7 @@ class Checkpointer(ReleasedState):
             self._meter.cut(steps=1, steps_s=0.0)
         try:
             if step <= self._evidence.until:
-                self._verdict.note_step(step, self._contents.fingerprint())
+                self._verdict.note_step(step, self._contents.fingerprint(with_buffers=True))
             self._evidence.poll()
             if not self._engine.is_followed:
                 self._saves.stepped()
@@ -256,6 +268,7 @@ class Checkpointer(ReleasedState):
         """Drop references to the program's objects: it has a new model, and may have dropped another."""
         self._contents.forget()
         self._collector.forget()
+        self._guarded(self._contents.structure.look)
         if self._player is not None:
             self._player.forget()
 
@@ -295,8 +308,10 @@ class Checkpointer(ReleasedState):
         is_unsure = self._first_guesses or self._gradients.are_unknown
         is_waiting = self._pending is not None or (is_unsure and self._reserved is None)
         if self._is_due(step) or self._pause.is_asked(step):
-            self._objected = self.objection(moment[0])
-        if pace.is_kept(step) and self._may_insist and not self._objected:
+            self._objected = self.objection(moment[0]) or self._background.objection()
+        if self._pause.is_beyond():
+            self._begun_step = step  # no capture is missing
+        elif pace.is_kept(step) and self._may_insist and not self._objected:
             with profiled("lmres::capture"):
                 self._may_insist = self._insist(step, moment, flushes=False)
         elif self._engine.is_protected and self._is_due(step) and not (is_waiting or self._objected):
@@ -483,7 +498,7 @@ class Checkpointer(ReleasedState):
         if self._pending.copy.done and all(guess.is_there for guess in self._pending.guesses):
             self._seal()
 
-    def _guarded(self, work: Callable[[], None]) -> None:
+    def _guarded(self, work: Callable[[], object]) -> None:
         """Run internal code. If it fails, protection ends, but training continues."""
         try:
             self._engine.guarded(work)
@@ -517,6 +532,13 @@ class Checkpointer(ReleasedState):
             return
         guesses: list[Guess] = []
         snapshot = self.snapshot(moment, guesses)
+        if not self._background.accepts(self._contents.unfinished):
+            if self._background.objection():
+                if grant is not None:
+                    self._vault.discard(grant)
+                return
+            snapshot = self.snapshot(moment, guesses := [])
+            self._background.accepts(self._contents.unfinished)
         layout = plan_layout(snapshot)
         if not self._fits(layout):
             if grant is not None:

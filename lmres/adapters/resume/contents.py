@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import json
 import math
@@ -11,7 +12,10 @@ import socket
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -21,17 +25,21 @@ from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample
 from lmres.adapters.capture.state import State
+from lmres.adapters.replay import machine
 from lmres.adapters.resume import generators, process, tuning
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
+from lmres.adapters.resume.evidence import awaited, hash_of_batch
 from lmres.adapters.resume.loaders.passes import Passes
+from lmres.adapters.resume.loaders.sources import Sources
 from lmres.adapters.resume.outputs import places
 from lmres.adapters.resume.registry import KINDS
 from lmres.adapters.resume.route import Route
+from lmres.adapters.resume.structure import Structure
 from lmres.adapters.spi.registry import framework_of, managed
-from lmres.adapters.variables import nodes
+from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.nodes import BESIDE, Kind
-from lmres.adapters.variables.scopes import scopes
+from lmres.adapters.variables.scopes import is_program, scopes
 from lmres.adapters.variables.walk import Walk, walk
 from lmres.errors import CaptureError
 
@@ -62,6 +70,9 @@ class ProgramContents:
         """Objects that the program has added, by name."""
         self.passes, self.initial_rng = passes, initial_rng
         self.baseline = Baseline()
+        self.sources, self.structure = Sources(engine), Structure(engine)
+        self.unfinished: list[Future[Any]] = []
+        """The futures in the last state that the loop has made, and that were not done."""
         self.set_up: dict[str, Any] = {}
         """Notes from the end of the set-up."""
         self.hidden = ""
@@ -73,7 +84,7 @@ class ProgramContents:
         self._first_settings: dict[str, Any] = {}
         self._coming_folders: list[str] = []
         self._hidden_labels: list[str] = []
-        self._sample: tuple[weakref.ref[Any], Sample] | None = None
+        self._samples: dict[bool, tuple[weakref.ref[Any], Sample]] = {}
 
     def begin(self, frame: FrameType) -> Walk:
         """Take the baseline, at the end of the set-up."""
@@ -87,8 +98,17 @@ class ProgramContents:
             "life": life(),
             "generators": generators.origins(generators.states({})),
             "files": places.written_files(),
+            "source": source_digest(frame),
+            "machine": machine.kind(),
         }
         return found
+
+    def watch_sources(self, frame: FrameType, arguments: Arguments) -> None:
+        """Call it at the first forward of each step in a loop."""
+        if self.sources.are_stale:
+            batch = functools.cache(lambda: awaited(hash_of_batch(arguments)))
+            self.sources.watch(self.walk(scopes(frame), []), batch)
+        self.sources.at_forward()
 
     def beside(self) -> dict[str, Any]:
         """Return the objects that lmres knows of, whether a variable holds them or not."""
@@ -128,14 +148,22 @@ class ProgramContents:
         """Return the state at a head, or at a forward with these ``arguments``. ``guesses``: see ``Collector``."""
         engine, objects = self._engine, self._engine.objects
         route, left = engine.loops.route(frame)
+        is_in_loop = bool(route.running)
         found = self.walk(scopes(frame) | self.beside() | {LEFT: left, ARGUMENTS: arguments}, guesses)
         self.edit(found)
-        self._note_hidden(found.graph)
+        taken, graph = self.sources.taken(found), nodes.encode(found.graph)
+        route = route if arguments is None else Route((), route.ended)
+        self._note_hidden(found.graph, [each.node for each in taken])
+        inert = (each for node, each in zip(found.graph, found.objects, strict=True) if node.kind is Kind.INERT)
+        futures = (each for each in inert if issubclass(type(each), Future) and self.baseline.index_of(each) is None)
+        self.unfinished = [each for each in futures if not each.done()]
         places.note_folders(engine, self._coming_folders)
         numbers = [number for number, _, _ in objects.optimizers.all()]
         extra = {
-            "route": route if arguments is None else Route((), route.ended),
-            "is_in_loop": bool(route.running),
+            "route": route,
+            "is_in_loop": is_in_loop,
+            "changes": self.structure.changes(route, graph, self._first_graph),
+            "taken": taken,
             "set_up": self.set_up,
             "learned": engine.learned,
             "lost_times": engine.lost_times,
@@ -147,7 +175,7 @@ class ProgramContents:
             "evaluation_counts": engine.evaluation_counts,
             "internals": [[framework.internals(part) for framework, part in managed(root)] for root in objects.roots],
         }
-        written = {GRAPH: nodes.encode(found.graph), FIRST_GRAPH: self._first_graph, FIRST_RNG: self.initial_rng}
+        written = {GRAPH: graph, FIRST_GRAPH: self._first_graph, FIRST_RNG: self.initial_rng}
         return State(
             **{kind: tuple(getattr(objects, kind)) for kind in KINDS},
             extra_tensors={
@@ -159,8 +187,9 @@ class ProgramContents:
             parts=found.parts,
         )
 
-    def _note_hidden(self, graph: nodes.Graph) -> None:
+    def _note_hidden(self, graph: nodes.Graph, counted: Sequence[int]) -> None:
         first = self.baseline.graph
+        read_again = {id(graph[at]) for index in counted for at, _ in opaque.inside(graph, [index])}
 
         def is_hidden(node: nodes.Node) -> bool:
             has_changed = (
@@ -168,7 +197,7 @@ class ProgramContents:
                 and node.first is not None
                 and node.data != first[node.first].data
             )
-            return node.kind is Kind.HIDDEN or has_changed
+            return (node.kind is Kind.HIDDEN or has_changed) and id(node) not in read_again
 
         labels = sorted({node.label for node in graph if node.kind >= Kind.LONG and is_hidden(node)})
         if labels != self._hidden_labels:
@@ -180,20 +209,20 @@ class ProgramContents:
             )
             self.hidden = ", ".join(itertools.islice(named, 3))
 
-    def fingerprint(self) -> int | Late:
+    def fingerprint(self, *, with_buffers: bool = False) -> int | Late:
         """Return the fingerprint of the parameters, or a ``Late`` one from a device. 0 if they have none."""
-        root, sample = self._engine.objects.roots.in_use(), self._sample
+        root, sample = self._engine.objects.roots.in_use(), self._samples.get(with_buffers)
         if root is None:
             return 0
         if sample is None or sample[0]() is not root or not sample[1].holds():
             try:
-                sample = self._sample = weakref.ref(root), Sample((root,))
+                sample = self._samples[with_buffers] = weakref.ref(root), Sample((root,), with_buffers=with_buffers)
             except CaptureError:
                 return 0
         return sample[1].read()
 
     def forget(self) -> None:
-        self._sample = None
+        self._samples = {}
 
 
 def states_of(optimizer: Any, number: int) -> Iterator[tuple[Any, tuple[int, int, str]]]:
@@ -204,6 +233,16 @@ def states_of(optimizer: Any, number: int) -> Iterator[tuple[Any, tuple[int, int
         for key, each in state.items() if type(state) is dict else ():
             if isinstance(each, torch.Tensor):
                 yield each, (number, positions.get(id(parameter), -1), str(key))
+
+
+def source_digest(frame: FrameType) -> int:
+    """Return a hash of the program's own modules, as they are on the disk."""
+    names = (each.names.get("__file__") for each in scopes(frame).values() if each.names is not None)
+    digest = 0
+    for name in {each for each in names if type(each) is str and is_program(each)}:
+        with contextlib.suppress(OSError):
+            digest ^= zlib.crc32(Path(name).read_bytes())
+    return digest
 
 
 def command_numbers() -> dict[str, float]:

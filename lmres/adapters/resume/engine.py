@@ -4,7 +4,8 @@
 phase   ends                                                             what the program does
 ======= ================================================================ ==========================================
 setup   at the first training forward, or the first loop of the route    it runs as in any start
-seek    when the state is restored                                       the heads of its loops run, behind a fence
+seek    when the state is restored                                       its first round and the heads of its loops
+                                                                         run, behind a fence
 live    with the process                                                 it trains
 ======= ================================================================ ==========================================
 
@@ -27,7 +28,7 @@ from typing import Any, Protocol
 from lmres.adapters.resume.boundaries import CROSSED, STEPLESS, STEPLESS_FORWARDS, Boundaries
 from lmres.adapters.resume.loop_end import Exit
 from lmres.adapters.resume.registry import ProgramObjects
-from lmres.adapters.resume.route import LoopWatch
+from lmres.adapters.resume.route import NO_LOOP, LoopWatch
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.profiling import profiled
@@ -36,6 +37,8 @@ from lmres.adapters.spi.engine import Phase, Released
 from lmres.errors import ResumeError
 from lmres.system.torch_names import describe
 
+ROUND_BEGAN = "steps before the present round of the outermost loop"
+"""A key of ``learned``."""
 BLIND_STEPS = 3
 ASIDE = 1 << 30  # more than any depth of calls
 Arguments = tuple[Any, Any]
@@ -52,6 +55,7 @@ class Protection(Protocol):
     def states(self) -> dict[str, Any]: ...
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None: ...
     def note_difference(self, reason: str) -> None: ...
+    def at_backward(self, tensors: Sequence[Any]) -> None: ...
     def stepped(self, step: int) -> None: ...
     def wants_head(self, step: int) -> bool: ...
     def at_boundary(self, step: int, moment: Moment | None) -> None: ...
@@ -63,7 +67,7 @@ class Protection(Protocol):
 class Return(Protocol):
     """What the engine tells the ``WayBack``, until that has called ``go_on``."""
 
-    def before_module(self) -> None: ...
+    def before_module(self, module: Any) -> None: ...
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None: ...
     def stepped_in_loop(self) -> None: ...
     def ended(self) -> None: ...
@@ -91,18 +95,27 @@ class Ending(Protocol):
 class _Ours:
     """Marks code of the main thread as not the program's own while entered."""
 
-    __slots__ = ("_engine", "_main")
+    __slots__ = ("_engine", "_main", "on_change")
 
     def __init__(self, engine: ResumeEngine) -> None:
         self._engine, self._main = engine, threading.get_ident()
+        self.on_change: Callable[[], None] | None = None
 
     def __enter__(self) -> None:
         if threading.get_ident() == self._main:
             self._engine.inside += 1
+            if self.on_change is not None:
+                self.on_change()
 
     def __exit__(self, *error: object) -> None:
         if threading.get_ident() == self._main:
             self._engine.inside -= 1
+            if self.on_change is not None:
+                self.on_change()
+
+    def changed(self) -> None:
+        if self.on_change is not None and threading.get_ident() == self._main:
+            self.on_change()
 
 
 class ResumeEngine(Released):
@@ -128,6 +141,7 @@ class ResumeEngine(Released):
         """Count forwards in evaluation mode as training, because the program steps without any other forwards."""
         self.objects = ProgramObjects()
         self.loops = LoopWatch(self._left_loop)
+        self.loops.end.on_header = lambda: self.learned.update({ROUND_BEGAN: self.steps})
         self.boundaries = Boundaries()
         self.learned: dict[str, Any] = {}
         self.lost_times: Sequence[tuple[float, float]] = []
@@ -237,6 +251,8 @@ class ResumeEngine(Released):
             self.go_on(self.steps)
             self._tell_replica(frame, arguments)
         self._has_forward = is_in_loop or self._stepped_by is not None  # else it may be one of the set-up
+        if is_in_loop and self.loops.problem == NO_LOOP and self.attempts == 1:
+            self.loops.problem = ""  # the set-up has made that step
         self.loops.stop_tracing()
         self._boundary(frame, arguments)
         if self.checkpointer is not None:
@@ -279,8 +295,9 @@ class ResumeEngine(Released):
         is_in_loop = self.tried("its loops cannot be inspected", self.loops.at_step, sys._getframe(1), watches)
         if self.way_back is not None:
             if is_in_loop:
+                self.rounds.add(id(optimizer))
                 self.way_back.stepped_in_loop()
-            self.evaluation_counts = True
+            self.evaluation_counts |= self.ours.on_change is None
             return
         had_forward, self._has_forward = self._has_forward, False
         self._stepped_by = -1 if optimizer is None else self.objects.optimizers.use(optimizer, self.steps)
@@ -334,10 +351,12 @@ class ResumeEngine(Released):
 
     def as_program(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         outer, self.inside = self.inside, 0
+        self.ours.changed()
         try:
             return call(*args, **kwargs)
         finally:
             self.inside = outer
+            self.ours.changed()
 
     # -- the end of protection -----------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Keep the code that runs once more during a resume from doing harm.
 
-From the first loop until the arrival, the head of an outer loop and the code between two phases of a training run
-again.
+From the first loop until the arrival, the first round, the head of an outer loop and the code between two phases of a
+training run again.
 
 1. A file that exists is not replaced or appended to. The program writes to a scratch file instead. If it still has that
    open at the arrival, it goes on at the end of the real one. In the set-up this holds for files that the loop has
@@ -9,7 +9,9 @@ again.
 2. Whatever else would change a file, start a command or send something is *refused*: an exception ends the program's
    call that has led there. That call returns ``NOTHING``, and the program goes on behind it. To catch the exception,
    each call of the program's own code is wrapped, just before Python makes it.
-3. Loaders and forwards are not fenced, and neither are the caches of compilers.
+   SQLite refuses changes by itself, and its error ends the call in the same way.
+3. Files that a round creates are removed afterwards, and ``silence`` holds back the rest of what it would show.
+4. Loaders and forwards are not fenced, and neither are the caches of compilers.
 """
 
 from __future__ import annotations
@@ -34,6 +36,8 @@ from typing import Any
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.resume import silence
+from lmres.adapters.resume.outputs import places
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
@@ -63,6 +67,7 @@ class _Nothing:
         return self
 
     __call__ = __enter__ = __getitem__ = _self
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _self
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
@@ -88,7 +93,7 @@ NOTHING = _Nothing()
 class Fence:
     """``is_of_loop``: whether the loop of an earlier process has written a file."""
 
-    WATCHED = frozenset({"save", "async_save", "save_file", "open", "sync"})
+    WATCHED = frozenset({"save", "async_save", "save_file", "open", "sync", *silence.WATCHED})
     """The names of the functions that ``at_call`` looks at."""
 
     def __init__(self, engine: Position, is_of_loop: Callable[[str], bool]) -> None:
@@ -107,6 +112,11 @@ class Fence:
         self._held: dict[int, tuple[str, Any]] = {}
         self._copies: set[int] = set()
         self._saved: list[str] = []
+        self._folders: list[str] = []
+        """Those that a round has made."""
+        self._databases: dict[Any, bool] = {}
+        """The connections that only read for now, and whether each was in a transaction."""
+        self._silence: silence.Silence | None = None
         self._scratch: tempfile.TemporaryDirectory[str] | None = None
         self._open: Any = builtins.open
         patched = functools.wraps(self._open)(functools.partial(self._opened))
@@ -121,11 +131,38 @@ class Fence:
     def is_guarding(self) -> bool:
         return self._is_up and not self._engine.inside
 
+    @property
+    def _is_free(self) -> bool:
+        """Whether a loader, a forward or our own code runs in this thread."""
+        return bool(self._engine.inside) and threading.get_ident() == self._main
+
+    def watch_calls(self, *, is_on: bool) -> None:
+        if self._is_up:
+            sys.setprofile(self._on_profile if is_on else None)
+
+    def begin_round(self) -> None:
+        self._silence = self._silence or silence.Silence(self._refuse)
+
+    def note_forward(self) -> None:
+        if self._silence is not None:
+            self._silence.has_forward = True
+
+    def end_round(self, *, waits: bool = True) -> None:
+        ending, self._silence = self._silence, None
+        if ending is not None:
+            with ending:
+                ending.settle() if waits else None
+
+    def before_save(self) -> None:
+        """Refuse a save in another thread during a round. ``at_call`` sees only the main one."""
+        if self._silence is not None and threading.get_ident() != self._main:
+            self._refuse("a save")
+
     def put_up(self) -> None:
         self._since_s, self._is_up = dividing_time(), True
         self._threads = {each.ident for each in threading.enumerate()} - {self._main}
         for file in [each for each in self._files if not each.closed and each.seekable()]:
-            if (flags := self._flags(file.fileno())) & os.O_APPEND and os.fstat(file.fileno()).st_nlink:
+            if (flags := self._flags(file.fileno())) & (os.O_APPEND | os.O_WRONLY) and os.fstat(file.fileno()).st_nlink:
                 file.flush()
                 scratch = self._open_scratch(os.readlink(f"/proc/self/fd/{file.fileno()}"), flags | os.O_CREAT)  # noqa: PTH115
                 os.dup2(scratch, file.fileno(), inheritable=os.get_inheritable(file.fileno()))
@@ -138,6 +175,12 @@ class Fence:
             sys.setprofile(None)
         self._is_up, self._is_auditing, self._is_of_loop = False, False, lambda _: False
         patches.remove(table.FENCE)
+        self.end_round(waits=False)
+        for database, was_in_transaction in self._databases.items():
+            with contextlib.suppress(database.Error):  # it is closed
+                database.execute("pragma query_only = off")
+                None if was_in_transaction else database.rollback()
+        self._databases = {}
         if not keeps_files:
             return
         with self.at_ends():
@@ -149,13 +192,23 @@ class Fence:
                 os.close(real)
         for _, scratch in self._held.values():
             scratch.close()
-        for path in self._saved:  # it has the name of an earlier moment, and the weights of this one
-            Path(path).unlink(missing_ok=True)
+        self._remove_new_files()
         if self._scratch is not None:
             self._scratch.cleanup()
         self._held, self._saved, self._scratch = {}, [], None
 
     # -- files ---------------------------------------------------------------------------------------------------------
+
+    def _remove_new_files(self) -> None:
+        """They have the names of an earlier moment, and not its contents. A log that is still open stays."""
+        in_use = set(map(_absolute, places.written_files())) if self._saved else set()
+        removed = [Path(each) for each in self._saved if each not in in_use and not os.path.isdir(each)]  # noqa: PTH112
+        for path in removed:
+            path.unlink(missing_ok=True)
+        for folder in map(Path, reversed(self._folders)):
+            if any(folder in each.parents for each in removed):
+                with contextlib.suppress(OSError):  # it has other files
+                    folder.rmdir()
 
     @contextlib.contextmanager
     def at_ends(self) -> Iterator[None]:
@@ -199,7 +252,7 @@ class Fence:
         writes = (
             isinstance(mode, str) and ("r" not in mode or ("+" in mode and self._is_up)) and not isinstance(file, int)
         )
-        if not writes or self._engine.inside or len(args) > 5 or kwargs.get("opener"):
+        if not writes or self._is_free or len(args) > 5 or kwargs.get("opener"):
             return self._open(file, mode, *args, **kwargs)
         if self._is_kept(file) and (self._is_up or "w" in mode):
             caller = sys._getframe(1)
@@ -230,7 +283,9 @@ class Fence:
         module, name = module_of(frame), frame.f_code.co_name
         if self._engine.inside:
             return
-        if (argument := _SAVERS.get((module, name))) is not None:
+        if self._silence is not None and name in silence.WATCHED:
+            self._silence.at_call(frame)
+        elif (argument := _SAVERS.get((module, name))) is not None:
             path = frames.variables(frame)[argument]
             is_named = self._is_up and isinstance(path, (str, os.PathLike))
             if self._is_kept(path) or (is_named and os.path.lexists(path) and _absolute(path) not in self._saved):
@@ -254,11 +309,11 @@ class Fence:
 
     def _refuse(self, what: str) -> None:
         self.excuses += 1
-        self.refused.append(what[:200])
+        self.refused += [what[:200]] * (self._silence is None)
         raise Refused(what) if threading.get_ident() == self._main else RuntimeError(f"lmres has refused {what}")
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if not self._is_auditing or self._engine.inside or threading.get_ident() in self._threads:
+        if not self._is_auditing or self._is_free or threading.get_ident() in self._threads:
             return
         if not self._is_up:  # nothing is refused in the set-up, so the new file gets the old one's bytes
             if event == "os.rename" and self._replaces_kept_file(*arguments):
@@ -266,6 +321,11 @@ class Fence:
         elif event == "open":
             if arguments[2] & (os.O_TRUNC | os.O_APPEND) and not self._is_opening and self._is_kept(arguments[0]):
                 self._refuse(f"writing {arguments[0]}")
+            self._saved += [_absolute(arguments[0])] if arguments[2] & os.O_CREAT and self._is_new(arguments[0]) else []
+        elif event == "os.mkdir":
+            self._folders += [_absolute(arguments[0])] if self._is_new(arguments[0]) else []
+        elif event in ("os.symlink", "os.link") and self._silence is not None and not _CACHES.search(str(arguments[1])):
+            self._refuse(f"the link {arguments[1]}")
         elif event in _CHANGES:
             paths = arguments[: _CHANGES[event]]
             is_relative = event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1)
@@ -284,6 +344,13 @@ class Fence:
         ):
             self._refuse(f"the request {found[1].decode(errors='replace').partition('?')[0]}")
 
+    def _is_new(self, path: Any) -> bool:
+        """Return whether a round is about to create this output."""
+        if self._silence is None or isinstance(path, int) or os.path.lexists(path):
+            return False
+        name = _absolute(path)
+        return not (_CACHES.search(name) or "tfevents" in name or silence.is_loading(sys._getframe()))
+
     def _replaces_kept_file(self, source: Any, target: Any, *folders: int | None) -> bool:
         are_files = all(os.path.isfile(each) and not os.path.islink(each) for each in (source, target))  # noqa: PTH113, PTH114
         return are_files and set(folders) <= {None, -1} and self._is_kept(target) and not self._is_kept(source)
@@ -294,7 +361,10 @@ class Fence:
         self.on_c_call(called)
         owner, name = getattr(called, "__self__", None), getattr(called, "__name__", "")
         if type(owner).__module__ == "sqlite3" and name.startswith("execute"):
-            self._refuse("a statement of SQLite")
+            self.excuses += 1
+            if (database := getattr(owner, "connection", owner)) not in self._databases:
+                self._databases[database] = database.in_transaction
+                database.execute("pragma query_only = on")
         is_sent = (isinstance(owner, socket.socket) and name.startswith("send")) or (
             type(owner).__name__ == "_SSLSocket" and name == "write"
         )
@@ -303,23 +373,39 @@ class Fence:
 
     def guard_call(self, frame: FrameType) -> None:
         """If the frame is about to make a call, let a refusal end only that call."""
-        slot = flow_of(frame.f_code).callee(frame.f_lasti) if self.is_guarding else None
-        if slot is not None:
-            slot += frames.on_stack(frame, slot) is frames.MISSING
-            called = frames.on_stack(frame, slot)
-            if callable(called) and getattr(called, "__module__", None) not in _LOOKS_AT_CALLER:
-                frames.put_on_stack(frame, slot, functools.partial(self._guarded, called))
+        if self.is_guarding:
+            wrap_call(frame, self._guarded)
 
     def _guarded(self, called: Any, /, *args: Any, **kwargs: Any) -> Any:
         before = self.excuses
         try:
             return called(*args, **kwargs)
         except (Refused, Exception) as error:
-            if not self._is_up or (self.excuses == before and not isinstance(error, Refused)):
+            is_repeated = self._silence is not None and isinstance(error, FileExistsError)
+            is_excused = self.excuses != before and not isinstance(error, StopIteration)
+            if not self._is_up or not (is_excused or is_repeated or isinstance(error, Refused)):
                 raise
         self.on_refused()  # Python has dropped the hook that has raised
         sys.setprofile(self._on_profile)
-        return NOTHING
+        return nothing_for(sys._getframe(1))
+
+
+def wrap_call(frame: FrameType, wrapper: Callable[..., Any]) -> None:
+    """If the frame is about to make a call, let it call ``wrapper`` with that function as the first argument."""
+    slot = flow_of(frame.f_code).callee(frame.f_lasti)
+    if slot is not None:
+        slot += frames.on_stack(frame, slot) is frames.MISSING
+        called = frames.on_stack(frame, slot)
+        if callable(called) and getattr(called, "__module__", None) not in _LOOKS_AT_CALLER:
+            frames.put_on_stack(frame, slot, functools.partial(wrapper, called))
+
+
+def nothing_for(frame: FrameType) -> Any:
+    """Return ``NOTHING`` as the result of the call that the program makes, as often as it unpacks that."""
+    while module_of(frame).startswith("lmres.") and frame.f_back is not None:
+        frame = frame.f_back
+    following = (flow := flow_of(frame.f_code)).instructions[flow.index(frame.f_lasti) + 1]
+    return (NOTHING,) * following.argval if following.opname == "UNPACK_SEQUENCE" else NOTHING
 
 
 def _changes_remotely(given: dict[str, Any]) -> bool:

@@ -42,6 +42,8 @@ class LoopEnd:
     """Calls ``on_left`` in the frame of the loop. Meanwhile that frame shows as it was at the ``Exit``."""
 
     def __init__(self, on_left: Callable[[FrameType, Exit], None]) -> None:
+        self.on_header: Callable[[], None] = lambda: None
+        """Called when the loop is about to begin another round, or to end."""
         self._on_left, self._lines = on_left, Lines(self._at_line)
         self._loop: Loop | None = None
         self._exits: dict[int, Statement] = {}
@@ -72,6 +74,7 @@ class LoopEnd:
                 if not _is_one_line(statement):
                     self._leave(frame, self._deciding)
         elif loop.has(line):
+            self.on_header()
             self._deciding = self._deciding or _at_header(frame, loop)
         elif (found := self._deciding or _by_handler(frame, loop, line)) and not _is_raising(frame, line):
             self._leave(frame, found)
@@ -170,6 +173,12 @@ def _exits(function: Function, loop: Loop) -> dict[int, Statement]:
 
 
 # -- a new process -----------------------------------------------------------------------------------------------------
+
+
+def leaves_at(frame: FrameType, loop: Loop) -> bool:
+    """Return whether the frame's line begins a block that leaves the loop."""
+    statement = _exits(function_of(frame), loop).get(frame.f_lineno)
+    return statement is not None and not _is_one_line(statement)
 
 
 @contextlib.contextmanager

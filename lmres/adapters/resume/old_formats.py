@@ -101,6 +101,7 @@ class OldWriter(ProgramWriter):
         self._is_shared, self._is_others = is_shared, is_shared or resharding is not None
         old_loops.stop_tracing()
         self.written: dict[str, Any] = {}
+        self.has_read = False
         self._shards: dict[str, torch.Tensor] = {}
         self._engine, self._captured, self._contents, self._resharding = engine, captured, contents, resharding
         self._notes, self._verdict, self._differences = captured.notes, verdict, verdict.differences

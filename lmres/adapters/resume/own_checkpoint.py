@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import PurePath
+from types import FrameType
 from typing import Any
 
 import torch
@@ -22,7 +23,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.spi.registry import framework_of
 from lmres.adapters.variables.compare import Difference
-from lmres.adapters.variables.scopes import scopes
+from lmres.adapters.variables.scopes import module_of, scopes
 from lmres.errors import CaptureError
 
 
@@ -35,7 +36,7 @@ class OwnCheckpoints:
     def __init__(self, engine: Position, report: Reporter, job_began_s: float) -> None:
         self.before_load: set[tuple[str, Any]] | None = None
         self.on_save: Callable[[], None] = lambda: None
-        self.before_save: Callable[[], None] = lambda: None
+        self.before_save: list[Callable[[], None]] = []
         """Called for each save, in any phase and thread. ``on_save`` is only for those of the training."""
         self._engine, self._report, self._job_began_s = engine, report, job_began_s
         for name in checkpoints.OPENERS:
@@ -44,8 +45,8 @@ class OwnCheckpoints:
 
     def _noticing(self, original: Any, saves: bool = True) -> Any:
         def call(*args: Any, **kwargs: Any) -> Any:
-            if not any(issubclass(type(each), io.BytesIO) for each in args):  # else it pickles a tensor
-                loads = not saves or any(type(each) is str and each == "rb" for each in args[1:])
+            loads = not saves or any(type(each) is str and each == "rb" for each in args[1:])
+            if not any(issubclass(type(each), io.BytesIO) for each in args) or not _is_pickling(sys._getframe(1)):
                 self._loading() if loads else self._saving()
                 self._tell((*args, *kwargs.values()), loads=loads)
             return original(*args, **kwargs)
@@ -53,7 +54,8 @@ class OwnCheckpoints:
         return call
 
     def _tell(self, arguments: Iterable[Any], *, loads: bool) -> None:
-        if (loads and self._engine.phase != "setup") or not (path := next(filter(None, map(_path_of, arguments)), "")):
+        phase, path = self._engine.phase, next(filter(None, map(_path_of, arguments)), "")
+        if phase == "seek" or (loads and phase == "live") or not path:
             return
         if not loads:
             self._report.saves(path)
@@ -74,9 +76,17 @@ class OwnCheckpoints:
             self.before_load = {(name, value) for name, value in found if type(value) in (int, float, bool)}
 
     def _saving(self) -> None:
-        self.before_save()
+        for each in self.before_save:
+            each()
         if self._engine.phase == "live" and self._engine.outside():
             self.on_save()
+
+
+def _is_pickling(frame: FrameType | None) -> bool:
+    """Return whether torch itself uses a buffer, to pickle a tensor. A program's buffer goes to a file or a bucket."""
+    while frame is not None and module_of(frame).startswith(("torch.serialization", "lmres.")):
+        frame = frame.f_back
+    return frame is None or module_of(frame).startswith("torch.")
 
 
 def _path_of(argument: Any) -> str:

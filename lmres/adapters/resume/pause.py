@@ -4,6 +4,8 @@ The agent writes one number to the progress page: the step to pause at, ``NEXT``
 The worker reads it once a step. While it is paused it still marks progress, so that it does not look hung. It continues
 when the number changes, or after a time limit, even if the agent is gone. The limit is ``MAX_PAUSE_S`` and
 ``PAUSE_ROUNDS`` times what the state may take to become safe.
+
+For a rehearsal the worker goes on for some steps after it has saved the step, and only then reports that one.
 """
 
 from __future__ import annotations
@@ -47,6 +49,12 @@ class WorkerPause:
         self._now_s = now_s
         self._sleep = sleep
         self._ignored = 0
+        self._saved = self._last = 0
+        """In a rehearsal, the step that is saved and the one at which the worker pauses."""
+
+    def is_beyond(self) -> bool:
+        """Return whether the worker has gone on from the saved step, which must stay the newest one."""
+        return self._saved > 0 and self._agent.pause_at() in (NEXT, self._saved)
 
     def is_asked(self, step: int) -> bool:
         word = self._agent.pause_at()
@@ -58,19 +66,25 @@ class WorkerPause:
         end_s = self._now_s() + MAX_PAUSE_S
         while 0 < (word := agent.pause_at()) <= step:
             now_s = self._now_s()
-            if now_s >= end_s + PAUSE_ROUNDS * self._round_s() or NEXT < word < step:
-                self._ignored = word
+            if word == self._saved and step < self._last:
+                return
+            if now_s >= end_s + PAUSE_ROUNDS * self._round_s() or (NEXT < word < step and word != self._saved):
+                self._ignored, self._saved = word, 0
                 if word < step and word != NEXT:
                     agent.paused(step, not_before=step + 1)  # the requested step is over
                 elif reported:
                     agent.goes_on(step)
                 return
-            if word == step and not reported:
+            if word == self._saved and not reported:
+                agent.paused(word)
+                reported = True
+            elif word == step and not reported:
                 reported = self._save(step, save)
             if now_s - marked_s >= _MARK_S:
                 marked_s = now_s
                 agent.alive()
             self._sleep(_POLL_S)
+        self._saved = 0
 
     def _save(self, step: int, save: Callable[[], bool]) -> bool:
         try:
@@ -81,5 +95,8 @@ class WorkerPause:
         except CanNotSave as why:
             self._agent.paused(step, not_before=why.not_before, problem=why.problem)
         else:
-            self._agent.paused(step)
+            if beyond := self._agent.beyond():
+                self._saved, self._last = step, step + beyond
+            else:
+                self._agent.paused(step)
         return True

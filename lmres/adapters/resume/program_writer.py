@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import ast
+import copy
 import itertools
 import types
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Any
 
@@ -18,32 +19,38 @@ from lmres.adapters.resume.contents import ARGUMENTS, LEFT, ProgramContents, sta
 from lmres.adapters.resume.engine import Arguments
 from lmres.adapters.resume.evidence import awaited, hash_of_batch
 from lmres.adapters.resume.fence import NOTHING
-from lmres.adapters.resume.loaders.mover import Mover
+from lmres.adapters.resume.loaders.mover import IN_THREAD, Mover
+from lmres.adapters.resume.loaders.passes import Place
+from lmres.adapters.resume.loaders.sources import Taken
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.outputs import bars, places
 from lmres.adapters.resume.progress import Head
 from lmres.adapters.resume.source import Loop
 from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.adapters.spi.engine import Memory
-from lmres.adapters.variables import compare, frames, views
+from lmres.adapters.variables import compare, frames, nodes, opaque, views
 from lmres.adapters.variables.baseline import leaves
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, Kind, Node
+from lmres.adapters.variables.opaque import hides
 from lmres.adapters.variables.scopes import is_own_module, scope_of, scopes, stack
 from lmres.adapters.variables.walk import Walk
-from lmres.adapters.variables.write import Rules, Writer, hides
+from lmres.adapters.variables.write import Rules, Writer
 from lmres.adapters.variables.write_tensors import TensorWriter
 from lmres.system.log_output import say
 
 MAX_ITEMS_A_STEP = 256
 """A loop that cannot be seen into gives up after so many items for each step of the run."""
 _MOVED = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
+_NOT_OF_STRETCH = (Kind.TENSOR, Kind.ARRAY, Kind.FILE, Kind.STATE)
+_NOTHING = f"a {type(NOTHING).__name__}"
 _CROSSED = "a backward needs a forward from before the restored step, and a graph cannot be captured"
 
 
 class ProgramWriter:
-    """``fresh``: the walk at the end of this process's set-up."""
+    """``fresh``: the walk at the end of this process's set-up. ``reads_again``: see ``Mover``; it holds for all counted
+    sources too."""
 
     def __init__(
         self,
@@ -57,7 +64,12 @@ class ProgramWriter:
         *,
         is_last_try: bool = False,
         names_of_rank_0: Sequence[str] = (),
+        reads_again: bool = False,
     ) -> None:
+        self.has_read = False
+        """A source was read up to its place."""
+        self._fresh, self._reads_again = fresh, reads_again
+        self._taken = [Taken(*each) for each in captured.notes.get("taken", ())] if other is None else []
         self.written: dict[str, Any] = {}
         """What the last write has returned."""
         self.at_set_up = list(compare.differences(captured.graph, captured.first, fresh.graph, is_own_module))
@@ -76,7 +88,10 @@ class ProgramWriter:
                 "lmres: this job continues with other names: "
                 + sentence([each for each in names if each.then in self.renames])
             )
-        self._mover = other.mover if other is not None else Mover(contents.passes, captured.graph)
+        mover = Mover(
+            contents.passes, captured.graph, reads_again=reads_again, has_loaded=changes.before_load is not None
+        )
+        self._mover = other.mover if other is not None else mover
         self._rules = Rules(
             renames=self.renames,
             replaced=[*changes.lives, *((each.then, each.now) for each in settings)],
@@ -102,6 +117,30 @@ class ProgramWriter:
     @property
     def stretch(self) -> float:
         return self._mover.stretch
+
+    @property
+    def counts_items(self) -> bool:
+        """Whether a variable holds a source that must be read up to its place."""
+        graph = self._captured.graph
+        in_loops = {part[0] for node in graph if node.kind is Kind.SCOPE for part in node.items if nodes.is_node(part)}
+        return any(self._must_read(each) and each.node not in in_loops for each in self._taken)
+
+    def for_stretch(self, earlier: Captured) -> ProgramWriter:
+        """Return a writer that sets the counters and the loops as they were in an earlier state, perhaps of another
+        rank. All that trains stays as it is, and so do streams."""
+        made, graph = copy.copy(self), earlier.graph
+        stays = {at for at, node in enumerate(graph) if node.kind in _NOT_OF_STRETCH or node.data == views.NAMED}
+        stays |= {at for at, node in enumerate(graph) if "training" in node.names or "param_groups" in node.names}
+        stays |= {at for at, node in enumerate(graph) if node.kind is Kind.PASS and not Place(*node.data).length}
+        made.written, made._captured, made._other, made._taken = {}, earlier, None, []
+        made._mover = Mover(self._contents.passes, graph, reads_again=True)
+        made._rules = Rules(own=stays, overrules=self._changes.overrules, move_pass=made._mover, makes_objects=False)
+        made._writer = Writer(graph, TensorWriter({}), made._rules, earlier.first, self._fresh)
+        return made
+
+    def fill_in_place(self, objects: Sequence[Any]) -> None:
+        """See ``Rules.in_place``."""
+        self._rules.in_place = {id(each): each for each in objects}
 
     def has_taken(self, thing: Any) -> bool:
         return self._writer.has_taken(thing)
@@ -160,7 +199,23 @@ class ProgramWriter:
             now - then if is_counted and slot and type(frames.on_stack(frame, slot[0])) is type(iter(range(0))) else 0
         )
 
-    def take_items(self, frame: FrameType, loop: Loop) -> str:
+    def is_in_round(self, frame: FrameType, loop: Loop) -> bool | None:
+        """Return whether the variables of a ``for`` loop have their captured values. None: they do not show that."""
+        node, present = self._scope(frame), scope_of(frame).variables()
+        parts = node.parts() if node is not None else {}
+        names = [each.id for each in ast.walk(loop.target) if isinstance(each, ast.Name)] if loop.target else []
+        plain = [name for name in names if name in parts and type(present.get(name)) in (int, str)]
+        return all(nodes.same(parts[name], present[name]) for name in plain) if plain else None
+
+    def replace_nothing(self, frame: FrameType) -> None:
+        """Give the variables that a refused call has filled their captured values."""
+        scope, node = scope_of(frame), self._scope(frame)
+        for name, value in scope.variables().items() if node is not None else ():
+            if value is NOTHING and name in node.names:  # type: ignore[union-attr]
+                made = self._writer.make(node.parts()[name])  # type: ignore[union-attr]
+                scope.assign(name, made) if made is not MISSING else None
+
+    def take_items(self, frame: FrameType, loop: Loop, *, is_last: bool = False) -> str:
         """Move a loop whose iterator cannot be seen into: take its items up to the captured one, without its body.
         Return why it is not at its place, or an empty text."""
         node, slots = self._scope(frame), flow_of(frame.f_code).iterators(frame.f_lasti)
@@ -180,6 +235,8 @@ class ProgramWriter:
         ]
         parts, present = node.parts(), scope_of(frame).variables()
         counts = {name: parts[name] for name in names if type(parts.get(name)) is int}
+        if is_last and not counts and any([each.node] == node.items[len(slots) - 1] for each in self._taken):
+            return ""  # ``read_again`` knows how many
         goal = counts or {name: _content(self._writer.make(parts[name])) for name in names if name in parts}
         items = itertools.islice(frames.on_stack(frame, slots[-1]), MAX_ITEMS_A_STEP * (self._captured.step + 1))
         while goal and any(
@@ -193,6 +250,28 @@ class ProgramWriter:
         return ""
 
     # -- at the arrival ------------------------------------------------------------------------------------------------
+
+    def _must_read(self, then: Taken) -> bool:
+        graph = self._captured.graph
+        return self._reads_again or opaque.is_queue(graph[then.node]) or hides(graph, [then.node])
+
+    def read_again(self, frame: FrameType, own_step: int, alive: Callable[[], None]) -> None:
+        """Take the items that lie between the counted sources and their places. Call it before ``write``.
+        ``own_step``: that of the checkpoint which the program has loaded, or 0."""
+        graph, sources, verdict = self._captured.graph, self._contents.sources, self._verdict
+        due = [each for each in self._taken if self._must_read(each) and each.node not in self._rules.own]
+        present = self._contents.walk(scopes(frame)) if due else self._fresh
+        twins = compare.pairs(graph, present.graph) if due else {}
+        for then in (each for each in due if each.node in twins):
+            source = present.objects[twins[then.node]]
+            name = next(path for path, node in nodes.below(graph, [0]) if node is graph[then.node])
+            count = sources.lacking(source, then, self._captured.step, own_step)
+            problem, doubt = sources.take(source, count, name, alive)
+            verdict.differences[:0] = filter(
+                None, [problem or f"the data order differs: {name} is past its place" * (count < 0)]
+            )
+            verdict.unseen += filter(None, [doubt])
+            self._rules.own, self.has_read = {*self._rules.own, then.node}, True
 
     def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
         """Write everything. Without ``moves`` the program's iterators stay where they are."""
@@ -238,9 +317,13 @@ class ProgramWriter:
         if self._other is not None:  # much follows from the number of ranks
             return
         with self._contents.shown():
-            now = self._contents.walk(self._roots(frame, arguments)).graph
-        known = {"left": self._rules.own, "lost": self._writer.lost}
-        found = list(compare.differences(captured.graph, captured.first, now, is_own_module, **known))
+            now = self._contents.walk(self._roots(frame, arguments))
+        graphs = captured.graph, captured.first, now.graph
+        found = list(compare.differences(*graphs, is_own_module, self._rules.own, self._writer.lost, verdict.unseen))
+        if moves and arguments is None:
+            placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]
+            twins = compare.pairs(captured.graph, now.graph) if placed else {}
+            self._contents.sources.go_on(now, twins, self._taken, placed)
         settings = [each for each in found if each.is_settled and changes.sort(each) == "setting"]
         kept = self._rules.replaced
         lost = [
@@ -252,8 +335,14 @@ class ProgramWriter:
             # Within one job a set-up differs by chance more often than by the user's hand.
             typed = changes.typed if changes.is_new_job and not settings else []
             (verdict.differences if changes.is_new_job else verdict.doubts).extend(map(str, [*settings, *typed]))
-        verdict.differences += [*self._mover.differences, *map(str, lost), *(self._writer.problems if lost else ())]
-        verdict.doubts += self._mover.doubts
+        of_data = [each for each in self._mover.differences if each != IN_THREAD or not self.has_read]
+        verdict.differences[:0] = of_data
+        verdict.differences += [*map(str, lost), *(self._writer.problems if lost else ())]
+        verdict.faults += [f"{each.path} is the result of a refused call" for each in lost if each.now == _NOTHING]
+        verdict.unseen += [*self._mover.doubts, *(each for each in self._mover.differences if each not in of_data)]
+        self.has_read |= self._mover.has_read
+        is_set = self._mover.has_set or not all(map(self._must_read, self._taken))
+        verdict.can_read_again = is_set and not self._reads_again
 
     def _is_renamed(self, found: compare.Difference) -> bool:
         return type(found.then) is str and any(found.then.replace(*pair) == found.now for pair in self.renames.items())

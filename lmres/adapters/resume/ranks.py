@@ -16,7 +16,7 @@ import torch
 
 from lmres.errors import ResumeError
 
-BEGINS, NAMES, LEVEL, SAVED = "lmres/begins", "lmres/names", "lmres/level", "lmres/saved"
+BEGINS, NAMES, SAVED = "lmres/begins", "lmres/names", "lmres/saved"
 LATE_BY = 1.1
 WAIT = timedelta(seconds=20)
 
@@ -61,12 +61,10 @@ def tell(step: int, names: Iterable[str] = ()) -> None:
         _store().set(BEGINS, str(step))
 
 
-def ask(*, is_patient: bool = False) -> int:
-    """Return what rank 0 has told. ``is_patient``: wait as long as a collective would, since the first batch of rank 0
-    may take minutes. Raises ResumeError."""
+def ask() -> int:
+    """Return what rank 0 has told. It waits as long as a collective would, since the first batch of rank 0 may take
+    minutes. Raises ResumeError."""
     try:
-        if not is_patient:
-            _store().wait([BEGINS], WAIT)
         return int(_store().get(BEGINS))
     except RuntimeError as error:
         raise ResumeError(f"rank 0 did not say at which step the program begins: {error!r}") from error
@@ -77,19 +75,21 @@ def told_names() -> list[str]:
     return list(json.loads(_store().get(NAMES)))
 
 
-def first_texts(texts: Sequence[str]) -> list[str]:
-    """Return for each place the first text that any rank gives there, or an empty one. All ranks call this, once.
-    Raises RuntimeError if a rank does not do so in time."""
+def first_texts(texts: Sequence[str], subject: str, *, is_patient: bool = False) -> list[str]:
+    """Return for each place the first text that any rank gives there, or an empty one. All ranks call this, once for
+    each subject. Raises RuntimeError if a rank does not do so in time. ``is_patient``: see ``ask``."""
     if _rank() is None or torch.distributed.get_world_size() == 1:
         return list(texts)
-    store, keys = _store(), [f"{LEVEL}/{at}" for at in range(len(texts))]
+    store, agreed = _store(), f"lmres/{subject}"
+    keys = [f"{agreed}/{at}" for at in range(len(texts))]
     for key, text in zip(keys, texts, strict=True):
         if text:
             store.compare_set(key, "", text)
-    if store.add(f"{LEVEL}/ranks", 1) == torch.distributed.get_world_size():
-        store.set(LEVEL, "\0".join(store.get(key).decode() if store.check([key]) else "" for key in keys))
-    store.wait([LEVEL], WAIT)
-    return list(store.get(LEVEL).decode().split("\0", len(texts) - 1))
+    if store.add(f"{agreed}/ranks", 1) == torch.distributed.get_world_size():
+        store.set(agreed, "\0".join(store.get(key).decode() if store.check([key]) else "" for key in keys))
+    if not is_patient:
+        store.wait([agreed], WAIT)
+    return list(store.get(agreed).decode().split("\0", len(texts) - 1))
 
 
 def _rank() -> int | None:

@@ -26,6 +26,7 @@ from lmres.adapters.variables.nodes import NUMBERS
 from lmres.adapters.variables.scopes import is_program, scope_of, stack
 
 MAX_PLACES = 1024
+NO_LOOP = "the steps are not made by a for or while loop"
 WITHIN_A_STEP: set[CodeType] = set()
 """Functions of frameworks whose loops make the parts of one step, such as the schedule of a pipeline."""
 _DRIVERS = ("map", "starmap", "reduce", "accumulate", "filter")
@@ -137,7 +138,8 @@ class LoopWatch:
     def __init__(self, on_left: Callable[[FrameType, Exit], None] = lambda frame, found: None) -> None:
         self.problem = ""
         """Why the last step has no head."""
-        self._training: Sequence[Running] = ()
+        self.training: Sequence[Running] = ()
+        """The loops of the last step, outermost first."""
         self.end = LoopEnd(self._left)
         self._on_left = on_left
         self._exit: Statement | None = None
@@ -175,7 +177,7 @@ class LoopWatch:
         """Note an optimizer step. Return whether it is in a loop with training forwards."""
         place = self.place(frame)
         training = [each for each in place.loops if each.site in self._with_forwards]
-        self.problem = place.problem or ("" if training else "the steps are not made by a for or while loop")
+        self.problem = place.problem or ("" if training else NO_LOOP)
         if not frames.has_known_layout():
             self.problem = f"the frames of Python {sys.version.split()[0]} cannot be read"
         if training:
@@ -186,7 +188,7 @@ class LoopWatch:
                 frame = frame.f_back  # type: ignore[assignment]
             depth, left = each.depth, left if each.code is inner else _left_by_loops(frame)
             self._stepped[each.site], inner = left, each.code
-        self._training = training
+        self.training = training
         if training and watches_end and not self.problem:
             self.end.watch(frame, training[0].loop)
         return bool(training)
@@ -195,8 +197,8 @@ class LoopWatch:
         """Return whether an inner loop of the last step can end early while the outermost one goes on."""
         return any(
             isinstance(node, (ast.While, ast.Break)) or (isinstance(node, ast.Return) and each.code is not outer.code)
-            for outer in self._training[:1]
-            for each in self._training[1:]
+            for outer in self.training[:1]
+            for each in self.training[1:]
             for node in ast.walk(each.loop.statement.node)
         )
 

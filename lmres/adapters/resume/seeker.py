@@ -2,15 +2,15 @@
 
 The program runs its set-up. A loop that had ended is left out. Each loop that was running begins its first round as
 usual, and at the head of its body the captured variables are written back. At the head of the last one the process has
-arrived: the iterators of all running loops are set to their places, and tracing ends. So no body runs twice but the
-head of an outer loop, and the time does not depend on the age of the run.
+arrived: the iterators of all running loops are set to their places, and tracing ends. So the time does not depend on
+the age of the run. In between the seeker can let the program run, for ``rounds``.
 """
 
 from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Any, Protocol
 
@@ -50,8 +50,13 @@ class Seeker:
     def __init__(
         self, route: Route, stops: Stops, fence: Fence, unread: UnreadTensors | None = None, *, is_loose: bool
     ) -> None:
+        self.on_call_in_loop: Callable[[FrameType], None] | None = None
+        """Gets each instruction of a frame on the route that is in a loop."""
+        self.after_refusal: Callable[[FrameType], None] = lambda frame: None
+        """Gets each line on the route once the fence has refused a call, outside of rounds."""
+        self._follow_round: Callable[[FrameType], None] | None = None
         self._unread = unread
-        self._route, self._stops, self._fence, self._is_loose = route, stops, fence, is_loose
+        self.route, self._stops, self._fence, self._is_loose = route, stops, fence, is_loose
         texts = [text for site in (*route.running, *route.ended) for text in (*site.calls, site.loop)]
         self._functions = {(text.module, text.function) for text in texts}
         self._names = {name for _, name in self._functions}
@@ -64,14 +69,44 @@ class Seeker:
 
     @property
     def has_route(self) -> bool:
-        return bool(self._route.running)
+        return bool(self.route.running)
 
     @property
     def sees_calls(self) -> bool:
         return self._is_on and sys.gettrace() == self._on_call
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the program runs a round."""
+        return self._is_on and self._follow_round is not None
+
+    def let_run(self, follow: Callable[[FrameType], None]) -> None:
+        """Leave no loop out and write nothing, until ``follow`` calls ``seek_again``. It gets each line on the route."""
+        self._follow_round = follow
+
+    def seek_again(self, frame: FrameType, loop: Loop, *, is_at_head: bool) -> None:
+        """Go on in a frame that is at the head of this loop, or else at its first line."""
+        self._follow_round = None
+        self.keep_tracing()
+        assert isinstance(frame.f_trace, _Follower)
+        frame.f_trace.forget(frame, loop, is_inside=is_at_head or not loop.has(frame.f_lineno))
+
+    def keep_tracing(self) -> None:
+        """Trace again after Python has dropped our function. But a round computes untraced."""
+        if self._is_on:
+            is_traced = self._follow_round is None or self._fence.is_guarding
+            sys.settrace(self._on_call if is_traced else None)
+            self._fence.watch_calls(is_on=is_traced)
+
+    def end_loop(self, frame: FrameType, loop: Loop) -> None:
+        """Let a ``while`` loop in any running frame end with its present round."""
+        if not isinstance(frame.f_trace, _Follower):
+            frame.f_trace = _Follower(self, is_on_route=False)
+        frame.f_trace.ending.add(loop)
+        frame.f_trace_opcodes = True
+
     def drop_route(self) -> None:
-        self._route, self._names = Route((), ()), set()
+        self.route, self._names = Route((), ()), set()
         self._untrace_frames()
 
     def start(self) -> None:
@@ -82,7 +117,7 @@ class Seeker:
         while frame is not None:
             self._on_call(frame, "", None)
             frame = frame.f_back
-        self._fence.on_refused = lambda: sys.settrace(self._on_call) if self._is_on else None
+        self._fence.on_refused = self.keep_tracing
         sys.settrace(self._on_call)
 
     def stop(self) -> None:
@@ -129,22 +164,26 @@ class Seeker:
 
     def enter(self, frame: FrameType, loop: Loop) -> Site | None:
         """Handle the beginning of a loop statement. Return its site if it is on the route."""
+        site = self.site_of(frame, loop)
+        if site is not None and not self._has_begun:
+            self._begin(frame)
+        if site is not None and site not in self.route.running and self._is_on and not self.is_running:
+            self._stops.at_ended(frame, loop, self.route.ended.index(site))
+        return site
+
+    def site_of(self, frame: FrameType, loop: Loop) -> Site | None:
         calls = calls_to(frame)
-        running = [site for site in self._route.running if _is_loop(site, frame, loop)]
-        ended = [site for site in self._route.ended if _is_loop(site, frame, loop) and _leads(calls, site.calls)]
+        running = [site for site in self.route.running if is_loop(site, frame, loop)]
+        ended = [site for site in self.route.ended if is_loop(site, frame, loop) and _leads(calls, site.calls)]
         found = [site for site in running if _leads(calls, site.calls)] or ended
         found = found or [site for site in running if self._is_loose or _leads(calls, site.calls, is_exact=False)]
-        if found and not self._has_begun:
-            self._begin(frame)
-        if found and found[0] in ended and self._is_on:
-            self._stops.at_ended(frame, loop, self._route.ended.index(found[0]))
         return found[0] if found else None
 
     def is_on_the_way(self, frame: FrameType) -> bool:
         """Return whether the frame's present statement leads to the captured head."""
         function, name = function_of(frame), (module_of(frame), frame.f_code.co_name)
         statement = function.statement_at(frame.f_lineno or 0)
-        found = (function.find(text) for text in self._route.running[-1].calls if text[:2] == name)
+        found = (function.find(text) for text in self.route.running[-1].calls if text[:2] == name)
         return statement is not None and any(each is statement or (each and each.excludes(statement)) for each in found)
 
 
@@ -156,15 +195,22 @@ class _Follower:
         self._inside: dict[Loop, Site | None] = {}
         self._begun: set[Loop] = set()
         self._gates: dict[int, Any] = {}
+        self.ending: set[Loop] = set()
         self._exit: tuple[int, Loop] | None = None
         self._is_guarded = not is_on_route
 
     def __call__(self, frame: FrameType, event: str, _: Any) -> Any:
         seeker = self._seeker
-        if not seeker._is_on or not (self._is_on_route or seeker.may_trace(frame)):
+        if not seeker._is_on or not (self._is_on_route or self.ending or seeker.may_trace(frame)):
             frame.f_trace, frame.f_trace_opcodes = None, False
             return None
+        if self.ending and event == "line":
+            self._end_loops(frame)
         if self._is_on_route and event == "line":
+            if seeker._follow_round is not None:
+                seeker._follow_round(frame)
+            elif seeker._fence.excuses:
+                seeker.after_refusal(frame)
             self._follow_line(frame)
             self._is_guarded = not seeker.is_on_the_way(frame)
         if event in ("line", "opcode"):
@@ -174,18 +220,37 @@ class _Follower:
                 frames.put_on_top(frame, self._gates[frame.f_lasti])
             elif self._is_guarded:
                 seeker._fence.guard_call(frame)
+            if self._inside and seeker.on_call_in_loop is not None:
+                seeker.on_call_in_loop(frame)
         return self if seeker._is_on else None
+
+    def forget(self, frame: FrameType, loop: Loop, *, is_inside: bool) -> None:
+        """Wait for the head of this loop again, and unless ``is_inside`` also for its beginning."""
+        inner = {each for each in self._inside if loop.has(each.statement.first)}
+        self._begun -= inner
+        kept = self._inside.keys() - inner | ({loop} & inner if is_inside else set())
+        self._inside = {each: self._seeker.site_of(frame, each) for each in self._inside if each in kept}
+
+    def _end_loops(self, frame: FrameType) -> None:
+        for loop in list(self.ending):
+            if not loop.has(frame.f_lineno):
+                self.ending.remove(loop)
+                self._gates = {}
+            elif frame.f_lineno <= loop.statement.last and not self._gates:
+                with contextlib.suppress(ValueError):  # only the first copy of its test has gates
+                    frame.f_lineno = loop.statement.first  # type: ignore[misc]
+                self._leave_out(frame, loop)
 
     def _follow_line(self, frame: FrameType) -> None:
         seeker, line = self._seeker, frame.f_lineno
         for loop in function_of(frame).loops:
             if loop in self._inside and not loop.has(line) and loop.statement.node.end_lineno != line:
                 self._gates = {}
-                if (site := self._inside.pop(loop)) is not None and site in seeker._route.running and seeker._is_on:
+                if (site := self._inside.pop(loop)) is not None and site in seeker.route.running and seeker._is_on:
                     seeker._stops.is_lost(site)
             elif loop not in self._inside and loop.has(line) and seeker._is_on:
                 site = self._inside[loop] = seeker.enter(frame, loop)
-                if site is not None and site not in seeker._route.running and seeker._is_on:
+                if site is not None and site not in seeker.route.running and seeker._is_on and not seeker.is_running:
                     self._leave_out(frame, loop)
                     return
 
@@ -197,11 +262,11 @@ class _Follower:
                 return
 
     def _follow_heads(self, frame: FrameType) -> None:
-        seeker, route = self._seeker, self._seeker._route
+        seeker, route = self._seeker, self._seeker.route
         for loop, site in list(self._inside.items()):
             if loop in self._begun or site is None or site not in route.running or not seeker._is_on:
                 continue
-            is_last = site == route.running[-1]
+            is_last = site == route.running[-1] and not seeker.is_running
             if is_last and route.exit == route.running[-1].loop:
                 if loop.target is None or frame.f_lasti in loop.gates:
                     with loop_end.at_header(frame, loop):
@@ -218,7 +283,7 @@ class _Follower:
             seeker._stops.at_head(frame, self._exit[1], is_last=True)
 
 
-def _is_loop(site: Site, frame: FrameType, loop: Loop) -> bool:
+def is_loop(site: Site, frame: FrameType, loop: Loop) -> bool:
     return site.loop[:2] == loop.statement.text[:2] and function_of(frame).find(site.loop) is loop.statement
 
 

@@ -53,6 +53,8 @@ class ResumeSettings:
     job_began_s: float = 0.0
     failures: int = 0
     is_managed: bool = False
+    is_rehearsal: bool = False
+    """The earlier process has gone on beyond ``resume_step`` only to leave steps that can be compared."""
 
     def encode(self) -> str:
         return json.dumps(asdict(self))

@@ -1,8 +1,12 @@
 """Bring a new process to the step of a captured state.
 
 The ``Seeker`` leads the program to the captured head. At its first loop the set-up has ended: its values are compared
-with those of the earlier one, and its outputs are completed. At the head of each outer loop the variables are written
-back. At the arrival everything is, and then all is walked again and compared with the capture.
+with those of the earlier one, and its outputs are completed. Then the rounds run that build something (``building``). At
+the head of each outer loop the variables are written back. At the arrival the sources are read up to their places and
+everything is written, and then all is walked again and compared with the capture.
+
+An attempt that has failed leaves ``lessons``, and the next one takes another way: without the rounds if they were the
+cause, and with all data read again if a loader was.
 
 A state without a route is restored at the program's first training forward instead: that of a program that starts its
 loop at the step by itself, or whose loop cannot be sought.
@@ -21,9 +25,10 @@ from typing import Any
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.restore import OUT_OF_MEMORY
 from lmres.adapters.resume import old_formats, own_checkpoint, ranks, resizing, restore, tuning
+from lmres.adapters.resume.building import Builder
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.contents import LEFT, ProgramContents, states_of
+from lmres.adapters.resume.contents import FIRST_GRAPH, GRAPH, LEFT, ProgramContents, states_of
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.fence import Fence
@@ -36,6 +41,7 @@ from lmres.adapters.resume.route import Route, Site
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.source import Loop
+from lmres.adapters.resume.structure import Change, Stretch
 from lmres.adapters.resume.unread import UnreadTensors
 from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.adapters.runtime.interrupts import pass_on
@@ -44,6 +50,7 @@ from lmres.adapters.spi.engine import NO_REPEAT
 from lmres.adapters.spi.registry import misfits
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import stack
+from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import TooShort
 from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch, VaultError
 from lmres.system.file_times import dividing_time
@@ -51,6 +58,8 @@ from lmres.system.log_output import say
 from lmres.system.torch_names import describe
 
 Failure = ResumeError | StateError
+READS_AGAIN, SKIPS_ROUNDS = "a resume reads the data again", "a resume runs no round"
+"""Keys of ``learned``: what an earlier resume has needed."""
 
 
 class WayBack:
@@ -81,6 +90,9 @@ class WayBack:
         self._settings, self._restored, self._report = settings, restored, report
         self._on_arrival, self._on_failure = on_arrival, fail
         self._writer: ProgramWriter | None = None
+        self._builder: Builder | None = None
+        self._own_checkpoint = 0
+        """The step of the checkpoint that the program has loaded."""
         self._is_early_due = False
         self.starts_by_itself = settings.resume == "env"
         """The program begins its loop at the step, so its iterators stay where they are."""
@@ -103,8 +115,12 @@ class WayBack:
         route = captured.route if is_sought or captured.route.exit else Route((), ())  # no forward may follow an exit
         self._unread = UnreadTensors(lambda: self._seeker.sees_calls, self._failing)
         self._seeker = Seeker(route, self, self._fence, self._unread, is_loose=settings.failures > 0)
+        self._seeker.after_refusal = self._replace_nothing
+        own.before_save.append(self._fence.before_save)
+        contents.passes.on_error = functools.partial(evidence.lessons.keep, other_data=True)
         if not settings.failures:  # else a late read may have been the failure
-            own.before_save, self._fence.on_c_call = self._unread.read_all, self._unread.at_c_call
+            own.before_save.append(self._unread.read_all)
+            self._fence.on_c_call = self._unread.at_c_call
             self._unread.install()
         with self._part("the program's loop"):
             if captured.has_graph:  # older states have a tracer of their own
@@ -115,6 +131,7 @@ class WayBack:
         engine.recall(notes["learned"], [*notes["lost_times"], (notes.get("time", now), now)])
         engine.count_evaluations(counts=notes.get("evaluation_counts", False))
         engine.learned.pop(NO_REPEAT, None)
+        engine.learned |= {READS_AGAIN: True} if self._evidence.lessons.before.get("other_data") else {}
         if not self._captured.has_graph:
             old_formats.prepare(self._captured, self._contents, moves=not self.starts_by_itself)
         if self._resharding is None:
@@ -161,8 +178,7 @@ class WayBack:
     def stop(self) -> None:
         """Stop seeking without arriving: the program has failed, or this is a forked child. Unread tensors stay
         guarded, since the program may still save them."""
-        self._seeker.stop()
-        self._fence.take_down(keeps_files=False)
+        self._stop_seeking(keeps_files=False)
 
     # -- called by the seeker ------------------------------------------------------------------------------------------
 
@@ -171,32 +187,51 @@ class WayBack:
             self._end_set_up(frame)
             if self._engine.way_back is not None:
                 self._fence.put_up()
+                if self._builder is not None:
+                    self._builder.begin(self._own_checkpoint)
+
+    @property
+    def _present_writer(self) -> ProgramWriter | None:
+        """That of the state to which the seeker leads now."""
+        return self._builder.writer if self._builder is not None else self._writer
+
+    def _replace_nothing(self, frame: FrameType) -> None:
+        with self._failing(), self._part("the program's variables"):
+            if self._present_writer is not None:
+                self._present_writer.replace_nothing(frame)
 
     def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
         self._fence.excuses += 1
         with self._failing(), self._part("the program's variables"):
             self._is_early_due = True
-            if self._writer is not None:
-                self._writer.leave_out(frame, loop, number, is_deep=not self._settings.failures)
+            if self._present_writer is not None:
+                self._present_writer.leave_out(frame, loop, number, is_deep=not self._settings.failures)
 
     def at_head(self, frame: FrameType, loop: Loop, *, is_last: bool) -> None:
         with self._failing():
-            if self._writer is not None and self._is_past(self._writer.rounds_ahead(frame, loop)):
+            writer, builder = self._present_writer, self._builder
+            is_first = writer is not None and not (builder is not None and builder.steps)
+            if (writer and is_first and self._is_past(writer.rounds_ahead(frame, loop))) or self._seeker.is_running:
+                return
+            if is_last and builder is not None and builder.at_last_head(frame):
                 return
             with self._part("the program's loop"):
-                if self._writer is not None and (problem := self._writer.take_items(frame, loop)):
-                    self._verdict.differences.append(problem)
+                if writer is not None and (problem := writer.take_items(frame, loop, is_last=is_last)):
+                    self._verdict.differences += [problem] * (writer is self._writer)
             if is_last:
                 self._arrive(frame, None)
                 return
             with self._part("the program's variables"):
                 self._is_early_due = True
-                if self._writer is not None:
-                    self._writer.write_early(frame, is_deep=not self._settings.failures)
+                if writer is not None:
+                    writer.write_early(frame, is_deep=not self._settings.failures)
 
     def is_lost(self, site: Site) -> None:
+        if self._builder is not None and self._builder.may_leave(site):
+            return
         with self._failing():
-            if self._is_past(1 if self._writer is not None and not self._writer.has_written else 0):
+            has_begun = self._writer is None or self._writer.has_written or (self._builder and self._builder.steps)
+            if self._is_past(0 if has_begun else 1):
                 if self._engine.ending is not None and self._engine.ending.refusal is not None:
                     self._engine.ending.refusal()
                 return
@@ -212,14 +247,25 @@ class WayBack:
         if self._engine.phase == "setup" and not self._captured.route.exit:
             self._seeker.drop_route()
 
-    def before_module(self) -> None:
-        """Let a head that evaluates see the restored model. Most heads do not, and a large state takes long to copy."""
-        if self._is_early_due and self._writer is not None:
+    def before_module(self, module: Any) -> None:
+        """Let a head that evaluates see the restored model. Most heads do not, and a large state takes long to copy.
+        A round gets it only in place of values that the set-up has left unread."""
+        if self._builder is not None and self._builder.is_running:
+            with self._failing():
+                self._builder.before_module(module, sys._getframe())
+                if self._unread:
+                    with contextlib.suppress(StateMismatch), rng.kept_rng():
+                        self._put({}, [], searches=True)
+                    self._unread.end()
+        elif self._is_early_due and self._writer is not None and self._writer is self._present_writer:
             self._is_early_due = False
             with self._failing(), contextlib.suppress(StateMismatch), rng.kept_rng():  # it may be built later
                 self._put(self._writer.written, [], searches=False)
 
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
+        if self._builder is not None and self._builder.is_running and is_in_loop:
+            with self._failing():
+                self._builder.at_forward(frame, arguments)
         is_in_set_up = not is_in_loop and self._captured.notes.get("is_in_loop", False)
         if is_in_set_up and not self._captured.has_graph:
             is_in_set_up = not old_formats.repeats_without_loop(self._engine, frame)
@@ -234,7 +280,9 @@ class WayBack:
 
     def stepped_in_loop(self) -> None:
         with self._failing():
-            if not (isinstance(self._writer, OldWriter) and self._writer.may_step()):
+            if self._builder is not None and self._builder.is_running:
+                self._builder.stepped()
+            elif not (isinstance(self._writer, OldWriter) and self._writer.may_step()):
                 raise self._not_arrived("has made a step")
 
     def ended(self) -> None:
@@ -258,7 +306,7 @@ class WayBack:
         self._unread.keep_only(self._trained, self._of_models)  # before the walk, which takes samples of the others
         fresh = contents.begin(frame)
         self._tuning = tuning.Tuning(engine.objects, fresh.objects)
-        told = ranks.ask(is_patient=True) if self._asks_rank_0() else 0
+        told = ranks.ask() if self._asks_rank_0() else 0
         if told and self._own.before_load is None:  # this rank may have got its values from there
             self._own.before_load = set()
         with self._part("the program's variables", is_needed=True):
@@ -282,6 +330,7 @@ class WayBack:
                     self._other,
                     is_last_try=self._settings.direct,
                     names_of_rank_0=ranks.told_names() if self._asks_rank_0() else (),
+                    reads_again=READS_AGAIN in engine.learned,
                 )
                 self._compare_jobs(changes, self._writer)
             else:
@@ -292,8 +341,32 @@ class WayBack:
                 places.complete(
                     engine, self._writer.renames, captured.notes["set_up"]["files"], contents.set_up["files"]
                 )
+        self._own_checkpoint = step
         if step > captured.step:
             self._use_own_checkpoint(step)
+        elif (
+            self._seeker.has_route
+            and self._writer is not None
+            and not (self._verdict.is_alone or self.starts_by_itself)
+        ):
+            self._builder = self._plan_rounds(self._writer, fresh)
+
+    def _plan_rounds(self, writer: ProgramWriter, fresh: Walk) -> Builder | None:
+        """Return what runs the rounds, unless a rank has a reason against them."""
+        engine, captured, settings, lessons = self._engine, self._captured, self._settings, self._evidence.lessons
+        builder = Builder(engine, self._contents, captured, self._seeker, self._fence, lessons, writer, self._failing)
+        builder.keep_arrays(fresh)
+        has_failed = settings.failures and (lessons.before.get("in_round") or lessons.before.get("other_structure"))
+        is_at_step = self._own_checkpoint == captured.step
+        is_finished = captured.route.exit and (is_at_step or not (settings.failures or writer.has_new_settings))
+        reasons = [has_failed or SKIPS_ROUNDS in engine.learned, is_finished or (is_at_step and writer.counts_items)]
+        have_failed, are_needless = ranks.first_texts(
+            ["yes" * bool(each) for each in reasons], "rounds", is_patient=True
+        )
+        if have_failed:
+            engine.learned[SKIPS_ROUNDS] = True
+            self._verdict.unseen.append("the first round could not run again, so what it does once may be missing")
+        return None if have_failed or are_needless else builder
 
     def _trained(self) -> list[Any]:
         objects = self._engine.objects
@@ -340,14 +413,19 @@ class WayBack:
                 self._unread.read_all()
                 step = step_of()
             step = max(1, step)
-        if self._settings.distrusts_log or self.starts_by_itself:
+        if self._keeps_step or self.starts_by_itself:
             step = min(step, captured.step)
         ranks.tell(step, self._writer.renames.values() if self._writer is not None else ())
         return step
 
+    @property
+    def _keeps_step(self) -> bool:
+        """Whether the state counts although the program has saved a later step."""
+        return self._settings.distrusts_log or self._settings.is_rehearsal
+
     def _is_past(self, rounds: int) -> bool:
         """Continue from the program's own checkpoint if its first loop begins after the captured round."""
-        is_past = rounds > 0 and self._own.before_load is not None and not self._settings.distrusts_log
+        is_past = rounds > 0 and self._own.before_load is not None and not self._keeps_step
         if is_past:
             self._use_own_checkpoint(self._captured.step + rounds)
         return is_past
@@ -384,10 +462,12 @@ class WayBack:
     def _arrive(self, frame: FrameType, arguments: Arguments | None) -> None:
         engine, captured, verdict, writer = self._engine, self._captured, self._verdict, self._writer
         began, written = time.perf_counter(), {}
-        self._stop_on_arrival()
+        self._stop_seeking()
         own_rng = self._other.own_generators() if self._other is not None else []
         own_rng += writer.own_generators() if isinstance(writer, OldWriter) else []
         with self._part("the program's variables", is_needed=True):
+            if writer is not None and captured.has_graph and arguments is None and not self.starts_by_itself:
+                writer.read_again(frame, self._own_checkpoint, self._report.alive)
             if writer is not None:
                 # Loaders may take long to move. Only the last attempt is cut short, since it has no other way.
                 write = functools.partial(writer.write, frame, arguments, moves=not self.starts_by_itself)
@@ -405,6 +485,8 @@ class WayBack:
             with self._part("the program's variables"):
                 if writer is not None:
                     engine.guarded(functools.partial(writer.check, frame, arguments, moves=not self.starts_by_itself))
+            with self._part("the structure"):
+                self._check_structure()
             with self._part("the new settings"):
                 engine.guarded(self._tune)
         for put_back in own_rng:
@@ -413,7 +495,7 @@ class WayBack:
         self._report.restored(
             captured.step, self._restored.source, self._restored.bytes, (time.perf_counter() - began) * 1000
         )
-        verdict.restored(captured.step, self._contents.fingerprint())
+        verdict.restored(captured.step, self._contents.fingerprint(with_buffers=True))
         if self._resharding is None:
             self._on_arrival(self._restored)
         numbers = {id(each): number for number, _, each in engine.objects.optimizers.all()}
@@ -421,6 +503,18 @@ class WayBack:
         self._leave(
             captured.step,
             [numbers.get(id(each), 0) for each in stepped] or [0] * (-1 in captured.notes.get("stepped", ())),
+        )
+
+    def _check_structure(self) -> None:
+        captured, verdict, structure = self._captured, self._verdict, self._contents.structure
+        if "changes" not in captured.notes:  # formats 1 to 10
+            return
+        changes = [Change(*each) for each in captured.notes["changes"]]
+        is_other = self._other is not None or self._writer is None or self._writer.has_new_settings
+        verdict.faults += (found := structure.differences(changes, has_new_settings=is_other))
+        self._evidence.lessons.keep(other_structure=bool(found) and self._builder is not None)
+        structure.last = Stretch(
+            captured.step, captured.route, captured.note(GRAPH), captured.note(FIRST_GRAPH), changes
         )
 
     def _tune(self) -> None:
@@ -449,15 +543,24 @@ class WayBack:
                 or "the program's loop was not found, so the state was restored at its first forward"
             )
         differences += [*misfits(engine.objects.roots, "exactness", "position"), *filter(None, [engine.refused])]
+        then, now = self._captured.notes.get("set_up", {}), self._contents.set_up
+        self._verdict.excuses += [name for name in ("source", "machine") if then.get(name) != now.get(name)]
+        steps, has_read = self._builder.steps if self._builder else 0, self._writer and self._writer.has_read
+        ran = "running the first round" if steps == 1 else "running the rounds that have built something"
+        self._verdict.way = " and ".join(
+            [*[ran] * bool(steps), *["reading the data again"] * bool(has_read), "writing back"]
+        )
         if self._fence.refused:
             say(f"lmres: not repeated during a resume: {sentence(self._fence.refused)}")
 
-    def _stop_on_arrival(self) -> None:
+    def _stop_seeking(self, *, keeps_files: bool = True) -> None:
         self._seeker.stop()
-        self._fence.take_down()
+        if self._builder is not None:
+            self._builder.stop()
+        self._fence.take_down(keeps_files=keeps_files)
 
     def _leave(self, step: int, stepped: Any) -> None:
-        self._stop_on_arrival()
+        self._stop_seeking()
         self._unread.end()
         places.note_loop(self._engine)
         repeats.allow(self._engine)
@@ -465,6 +568,6 @@ class WayBack:
             each.batches.clear()
         if self._writer is not None:
             self._writer.release()
-        self._writer = self._restored = None
+        self._writer = self._restored = self._builder = None
         del self._captured, self._tuning  # they hold the objects of the set-up
         self._engine.go_on(step, stepped)

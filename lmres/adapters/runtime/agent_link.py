@@ -19,6 +19,7 @@ import struct
 import time
 
 from lmres.adapters.runtime.page import (
+    BEYOND_AT,
     COUNTERS,
     COUNTERS_AT,
     EVENT,
@@ -80,6 +81,11 @@ class WorkerSession:
     def pause_at(self) -> int:
         """The step after which the agent asks the worker to pause; 0 for none."""
         return int(PAUSE.unpack_from(self.page, PAUSE_AT)[0])
+
+    @property
+    def beyond(self) -> int:
+        """The steps that the worker makes between saving that step and its pause."""
+        return int(PAUSE.unpack_from(self.page, BEYOND_AT)[0])
 
     @property
     def attached(self) -> bool:

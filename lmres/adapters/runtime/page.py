@@ -1,6 +1,6 @@
 """The layout of a worker's progress page in shared memory.
 
-The agent reads it in ``lmres.rendezvous.workers.progress``. Only the worker writes, except for three words.
+The agent reads it in ``lmres.rendezvous.workers.progress``. Only the worker writes, except for four words.
 All values are native whole words, and times are ns of CLOCK_MONOTONIC.
 
 ========= ==========================================================================================================
@@ -23,6 +23,7 @@ at        content
 208       written by the agent: a number that rises when held signals are due; then 1 once the worker is stopped
 224       a step, then the lowest and the highest partner of the step before, as distances from this rank
           (``lmres.adapters.watch.partners``); 0 without a pipeline
+248       written by the agent: the steps that the worker makes between saving the step at 120 and its pause
 256       the pace on a device (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device), time
           of waiting, of kernels, then for 5 phases each: of the stream, of the host, for which the host was held
 512       16 process groups: operations written to the ring, entered, completed, name, ranks, ring of 32; then the
@@ -56,7 +57,7 @@ ARMED_AT = 104
 GROUPS = struct.Struct("@Q")
 GROUPS_AT = 112
 PAUSE = struct.Struct("@Q")
-PAUSE_AT = 120
+PAUSE_AT, BEYOND_AT = 120, 248
 NOTE = struct.Struct("@Q")
 IN_LOOP_AT, FIRST_BATCH_AT, SAVES_AT, SAVED_AT, RETURNED_AT = 128, 136, 144, 152, 160
 QUEUED_AT = 168

@@ -56,6 +56,10 @@ class Reporter:
         ``verified``: what was equal to the step from before the restart."""
         self._send({"kind": "returned", "level": level, "step": step, "reason": reason[:2000], "verified": verified})
 
+    def proved(self, way: str, step: int) -> None:
+        """Report that repeated steps have proved this way to resume, now or earlier in the run."""
+        self._send({"kind": "proved", "way": way, "step": step})
+
     def unsought(self, reason: str) -> None:
         """Report why a resume would reach only the level ``state``; an empty text if there is no reason any more."""
         self._send({"kind": "unsought", "reason": reason[:2000]})
@@ -93,6 +97,9 @@ class Reporter:
 
     def pause_at(self) -> int:
         return self._session.pause_at
+
+    def beyond(self) -> int:
+        return self._session.beyond
 
     def paused(self, step: int, *, not_before: int = 0, problem: str = "") -> None:
         """Report that this step is saved, or else the first step that can be saved, or why none can."""

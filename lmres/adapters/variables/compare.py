@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import BESIDE, IMMUTABLE, Graph, Kind, Node, is_node, path_of, same
+from lmres.adapters.variables.opaque import is_opaque
 from lmres.adapters.variables.scopes import OF_ANYONE
 from lmres.adapters.variables.tensors import Described, Holds
 from lmres.adapters.variables.values import SHARED
@@ -96,9 +97,11 @@ def differences(
     is_own_module: Callable[[str], bool],
     left: Collection[int] = (),
     lost: Collection[int] = (),
+    unseen: list[str] | None = None,
 ) -> Iterator[Difference]:
     """Yield what is not in ``now`` as it was in ``then``. ``first``: the baseline of ``then``. ``left``: its nodes
-    that are not compared. ``lost``: those that are known to differ."""
+    that are not compared. ``lost``: those that are known to differ. ``unseen`` gets the objects that the loop has
+    made, and that cannot be compared."""
     here, before = now[0].parts(), first[0].parts() if first else {}
     waiting = deque(
         (
@@ -116,6 +119,8 @@ def differences(
     while waiting:
         path, a, b, was, began, is_own = waiting.popleft()
         node = then[a[0]] if is_node(a) else None
+        if node is not None and unseen is not None and a[0] not in seen and node.first is None and is_opaque(node):
+            unseen.append(f"{path} ({_shown(then, a)}) cannot be seen into")
         if node is not None and (a[0] in seen or node.kind is Kind.INERT):
             continue
         if node is not None and node.label == REFERENCE and is_node(b):  # its target may be gone in either process

@@ -22,14 +22,20 @@ from lmres.system.classes import subclasses
 _OF_PYTHON = frozenset({"builtins", "collections", "types", "argparse", "dataclasses"})
 _OF_TORCH = ("torch.nn", "torch.optim", "torch.utils.data", "torch.amp", "torch.ao", "torch.distributions")
 _NOT_OF_TORCH = ("torch.nn.parallel", "torch.utils.data._utils", "torch.utils.data.datapipes")
+REPORTERS = frozenset(
+    {
+        *("tqdm", "rich", "loguru", "structlog", "absl", "colorama", "click", "typer", "hydra", "psutil", "pynvml"),
+        *("tensorboard", "tensorboardX", "wandb", "mlflow", "clearml", "comet_ml", "neptune", "aim", "swanlab"),
+        *("trackio", "opentelemetry", "prometheus_client", "matplotlib"),
+    }
+)
 LEFT_OUT = {
-    *("lmres", "numpy", "scipy", "pandas", "pyarrow", "datasets", "h5py", "lmdb", "PIL", "cv2", "matplotlib"),
+    *REPORTERS,
+    *("lmres", "numpy", "scipy", "pandas", "pyarrow", "datasets", "h5py", "lmdb", "PIL", "cv2"),
     *("tokenizers", "tiktoken", "sentencepiece", "regex", "jinja2", "yaml", "triton", "sympy", "typing_extensions"),
-    *("tqdm", "rich", "loguru", "structlog", "absl", "colorama", "click", "typer", "hydra", "psutil", "pynvml"),
-    *("tensorboard", "tensorboardX", "wandb", "mlflow", "clearml", "comet_ml", "neptune", "aim", "swanlab", "trackio"),
     *("fsspec", "s3fs", "gcsfs", "adlfs", "boto3", "botocore", "s3transfer", "aiobotocore", "google", "azure"),
     *("requests", "urllib3", "httpx", "httpcore", "aiohttp", "grpc", "zmq", "redis", "sqlalchemy", "huggingface_hub"),
-    *("filelock", "ray", "submitit", "opentelemetry", "prometheus_client", "pycocotools", "_pytest", "coverage"),
+    *("filelock", "ray", "submitit", "pycocotools", "_pytest", "coverage"),
 }
 """Packages whose objects are not walked. They hold connections, files and threads of one process, or only report. An
 adapter may add modules of its framework."""

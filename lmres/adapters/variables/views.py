@@ -18,6 +18,7 @@ import warnings
 import weakref
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from typing import Any
 
 import torch
@@ -36,6 +37,7 @@ ENDED = -1
 """Instead of the number of a ``yield``."""
 REFERENCE = "weak reference"
 ID = "id"
+FINISHED = "finished future"
 NAMED = "named"
 """The data of a function or a class, which is found by its name."""
 CODE = f"{BESIDE}code>"
@@ -427,6 +429,17 @@ def _queue(value: Any) -> Node:
     return _hidden(value) if waiting and isinstance(waiting[0], (torch.Tensor, tuple, list, dict)) else _inert(value)
 
 
+def _future(value: Any) -> Node:
+    has_result = value.done() and not value.cancelled() and value.exception() is None
+    return Node(Kind.TUPLE, FINISHED, items=[value.result()]) if has_result else _inert(value)
+
+
+def _finished(result: Any = None) -> Any:
+    made: Future[Any] = Future()
+    made.set_result(result)
+    return made
+
+
 _BOUND = "method in C"
 _JOINERS: dict[str, Callable[..., Any]] = {
     "method": types.MethodType,
@@ -434,6 +447,7 @@ _JOINERS: dict[str, Callable[..., Any]] = {
     REFERENCE: lambda target=None: weakref.ref(set() if target is None else target),
     "slice": slice,
     ID: id,
+    FINISHED: _finished,
 }
 _BY_TYPE: dict[type, Viewer] = {
     list: lambda value: Node(Kind.OBJECT, "builtins:list", (), (), None, value.copy()),
@@ -455,5 +469,6 @@ _BY_BASE: dict[type, Viewer] = {
     torch.amp.GradScaler: lambda value: Node(Kind.OBJECT, label_of(type(value))),
     type: _class,
     queue.Queue: _queue,
+    Future: _future,
     **dict.fromkeys((types.ModuleType, argparse.ArgumentParser), _inert),
 }

@@ -17,6 +17,7 @@ from lmres.adapters.capture.tensors import quiet
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.variables import views
 from lmres.adapters.variables.baseline import Baseline, digest_of_long, leaves, sample_of
+from lmres.adapters.variables.counted import Counted
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import ATOMS, IMMUTABLE, MAX_TEXT, NUMBERS, Graph, Kind, Node
 from lmres.adapters.variables.tensors import Tensors
@@ -69,6 +70,7 @@ def walk(
     def part(value: Any) -> Any:
         if type(value) is str and len(value) <= MAX_TEXT:
             return value
+        value = value.source if type(value) is Counted else value
         known = parts.get(id(value))
         if known is None:
             known = parts[id(value)] = [len(objects)]

@@ -6,7 +6,8 @@ Three graphs decide: the captured one, the baseline of that process (``first``),
 1. An object that the set-up has made is changed in place. The two baselines show which object is which.
 2. A part that the loop has never changed stays as the new set-up has made it. That is how new settings take effect.
 3. What the loop has made is written into the object that is in its place now, or is made anew without a constructor.
-   Lists, dictionaries and tensors are always made anew, since those in their place may be rows of a data set.
+   Lists, dictionaries and tensors are made anew, since those in their place may be rows of a data set. Only those that
+   a round of this process has given to a model are filled in place.
 4. An iterator of Python is made anew. A generator is run to its ``yield`` and then gets its variables.
 5. What cannot be written is left as it is. ``compare`` finds it afterwards.
 """
@@ -29,8 +30,10 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.variables import compare, frames, names, values, views
 from lmres.adapters.variables.baseline import digest_of_array, digest_of_tensor
 from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.counted import bare
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, BESIDE, IMMUTABLE, Graph, Kind, Node, is_node, same
+from lmres.adapters.variables.opaque import hides
 from lmres.adapters.variables.scopes import Scope, is_own_module
 from lmres.adapters.variables.tensors import Described, Holds
 from lmres.adapters.variables.walk import Walk
@@ -42,7 +45,6 @@ MAX_YIELDS = 8
 """So often a generator is asked, until it waits at the captured ``yield``."""
 MAX_ROUNDS = 4
 """Moving an iterator runs code that may change what was written. So all is written until nothing has to be moved."""
-_OPAQUE = ("numpy:ndarray", "numpy:memmap", "mmap:")
 _BUILT_BY_PROGRAM = (torch.nn.Module, torch.optim.Optimizer, DataLoader)
 _EAGER = (":product", ":permutations", ":combinations", "_with_replacement")
 """These iterators read their arguments when they are made."""
@@ -63,13 +65,14 @@ class Rules:
     this process would end it. ``is_at_forward``: the program has already passed tensors to a forward.
     ``makes_objects``: objects of libraries are made also where none like them stands, although they may lack parts.
     ``is_switched_off``: a new setting may be why a place is empty. ``is_same_start``: it is not, for all we know.
-    ``move_pass``: see ``resume.loaders``; it returns the iterator, and whether it had to be moved.
+    ``in_place``: those objects of a model, by their ids. ``move_pass``: see ``resume.loaders``; it returns the iterator, and whether it had to be moved.
     """
 
     renames: Mapping[str, str] = field(default_factory=dict)
     replaced: Collection[tuple[Any, Any]] = ()
     overrules: Callable[[Any, Any, Any], bool] = lambda name, then, now: False
     own: Collection[int] = ()
+    in_place: Mapping[int, Any] = field(default_factory=dict)
     has_new_length: bool = False
     is_at_forward: bool = False
     makes_objects: bool = True
@@ -221,10 +224,10 @@ class Writer:
     def _place(self, part: Any, live: Any, was: _Was = _NEW, *, is_member: bool = False) -> Any:
         if not is_node(part):
             return self._renamed(part) if type(part) is str else part
-        index, node = part[0], self._graph[part[0]]
+        index, node, live = part[0], self._graph[part[0]], bare(live)
         if index in self._rules.own or not (self._is_deep or node.kind in IMMUTABLE):
             return live
-        if node.is_record and not self._rules.renames:
+        if node.is_record and not self._rules.renames and id(live) not in self._rules.in_place:
             return self._record(index, node)
         first = compare.first_of(self._graph, part, self._first, was.first)
         if node.kind in IMMUTABLE:
@@ -290,7 +293,7 @@ class Writer:
         self._drain()  # a partial copies its keywords
         return (
             views.joined(node, items, live)
-            if len(items) == len(node.items) or node.label == views.REFERENCE
+            if len(items) == len(node.items) or node.label in (views.REFERENCE, views.FINISHED)
             else MISSING
         )
 
@@ -316,9 +319,9 @@ class Writer:
                 moved, has_moved = self._rules.move_pass(node, live, lambda name, now: self._whole(parts[name], now))
                 self._has_moved |= has_moved
                 return moved if self._builds or moved is live else MISSING
-            case Kind.GENERATOR if self._is_final and not hides(self._graph, [index]):
+            case Kind.GENERATOR if self._is_final and not hides(self._graph, [index], self._rules.own):
                 return self._generator(index, live, was)
-            case Kind.ITERATOR if self._is_final and not hides(self._graph, [index]):
+            case Kind.ITERATOR if self._is_final and not hides(self._graph, [index], self._rules.own):
                 return self._iterator(node, like)
         return live if is_alike else MISSING
 
@@ -331,7 +334,8 @@ class Writer:
 
     def _object(self, index: int, live: Any, like: Any, was: _Was) -> Any:
         node = self._graph[index]
-        if was.first is None and type(live) in views.CONTAINERS and self._built.get(index) is not live:
+        is_ours = self._built.get(index) is live or id(live) in self._rules.in_place
+        if was.first is None and type(live) in views.CONTAINERS and not is_ours:
             live = MISSING
         if live is not MISSING:
             like = live
@@ -479,7 +483,8 @@ class Writer:
         )
         if node.kind is Kind.ARRAY:
             return self._tensors.array(node, live, in_place=is_old, keeps_shape=keeps_shape)
-        in_place = live is not MISSING and (is_old or is_member or described.is_parameter)
+        is_built = id(live) in self._rules.in_place and not described.grad
+        in_place = live is not MISSING and (is_old or is_member or described.is_parameter or is_built)
         rebinds = self._rules.is_at_forward and live is not MISSING and id(live) not in self._of_set_up
         target = live if in_place or rebinds or described.is_sharded else like
         made = self._tensors.stored(index, node, target, in_place=in_place, keeps_shape=keeps_shape, rebinds=rebinds)
@@ -562,24 +567,6 @@ class Writer:
             self._has_moved = True
             next(generator, None)
         return False
-
-
-def hides(graph: Graph, part: Any) -> bool:
-    """Return whether an iterator takes its items from something that cannot be seen into."""
-    waiting, seen = [(part, 2, False)], set()
-    while waiting:
-        part, depth, is_in_generator = waiting.pop()
-        if not is_node(part) or part[0] in seen:
-            continue
-        seen.add(part[0])
-        node = graph[part[0]]
-        is_opaque = node.kind is Kind.UNKNOWN or (node.kind is Kind.INERT and node.label.startswith(_OPAQUE))
-        if node.kind is Kind.HIDDEN or (is_in_generator and is_opaque and node.first is None):  # such as a later shard
-            return True
-        if node.kind is not Kind.PASS and (depth := depth - (node.kind is Kind.OBJECT)) >= 0:
-            is_in_generator = node.kind is Kind.GENERATOR or (is_in_generator and node.first is None)
-            waiting += [(each, depth, is_in_generator) for each in (*node.values, *node.items)]
-    return False
 
 
 def _new_generator(label: str, libraries: Collection[str]) -> Any:

@@ -20,6 +20,9 @@ never accused.
   norm that each replica sums up in another order changes all shards;
 - in a replay, a rank still differs in the same part after its node was replaced.
 
+None of that holds for replicas that were equal before a restart, and differ from the first key after it. There the
+resume has made the difference.
+
 Replays are compared only among ranks that once agreed on this part of the model, since a module may hold values of its
 own rank. A part with *generated* parameters does not depend on the state, so all ranks that have it are compared: those
 of pure FSDP too. The stages of a pipeline have different parts, and each goes through its own.
@@ -178,6 +181,8 @@ class Certifier:
     strangers: dict[str, frozenset[int]] = field(default_factory=dict)
     accused: dict[str, dict[int, str]] = field(default_factory=dict)
     unlike: set[str] = field(default_factory=set)
+    _were_equal: bool = False  # before this generation, and no key has been compared in it yet
+    _has_passed: bool = False
     _ranks: dict[str, frozenset[int]] = field(default_factory=dict)
     _rooms: dict[str, bool] = field(default_factory=dict)
     _prints: dict[Key, dict[int, StateDigest]] = field(default_factory=dict)
@@ -201,6 +206,8 @@ class Certifier:
             self.doubted, self.doubted_at, self.doubted_on = before._suspected
             self.agreed, self.circles, self.strangers = before.agreed, before.circles, before.strangers
             self.accused, self.unlike = before.accused, before.unlike
+            had_passed = before._has_passed and bool(before._replica_sets) and first is None
+            self._were_equal = self.base is not None and (had_passed or before._were_equal)
         self._suspected = self.doubted, self.doubted_at, self.doubted_on
         if self.certified:
             self.anchor = self.base
@@ -256,10 +263,13 @@ class Certifier:
                 self._replays = {step: replays for step, replays in self._replays.items() if step > key.step}
         replicas = list(self._replicas(prints))
         unequal = [group for group in replicas if len({prints[rank].digest for rank in group}) > 1]
-        if len(unequal) > 1 and not any(prints[rank].digest == NOT_FINITE for group in unequal for rank in group):
+        is_finite = not any(prints[rank].digest == NOT_FINITE for group in unequal for rank in group)
+        if len(unequal) > 1 and is_finite and not self._were_equal:
             self._stop_comparing(f"at {key} several shards differ from their replicas at once")
             return True
         if not unequal:
+            if replicas and key != self.base:
+                self._were_equal, self._has_passed = False, True
             self._split_by_layout(prints)
             alone = self._all_ranks - frozenset().union(*replicas)
             if replicas and not alone and all(prints[rank].finite for rank in self._all_ranks):
@@ -288,7 +298,8 @@ class Certifier:
         groups = _groups(digests)
         all_differ = len(groups) > 2 and all(len(group) == 1 for group in groups) and NOT_FINITE not in digests.values()
         earlier = [found for found in (self.questioned, self.differed) if found is not None]
-        if all_differ or any((then.step, known) == (key.step, digests) for then, known in earlier):
+        is_again = any((then.step, known) == (key.step, digests) for then, known in earlier)
+        if (all_differ or is_again) and not self._were_equal:
             why = "all replicas differ from each other" if all_differ else "replicas differ in the same way as before"
             self._stop_comparing(f"at {key} {why}")
             return True

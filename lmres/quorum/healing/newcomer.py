@@ -179,7 +179,7 @@ class Newcomer:
     def starts_at_step(self) -> None:
         """Do nothing: the others are at a later step."""
 
-    def before_module(self) -> None:
+    def before_module(self, module: Any) -> None:
         """Do nothing: the model comes last."""
 
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
@@ -347,7 +347,7 @@ class Newcomer:
             verdict.differences.append(captured.notes.get("unsought") or "the state was restored at the first forward")
         verdict.differences += misfits(engine.objects.roots, "exactness", "position")
         self._report.restored(captured.step, restored.source, restored.bytes, (time.perf_counter() - began_s) * 1000)
-        verdict.restored(captured.step, self._contents.fingerprint())
+        verdict.restored(captured.step, self._contents.fingerprint(with_buffers=True))
         places.note_loop(engine)
         repeats.allow(engine)
         for mine in filter(None, map(pass_of, self._contents.passes)):

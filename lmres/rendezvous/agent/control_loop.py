@@ -591,7 +591,7 @@ class ControlLoop:
             case ShowSuccess():
                 self.workers.show_success()
             case Pause():
-                self.workers.pause(order.step, generation=order.generation, ahead=order.ahead)
+                self.workers.pause(order.step, generation=order.generation, ahead=order.ahead, beyond=order.beyond)
             case InspectWorkers():
                 self._detectors.look(order.generation)
             case _ if self._vault is not None:

@@ -38,12 +38,13 @@ class PauseCoordinator:
         self._expected, self._restored_step = expected, restored_step
         self._generation = generation
 
-    def request(self, step: int | None, *, generation: int, ahead: bool = False) -> None:
+    def request(self, step: int | None, *, generation: int, ahead: bool = False, beyond: int = 0) -> None:
         """Ask the workers to stop at the boundary of ``step`` (1: the next boundary), or to continue (None).
 
         Workers of an older generation are not released: they wait until they are stopped. ``Paused.reach`` is computed
         from the progress that the workers show *after* the request is on their pages. With ``ahead`` there is no
         record until a worker has come to that step, so a pause for another reason does not wait for it.
+        ``beyond``: they save that step, and stop so many steps later.
         """
         with self._lock:
             is_known = step == self.requested_step and (ahead or step is None or self.paused is not None)
@@ -53,14 +54,15 @@ class PauseCoordinator:
             self.requested_step, self._appointed = step, step if ahead else None
             workers = self._monitor.workers(self._generation)
             for worker in workers:
-                worker.progress.pause(step or 0)
+                worker.progress.pause(step or 0, beyond)
             if step is None or ahead:
                 self.paused = None
                 for worker in workers:
                     worker.reported.paused_at = None
             elif self.paused is None:
                 done = max((w.progress.step for w in workers), default=0)
-                self.paused = self._record(done if done == appointed else max(done, self._restored_step, 1) + 1)
+                is_there = appointed is not None and appointed <= done <= appointed + beyond
+                self.paused = self._record((is_there and appointed) or max(done, self._restored_step, 1) + 1)
         self._update()
 
     def _record(self, reach: int) -> Paused:

@@ -225,6 +225,7 @@ class VaultController:
             exact_only=resume == "exact",
             direct=plan.fallback.direct,
             distrusts_log=traits_of(plan.failure_class).voids_state or plan.repeats_abandoned_steps,
+            is_rehearsal=bool(plan.rehearsal),
             is_new_job=plan.is_new_job,
             is_finished=bool(plan.is_finished),
             job_began_s=self._began_s,

@@ -373,9 +373,9 @@ class WorkerGroup:
         if stopper is not None:
             stopper.join(timeout_s)
 
-    def pause(self, step: int | None, *, generation: int, ahead: bool = False) -> None:
+    def pause(self, step: int | None, *, generation: int, ahead: bool = False, beyond: int = 0) -> None:
         """Ask the workers to stop at the boundary of ``step``, or to continue (None). See ``PauseCoordinator``."""
-        self._pause_coordinator.request(step, generation=generation, ahead=ahead)
+        self._pause_coordinator.request(step, generation=generation, ahead=ahead, beyond=beyond)
 
     def deliver_signals(self, revision: int) -> None:
         """Let the programs have the signals that the workers hold back. ``revision``: that of the ``Delivery``."""

@@ -487,7 +487,7 @@ class Agent:
         wait = of_run if isinstance(of_run, Wait) else Wait(reason="")
         is_paused = head is not None and not isinstance(of_run, Finish) and of_run.pause
         for timing in self._all_timings() if head is not None else ():
-            timing.note_pause(now_ms, wanted=is_paused)
+            timing.note_pause(now_ms, wanted=is_paused, beyond=wait.beyond)
         calls = {group: self._call_for(group, decision, now_ms) for group, decision in decisions.items()}
         self._call = replace(
             calls[None][0],
@@ -496,6 +496,7 @@ class Agent:
             pause=is_paused,
             target=target(view, head) if head is not None and (is_paused or wait.going) else 0,
             pause_at=wait.pause_at,
+            beyond=wait.beyond or None,
             going=wait.going,
             parts=tuple(call for n, (call, _) in calls.items() if n is not None and (call.freeze or call.look_since)),
         )
@@ -555,7 +556,8 @@ class Agent:
             self._orders.append(InspectWorkers(generation=generation))
         if generation:
             step = call.target if call.pause else call.pause_at
-            self._orders.append(Pause(generation=generation, step=step, ahead=not call.pause and step is not None))
+            is_ahead = not call.pause and step is not None
+            self._orders.append(Pause(generation=generation, step=step, ahead=is_ahead, beyond=call.beyond or 0))
 
     def _schedule_commit(self, timing: Timing, decision: Commit, now_ms: int) -> bool:
         """Schedule a round for the time at which the plan may be committed. Return whether that time has come."""

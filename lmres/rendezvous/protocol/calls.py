@@ -46,6 +46,7 @@ def _merged(calls: Sequence[Call], generation: int, group: int | None = None) ->
         pause=any(call.pause for call in calls),
         target=max((call.target for call in calls), default=0),
         pause_at=next((call.pause_at for call in calls if call.pause_at is not None), None),
+        beyond=max((call.beyond or 0 for call in calls), default=0) or None,
         going=tuple(sorted({node_id for call in calls for node_id in call.going})),
     )
 

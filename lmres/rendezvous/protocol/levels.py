@@ -46,13 +46,15 @@ NOT_REPORTED = "the workers have not reported where they went on"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Continuation:
-    """Where training went on. ``level`` is empty if that is not known. ``reason``: why it is not ``exact``."""
+    """Where training went on. ``level`` is empty if that is not known. ``reason``: why it is not ``exact``.
+    ``proved_by``: the way of the resume, if repeated steps have proved it."""
 
     level: str
     step: int = 0
     reason: str = ""
     steps_lost: int | None = None
     verified: str = "none"
+    proved_by: str = ""
 
 
 class HasLevel(Protocol):
@@ -102,7 +104,7 @@ class Attempt:
         """The ranks that have completed a step."""
         self._is_replica = is_replica
         self._said: Continuation | None = None
-        self._verified = "none"
+        self._verified, self._proved_by = "none", ""
 
     def hear(self, rank: int, message: Mapping[str, Any]) -> None:
         """Take in a message of a worker. The program can write to the same channel, so it may hold anything."""
@@ -116,6 +118,8 @@ class Attempt:
             self._lower(level, step, reason)
             if message.get("verified") in VERIFIED:  # the ranks have agreed on it, so the newest message counts
                 self._verified = message["verified"]
+        elif kind == "proved":
+            self._proved_by = plain_text(str(message.get("way"))[:MAX_REASON])
         elif kind == "began" and (self.made or self._begins_again):
             self._lower("own_checkpoint" if message.get("loaded") is True else "start", step, reason or self._why)
 
@@ -133,7 +137,8 @@ class Attempt:
     def continuation(self) -> Continuation:
         """Where training goes on, as far as is known now."""
         if self._said is not None:
-            return replace(self._said, verified=self._verified) if self._said.level in RESTORED else self._said
+            said = replace(self._said, proved_by=self._proved_by) if self._said.level == "exact" else self._said
+            return replace(said, verified=self._verified) if said.level in RESTORED else said
         if self._begins_again:
             reason = f"{self._why}; {NOT_REPORTED}, so all steps count as lost"
             return Continuation(level="start", reason=reason, steps_lost=self.made)

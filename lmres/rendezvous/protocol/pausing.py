@@ -30,18 +30,24 @@ PAUSE_MS = 5_000
 ``MAX_PAUSE_MS``."""
 PAUSE_STEPS = 3
 MAX_PAUSE_MS = 120_000
+REHEARSED_STEPS = 3
+"""For a rehearsal the workers go on for so many steps after they have saved their state. These are compared later."""
 STATE_ROUNDS = 2
 """A paused worker waits until the last capture is safe and frees a buffer, and then for the copies of its own."""
 
 
-def allowed_ms(generation_ms: int, steps: int, kept: Iterable[VaultSummary] = ()) -> int:
+def allowed_ms(generation_ms: int, steps: int, kept: Iterable[VaultSummary] = (), beyond: int = 0) -> int:
     """Return how long to wait until the workers are paused. ``steps``: those completed in ``generation_ms``.
 
-    ``kept``: what the vaults of the active nodes report.
+    ``kept``: what the vaults of the active nodes report. ``beyond``: the steps that follow the saved one.
     """
     round_s = max((round_limit_s(each.state_bytes, each.safe_after_s) for each in kept), default=0.0)
     step_ms = generation_ms // steps if steps > 0 else 0
-    return min(max(PAUSE_MS, PAUSE_STEPS * step_ms), MAX_PAUSE_MS) + round(STATE_ROUNDS * round_s * 1000)
+    return (
+        min(max(PAUSE_MS, PAUSE_STEPS * step_ms), MAX_PAUSE_MS)
+        + beyond * step_ms
+        + round(STATE_ROUNDS * round_s * 1000)
+    )
 
 
 def target(view: View, head: Plan) -> int:

@@ -204,12 +204,13 @@ class Call:
     - ``freeze``: vaults must report what they hold.
     - ``look_since``: active nodes must report on their workers, unless they have since this revision. 0: they need not.
     - ``pause``: workers must pause at the step ``target``. ``pause_at``: they must pause when they come to this step.
+      ``beyond``: they save that step, and pause so many steps later.
     - ``going``: nodes that were told to end, and may end when they have saved the step ``target``.
     - ``parts``: in ``mode: quorum``, what it asks of single groups. Each names its ``group``, and the nodes without a
       slot that it ``takes``: their vaults must turn to that group.
     """
 
-    OPTIONAL = ("parts", "group", "takes")
+    OPTIONAL = ("parts", "group", "takes", "beyond")
 
     node_id: str
     incarnation: str
@@ -219,6 +220,7 @@ class Call:
     pause: bool = False
     target: int = 0
     pause_at: int | None = None
+    beyond: int | None = None
     going: tuple[str, ...] = ()
     parts: tuple[Call, ...] = ()
     group: int | None = None
@@ -612,10 +614,10 @@ class Recovered:
     ``level``: the lowest that a worker here has reported (``exact``, ``state``, ``own_checkpoint``, ``start``), empty
     if not known. ``reason``: why it is not ``exact``. ``steps_lost``: None if not known. ``healed_from``: the
     replica that gave its state. ``verified``: what the workers have compared with the earlier run.
-    ``start_parts``: the seconds of each of ``phases.START_PARTS``.
+    ``start_parts``: the seconds of each of ``phases.START_PARTS``. ``proved_by``: as in ``Continuation``.
     """
 
-    OPTIONAL = ("healed_from", "start_parts")
+    OPTIONAL = ("healed_from", "start_parts", "proved_by")
 
     generation: int
     node_id: str
@@ -627,6 +629,7 @@ class Recovered:
     healed_from: int | None = None
     verified: str = "none"
     start_parts: dict[str, float] | None = None
+    proved_by: str | None = None
 
 
 @stored("reg/unprotected/{generation}/{node_id}")

@@ -154,11 +154,13 @@ class InspectWorkers:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
     """Stop the workers of this generation at the boundary of ``step`` (1: the next boundary). None: let them
-    continue. ``ahead``: the step may be far away, so nothing is reported until a worker is there."""
+    continue. ``ahead``: the step may be far away, so nothing is reported until a worker is there.
+    ``beyond``: they save that step, and stop so many steps later."""
 
     generation: int
     step: int | None
     ahead: bool = False
+    beyond: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -61,6 +61,7 @@ class Timing:
     _enough_ms: int | None = None
     _waiting_ms: int | None = None
     _pausing_ms: int | None = None
+    _beyond: int = 0
     _unknown_ms: int | None = None
     _files_ms: int | None = None
     _abandoned: tuple[str, int] = ("", 0)
@@ -229,7 +230,7 @@ class Timing:
         if head is None or self._pausing_ms is None:
             return False
         steps, kept = self._newest_step() - head.recovery_step, self.cache.leases.kept(n.node_id for n in head.active)
-        return attended_ms - self._pausing_ms >= allowed_ms(generation_ms, steps, kept)
+        return attended_ms - self._pausing_ms >= allowed_ms(generation_ms, steps, kept, self._beyond)
 
     def _newest_step(self) -> int:
         """Return the newest step in the leases of the active nodes, 0 if none reports one."""
@@ -243,7 +244,8 @@ class Timing:
         """Remember that this replacement was given up, because it would lose too many steps."""
         self._abandoned = (what, self.cache.leases.attended_ms(now_ms))
 
-    def note_pause(self, now_ms: int, *, wanted: bool) -> None:
+    def note_pause(self, now_ms: int, *, wanted: bool, beyond: int = 0) -> None:
+        self._beyond = max(beyond, self._beyond) if wanted else 0
         if not wanted:
             self._pausing_ms = None
         elif self._pausing_ms is None:

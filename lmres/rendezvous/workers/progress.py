@@ -108,8 +108,10 @@ class ProgressPage:
             self._step = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)[0]
         return self._step
 
-    def pause(self, step: int) -> None:
-        """Ask the worker to pause at the first step boundary from this step on. 0 withdraws the request."""
+    def pause(self, step: int, beyond: int = 0) -> None:
+        """Ask the worker to pause at the first step boundary from this step on. 0 withdraws the request.
+        ``beyond``: it saves that step, and pauses so many steps later."""
+        self._write(page.BEYOND_AT, beyond)
         self._write(page.PAUSE_AT, step)
 
     def deliver(self, revision: int) -> None:

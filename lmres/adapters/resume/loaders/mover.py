@@ -9,6 +9,8 @@ a stream in this process                            its generators are written l
 a stream that cannot be seen into, with a state     it loads its own state, and so does a loader of torchdata
 a stream that cannot be seen into, without a state  it is read up to its place
 =================================================== ==================================================================
+
+A stream is also read up to its place if its state lacks its shuffle buffer, or if another way has proved wrong.
 """
 
 from __future__ import annotations
@@ -42,15 +44,30 @@ from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.frozen import classes, thaw
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import Graph, Node
+from lmres.adapters.variables.opaque import hides
 from lmres.system.log_output import say
 
 PROGRESS_EVERY_S = 5.0
+IN_THREAD = "the data order differs: another thread takes the batches"
 
 
 class Mover:
-    """Moves the iterators of one graph. ``is_others``: it is another rank's, so only its counts are used."""
+    """Moves the iterators of one graph. ``is_others``: it is another rank's, so only its counts are used.
+    ``reads_again``: no state of a stream or a loader is trusted. ``has_loaded``: the program has loaded a checkpoint of
+    its own, so its streams may not begin where they did."""
 
-    def __init__(self, passes: Passes, graph: Graph, *, is_others: bool = False) -> None:
+    def __init__(
+        self,
+        passes: Passes,
+        graph: Graph,
+        *,
+        is_others: bool = False,
+        reads_again: bool = False,
+        has_loaded: bool = False,
+    ) -> None:
+        self.has_read = self.has_set = False
+        """A stream was read up to its place; a pass has got a state instead."""
+        self._reads_again, self._has_loaded = reads_again, has_loaded
         self.differences: list[str] = []
         self.doubts: list[str] = []
         self.stretch = 1.0
@@ -64,22 +81,34 @@ class Mover:
         mine = pass_of(live)
         loader = put("loader", mine.loader() if mine is not None else MISSING)
         place, parts = Place(*node.data), node.parts()
-        is_written = "stream" in parts and not self._is_others and not write.hides(self._graph, parts["stream"])
+        is_trusted = not (self._is_others or self._reads_again)
+        is_written = "stream" in parts and is_trusted and not hides(self._graph, parts["stream"])
         if known is not None and not is_written and (now := pass_of(known)) is not None and now.delivered == count:
             return known, False
         if loader is MISSING or place.is_in_thread:
             self.differences.append(
-                "the data order differs: "
-                + ("another thread takes the batches" if place.is_in_thread else "a data loader is missing")
+                IN_THREAD if place.is_in_thread else "the data order differs: a data loader is missing"
             )
             return live, False
         iterator = known if known is not None else self._iterator(node, live, loader)
+        state = None
         if is_written:
             self._write_stream(iterator, place, put)
         else:
-            state = put("state", MISSING) if "state" in parts and not self._is_others else None
+            lacks_buffer = is_stream(iterator) and streams.lacks_buffer(loader.dataset)
+            is_trusted = is_trusted and not (lacks_buffer and not self._has_loaded)
+            state = put("state", MISSING) if "state" in parts and is_trusted else None
+            if state is not None and lacks_buffer:
+                self.differences.append(
+                    f"the data order differs: the state of {_name(iterator)} lacks its shuffle buffer"
+                )
+            if not is_trusted and is_stream(iterator):
+                place = place._replace(notes={worker: note for worker, note in place.notes.items() if not note[0]})
             with rng.kept_rng():
                 self.move(iterator, loader, place, state)
+        has_notes = is_stream(iterator) and any(note[0] for note in place.notes.values())
+        is_set = _pass(iterator).is_set = is_written or state is not None or has_notes
+        self.has_set, self.has_read = self.has_set or is_set, self.has_read or (is_stream(iterator) and not is_set)
         self._moved[id(node)] = iterator, _pass(iterator).delivered
         return iterator, known is None or not is_written
 
@@ -129,7 +158,10 @@ class Mover:
             )
         else:
             skipped = 0 if is_stream(iterator) else max(0, count - (0 if is_same else len(held)))
+        before = dict(getattr(loader.sampler, "__dict__", {}))
         self._begin(iterator, loader, place, state, notes, skipped)
+        if state is not None and not loader.num_workers:
+            _keep_loaded(_pass(iterator), state, loader.sampler, before)
         self._fetch(iterator, count - skipped + runs_out, held if not is_same else [])
         mine = _pass(iterator)
         if mine.problem:
@@ -235,6 +267,14 @@ def _is_as_set_up(place: Place, loader: Any, mine: Pass) -> bool:
     """Return False if a new setting has changed the size of the batches or the kind of the sampler."""
     is_known = bool(place.sampler) and (loader.batch_size or 0) == place.batch_size
     return is_known and (not mine.sampler or classes(place.sampler)[:2] == classes(mine.sampler)[:2])
+
+
+def _keep_loaded(mine: Pass, state: Any, sampler: Any, before: Mapping[str, Any]) -> None:
+    """Give the sampler what it has loaded once more at the next fetch. It may look at that only when its first index is
+    taken, and until then its attributes are written."""
+    loaded = {name: each for name, each in getattr(sampler, "__dict__", {}).items() if before.get(name) is not each}
+    if loaded:
+        mine.state, mine.load = state, lambda: vars(sampler).update(loaded)
 
 
 def _take_over(mine: Pass, place: Place) -> None:

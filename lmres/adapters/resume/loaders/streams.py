@@ -21,7 +21,7 @@ def state_of(fetcher: Any) -> list[Any] | None:
     """Return the states of a fetcher's stream and of its iterator, None if they do not tell its place."""
     dataset, iterator = fetcher.dataset, fetcher.dataset_iter
     parts: tuple[Any, Any] = dataset, (iterator if iterator is not dataset else None)
-    if not any(map(has_state, parts)) or _lacks_buffer(dataset):
+    if not any(map(has_state, parts)) or lacks_buffer(dataset):
         return None
     try:
         return [part.state_dict() if has_state(part) else None for part in parts]
@@ -72,7 +72,7 @@ def _owners(dataset: Any, depth: int = _DEPTH) -> Iterator[Any]:
                 yield from _owners(part, depth - 1)
 
 
-def _lacks_buffer(dataset: Any) -> bool:
+def lacks_buffer(dataset: Any) -> bool:
     """Return whether this is, or wraps, a stream of Hugging Face with a shuffle buffer, which its state leaves out."""
     stages = [getattr(owner, "_ex_iterable", None) for owner in _owners(dataset)]
     for stage in stages:  # the list grows

@@ -25,8 +25,8 @@ from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.frozen import freeze, thaw
+from lmres.adapters.variables.opaque import hides
 from lmres.adapters.variables.walk import walk
-from lmres.adapters.variables.write import hides
 from lmres.system.torch_names import describe
 
 NOTES_SHARE = 0.01

@@ -60,7 +60,7 @@ class ForwardPatch:
     def begin(self, module: Any, args: Any, kwargs: Any) -> None:
         """Tell the engine that a forward begins."""
         if self._engine.way_back is not None:
-            self._engine.way_back.before_module()
+            self._engine.way_back.before_module(module)
         if self._within or not torch.is_grad_enabled():
             return
         # The wrapper of a training model may itself be in evaluation mode.
@@ -120,6 +120,8 @@ def _backwards(engine: ResumeEngine, inner_step: InnerStep) -> None:
             site = id(caller.f_code), caller.f_lasti
             if site in stepping:
                 engine.before_step()
+            if engine.checkpointer is not None:
+                engine.checkpointer.at_backward(args[0])
             inner_step.optimizer = None
             with engine.ours:
                 result = original(*args, **kwargs)

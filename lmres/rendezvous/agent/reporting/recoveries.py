@@ -127,7 +127,7 @@ class Recoveries:
             if kind == "participation":
                 with contextlib.suppress(msgspec.ValidationError):  # the program can write to the same channel
                     self.participation = msgspec.convert(message, Participation)
-            if kind not in ("returned", "began", "first_step"):
+            if kind not in ("returned", "proved", "began", "first_step"):
                 return
             attempt.hear(rank, message)
             if not attempt.stepped:
@@ -216,4 +216,5 @@ def _are_in_loop(worker_group: WorkerGroup) -> bool:
 
 
 def _with_level(record: Recovered, now: Continuation) -> Recovered:
-    return replace(record, level=now.level, reason=now.reason, steps_lost=now.steps_lost, verified=now.verified)
+    record = replace(record, verified=now.verified, proved_by=now.proved_by or None)
+    return replace(record, level=now.level, reason=now.reason, steps_lost=now.steps_lost)

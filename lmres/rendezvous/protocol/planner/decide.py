@@ -382,7 +382,8 @@ def _run_on(rules: Rules, head: Plan) -> Decision:
     is_open = view.formed(head.generation) is None or at_step is not None or rehearsal.requested(view) is not None
     is_steady = not (is_open or may_grow or view.problems or preemption.told_to_leave(view, head))
     pause_at = at_step if rules.checkpointing.enabled else None
-    return Wait(reason=reason, pause_at=pause_at, growth=attempt, is_steady=is_steady)
+    beyond = pausing.REHEARSED_STEPS if pause_at is not None and head.group is None else 0
+    return Wait(reason=reason, pause_at=pause_at, beyond=beyond, growth=attempt, is_steady=is_steady)
 
 
 def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:

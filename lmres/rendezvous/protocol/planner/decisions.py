@@ -86,6 +86,7 @@ class Wait:
     - ``freeze``: a plan is coming, so vaults must report what they hold. ``untold``: nodes that have not done so.
     - ``unseen``: nodes that have not reported what their workers are doing.
     - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
+      ``beyond``: they save that step, and pause so many steps later.
     - ``declined``: a restart that was asked for can not take place. ``growth``: one is due. ``delivery``: workers
       may get their signals. All three are to be written.
     - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
@@ -102,6 +103,7 @@ class Wait:
     unseen: tuple[str, ...] = ()
     pause: bool = False
     pause_at: int | None = None
+    beyond: int = 0
     declined: Declined | GrowthDeclined | RollbackDeclined | None = None
     growth: Growth | None = None
     delivery: Delivery | None = None

@@ -10,8 +10,9 @@ failures what the workers do                                       when
          run ends. Either way the state goes to files              the program
 ======== ========================================================= ====================================================
 
-A resume has failed if the workers fail before their first new step. That spends no restart. A new step sets the count
-back to 0. A later failure that follows each restore at the same step leads to the last row at once: ``direct`` would
+A resume has failed if the workers fail before their first new step, or find that they do not continue the same training
+(``UNPROVED``). Then they choose the next way themselves, and none is ``direct``. That spends no restart. A new step sets
+the count back to 0. A later failure that follows each restore at the same step leads to the last row at once: ``direct`` would
 only run the whole loop again on trained weights. So does a state of another number of ranks that the workers can not
 reshard; the run then never asks them again.
 
@@ -41,6 +42,8 @@ REFUSED = "lmres.errors.ReshardRefused"
 """That of a worker whose state is of another number of ranks, in a layout that can not be resharded."""
 NOT_EXACT = "lmres.errors.NotExact"
 """That of a worker that would differ from a clean run, which the policy forbids."""
+UNPROVED = "lmres.errors.Unproved"
+"""That of a worker whose way to the step has failed its proof."""
 DAMAGED = "lmres.errors.StateError"
 """That of a worker that found no complete copy of its state."""
 _STATE_LOST = "lmres.quorum.epoch.StateLost"
@@ -84,6 +87,8 @@ def next_fallback(
     same = Fallback(failures=failures, direct=before.direct and not has_stepped, own_failure=before.own_failure)
     if cause is None or ((cause.after_loop or (cause.in_set_up and head.recovery_step)) and not _is_ours(cause)):
         return FallbackChoice(fallback=same, streak=streak)  # another resume would not help
+    if is_unproved(cause):  # it may have repeated some steps well
+        return _one_down(head, cause, Streak(), before.failures + 1, exact=True)
     if _has_raised(cause, DAMAGED) and state < (head.recovery_step, head.recovery_origin):
         # The agent has banned that state. The older one gets all attempts.
         return uncounted(head)
@@ -212,6 +217,10 @@ def is_refusal(cause: Cause | None) -> bool:
     return _has_raised(cause, REFUSED)
 
 
+def is_unproved(cause: Cause | None) -> bool:
+    return _has_raised(cause, UNPROVED)
+
+
 def same_fallback(head: Plan) -> FallbackChoice:
     """Return the fallback of the newest plan again. What was captured since then is not given up."""
     fallback = replace(head.fallback, reason="", begins_again=False, steps_made=0)
@@ -231,7 +240,7 @@ def _has_raised(cause: Cause | None, type_name: str) -> bool:
 
 
 def _is_ours(cause: Cause) -> bool:
-    return any(_has_raised(cause, name) for name in (NO_WAY_BACK, MISMATCH, REFUSED, NOT_EXACT, DAMAGED))
+    return any(_has_raised(cause, name) for name in (NO_WAY_BACK, MISMATCH, REFUSED, NOT_EXACT, UNPROVED, DAMAGED))
 
 
 def is_from_outside(cause: Cause) -> bool:

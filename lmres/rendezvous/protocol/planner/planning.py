@@ -26,7 +26,7 @@ from lmres.rendezvous.protocol.plan import (
     some_names,
 )
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
-from lmres.rendezvous.protocol.planner.fallback import is_refusal
+from lmres.rendezvous.protocol.planner.fallback import is_refusal, is_unproved
 from lmres.rendezvous.protocol.planner.resume import Resume
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, active_node, to_be_replaced
 from lmres.rendezvous.protocol.records import Member
@@ -291,6 +291,7 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
             parts.append("the run has finished there, so only what follows its loop runs, unless the loop goes further")
         if back.failures and state.step:
             how = "at the first forward, without seeking" if back.direct else "with a looser search for the loop"
+            how = "in another way" if is_unproved(plan.cause) else how
             parts.append(f"the resume has failed {'twice' if back.failures > 1 else 'once'} and is tried again {how}")
     if plan.set_aside is not None:
         parts.append(aside_notice(plan.set_aside))

@@ -19,14 +19,15 @@ from lmres.rendezvous.protocol.records import Declined, Growth, GrowthDeclined, 
 
 
 def rehearse(facts: Facts, head: Plan, request: Rehearsal) -> Decision:
-    """Restart the workers at the step at which all of them are paused, or decline."""
+    """Restart the workers at the step that all of them have saved, a few steps after it, or decline."""
     why = f"a rehearsal ({request.reason})"
     found = rehearsal.obstacle(facts.view, head, facts.checkpointing) or _paused_state(facts, head, head.active, why)
     if isinstance(found, str):
         return _decline(facts, head, Declined(number=request.number, reason=found))
     if isinstance(found, Wait):
-        return found
-    plan = replace(_calm_plan(facts, head, head.active, found), reason=why, rehearsal=True)
+        return replace(found, beyond=pausing.REHEARSED_STEPS)
+    made = found.step + pausing.REHEARSED_STEPS
+    plan = replace(_calm_plan(facts, head, head.active, found), reason=why, rehearsal=True, steps_made=made)
     return Commit(plan=named(resumed(plan, found)), settle="now", pause=True, rehearsals=(request.number,))
 
 

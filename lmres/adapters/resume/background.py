@@ -1,0 +1,44 @@
+"""Put off a capture while the loop has work in the background that a new process would take for done.
+
+A program keeps a future for its last save, waits for it later, and then names that checkpoint as its newest. A state
+from the time in between would lead to an incomplete one. A finished future is captured with its result.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import time
+from collections.abc import Sequence
+from typing import Any
+
+SOON_S = 0.5
+"""A capture waits so long for futures that it meets for the first time. They may only fetch the next batch."""
+OTHER_S, SAVE_S = 5.0, 3600.0
+"""Captures are put off for at most so long, if no save has begun or if one has. After that they go on with a doubt."""
+_REASON = "the program has work in the background, such as a save, that has not finished"
+
+
+class Background:
+    """``has_saved``: the program has begun a save since the last capture, in any thread."""
+
+    def __init__(self) -> None:
+        self.has_saved = False
+        self._awaited: Sequence[concurrent.futures.Future[Any]] = ()
+        self._since_s: float | None = None
+
+    def objection(self) -> str:
+        """Return why no state is captured now, or an empty text."""
+        return _REASON if not self._is_overdue() and not all(each.done() for each in self._awaited) else ""
+
+    def accepts(self, unfinished: Sequence[concurrent.futures.Future[Any]]) -> bool:
+        """Return whether a state with these futures may be captured."""
+        if not unfinished:
+            self._awaited, self._since_s, self.has_saved = (), None, False
+        elif not self._is_overdue():
+            self._awaited, self._since_s = unfinished, self._since_s or time.monotonic()
+            concurrent.futures.wait(unfinished, SOON_S)
+            return False
+        return True
+
+    def _is_overdue(self) -> bool:
+        return self._since_s is not None and time.monotonic() > self._since_s + (SAVE_S if self.has_saved else OTHER_S)

@@ -1,0 +1,225 @@
+"""Decide which rounds a resume runs for what they build, and lead the program to each.
+
+Nobody can know all that a first step does once, so the first round always runs, as it does after any start. If the
+captured round has a model of its own, as each fold of a cross-validation has, the first round of that model runs. If
+the process then lacks a change of the structure, the stretches run in which the loop has made its changes.
+
+A round has collectives, so all ranks run the same ones.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from types import FrameType
+from typing import Any
+
+import torch
+
+from lmres.adapters.resume import ranks, structure
+from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.contents import ProgramContents
+from lmres.adapters.resume.engine import ROUND_BEGAN, ResumeEngine
+from lmres.adapters.resume.fence import Fence
+from lmres.adapters.resume.lessons import Lessons
+from lmres.adapters.resume.program_writer import ProgramWriter
+from lmres.adapters.resume.rounds import Rounds
+from lmres.adapters.resume.route import Route, Running, Site
+from lmres.adapters.resume.seeker import Seeker, is_loop
+from lmres.adapters.resume.structure import Change, Stretch
+from lmres.adapters.variables import nodes
+from lmres.adapters.variables.baseline import leaves
+from lmres.adapters.variables.nodes import BESIDE, Kind
+from lmres.adapters.variables.walk import Walk
+
+KEPT_BYTES = 256 << 20
+"""So much of the set-up's arrays is put back after the rounds. An array has no counter that would show a change."""
+
+
+class Builder:
+    """``final``: writes the captured state. ``failing`` surrounds our code, and ends the process if that raises."""
+
+    def __init__(
+        self,
+        engine: ResumeEngine,
+        contents: ProgramContents,
+        captured: Captured,
+        seeker: Seeker,
+        fence: Fence,
+        lessons: Lessons,
+        final: ProgramWriter,
+        failing: Callable[[], contextlib.AbstractContextManager[None]],
+    ) -> None:
+        self.writer = final
+        """Writes the state to which the seeker leads now."""
+        self.steps = 0
+        """The steps that the rounds have made."""
+        self._engine, self._contents, self._captured, self._seeker = engine, contents, captured, seeker
+        self._fence, self._lessons, self._final, self._failing = fence, lessons, final, failing
+        self._rounds = Rounds(engine, seeker, captured.route, self._go_on)
+        self._stretch: Stretch | None = None
+        self._later: list[Stretch] | None = None
+        """None until the first round is over."""
+        self._begins_at = 0
+        self._has_own_model = _makes_model(captured)
+        self._arrays: list[tuple[Any, Any]] = []
+        self._batches: list[Any] = []
+        self._compiling = contextlib.ExitStack()
+
+    @property
+    def is_running(self) -> bool:
+        return self._seeker.is_running
+
+    def keep_arrays(self, fresh: Walk) -> None:
+        """Call it before any rank begins a round, since ranks may share a mapped file."""
+        room, numpy = KEPT_BYTES, sys.modules.get("numpy")
+        for each in fresh.objects if numpy is not None else ():
+            if type(each) in (numpy.ndarray, numpy.memmap) and each.flags.writeable and each.nbytes <= room:  # type: ignore[union-attr]
+                room -= each.nbytes
+                self._arrays.append((each, numpy.array(each)))  # type: ignore[union-attr]
+
+    def begin(self, own_step: int) -> None:
+        """Call it at the first loop. ``own_step``: that of the checkpoint which the program has loaded, or 0."""
+        self._begins_at = own_step
+        self._seeker.on_call_in_loop = self._rounds.guard_call
+        if not self._has_own_model:
+            self._run()
+
+    def at_last_head(self, frame: FrameType) -> bool:
+        """Begin the rounds that are due at the head to which the seeker has led. Return False if there are none."""
+        if (stretch := self._stretch) is not None:
+            self.writer.write(frame, None, moves=True)
+            self._run(stretch.end_step - stretch.step, Route.read(stretch.end).running[-1])
+        elif self._later is None and not self._captured.route.exit:
+            self._run()
+        return self.is_running
+
+    def _run(self, steps: int = 1, until: Site | None = None) -> None:
+        self._lessons.keep(in_round=True)
+        self._fence.begin_round()
+        if (compiler := sys.modules.get("torch._dynamo.callback")) is not None and self._later is None:
+            self._untrace_compiler(compiler.callback_handler)
+        self._rounds.begin(steps, until)
+
+    def _untrace_compiler(self, callbacks: Any) -> None:
+        """A traced compiler takes several times as long."""
+        begin, end = (lambda *_: self._engine.ours.__enter__()), (lambda *_: self._engine.ours.__exit__())
+        self._compiling.callback(callbacks.remove_start_callback, callbacks.register_start_callback(begin))
+        self._compiling.callback(callbacks.remove_end_callback, callbacks.register_end_callback(end))
+
+    def stop(self) -> None:
+        self._engine.ours.on_change = None
+        with contextlib.suppress(ValueError):  # the program has reset the compiler
+            self._compiling.close()
+
+    # -- in a round ----------------------------------------------------------------------------------------------------
+
+    def before_module(self, module: Any, frame: FrameType) -> None:
+        self._rounds.before_module(module, frame)
+
+    def at_forward(self, frame: FrameType, arguments: Any) -> None:
+        self._fence.note_forward()
+        if self._later is None:
+            self._batches += leaves((*arguments[0], *arguments[1].values()), 3)
+            self._contents.watch_sources(frame, arguments)
+
+    def stepped(self) -> None:
+        self.steps = self._engine.rounds.count
+        self._rounds.stepped()
+
+    def may_leave(self, site: Site) -> bool:
+        """Return whether the program may leave this loop without arriving: it looks for its first step."""
+        return self.is_running and bool(self.steps or site != self._captured.route.running[0])
+
+    def _go_on(self, running: Sequence[tuple[FrameType, Running]]) -> bool:
+        """See ``Rounds``."""
+        with self._failing():
+            self._fence.end_round()
+            self._engine.count_evaluations(counts=self._captured.notes.get("evaluation_counts", False))
+            made = self._stretch.end_step if self._stretch is not None else self._begins_at
+            is_same_round = self._later is None and self._has_own_model
+            if self._later is None:
+                self._later = self._lacking()
+            self._stretch = self._later.pop(0) if self._later else None
+            if self._stretch is not None:
+                self.writer, is_same_round = self._final.for_stretch(_Earlier(self._captured, self._stretch)), False
+            else:
+                self._finish()
+                is_same_round = is_same_round or self._is_in_captured_round(running, made)
+            self._seeker.route = Route.read(self._stretch.route) if self._stretch else self._captured.route
+            sites = self._seeker.route.running
+            is_there = len(sites) == len(running) and all(
+                is_loop(site, frame, each.loop) for site, (frame, each) in zip(sites, running, strict=True)
+            )
+            is_same_round = is_there and not self._seeker.route.exit and (is_same_round or len(running) == 1)
+            for frame, each in running[:-1] if is_same_round and not self._has_own_model else ():
+                self._final.take_items(frame, each.loop)
+            return is_same_round
+
+    def _is_in_captured_round(self, running: Sequence[tuple[FrameType, Running]], made: int) -> bool:
+        """Return whether all outer loops are in their captured rounds. ``made``: the step before the last one that
+        has run. The variable of a ``for`` loop shows that best."""
+        has_begun = self._captured.notes["learned"].get(ROUND_BEGAN, made + 1) <= made
+        found = [self._final.is_in_round(frame, each.loop) for frame, each in running[:-1]]
+        return all(has_begun and not at if each is None else each for at, each in enumerate(found))
+
+    def _lacking(self) -> list[Stretch]:
+        """Return the stretches of any rank that lacks a change. Each rank has kept those of its own changes."""
+        notes = self._captured.notes
+        changes = [Change(*each) for each in notes.get("changes", ())]
+        lacks = self._contents.structure.differences(changes, has_new_settings=self._final.has_new_settings)
+        mine = notes["learned"].get(structure.BUILDING, "") if lacks else ""
+        (packed,) = ranks.first_texts([mine], "stretches", is_patient=True)
+        since = notes["learned"].get(ROUND_BEGAN, 0) if self._has_own_model else 0
+        return [each for each in structure.unpack(packed) if each.step >= since]
+
+    def _finish(self) -> None:
+        self._lessons.keep(in_round=False)
+        for array, before in self._arrays:
+            if array.shape == before.shape and array.tobytes() != before.tobytes():
+                array[...] = before
+        objects = self._engine.objects
+        held = {f"{BESIDE}{at}": each for at, each in enumerate(objects.roots)}
+        self._final.fill_in_place(list(_built(self._contents.walk(held, []), self._batches)))
+        self.writer, self._arrays, self._batches = self._final, [], []
+        self._seeker.on_call_in_loop = None
+
+
+def _built(found: Walk, batches: Sequence[Any]) -> Iterator[Any]:
+    """Yield the containers and tensors that the rounds have given to the models. A library may hold them too."""
+    memory = functools.partial(filter, lambda each: type(each) is torch.Tensor and each.layout is torch.strided)
+    of_data, taken = {each.untyped_storage().data_ptr() for each in memory(batches)}, set(map(id, batches))
+    for node, each in zip(found.graph, found.objects, strict=True):
+        if node.first is not None or id(each) in taken:
+            continue
+        if node.kind is Kind.OBJECT:
+            yield each
+        elif any(True for _ in memory([each])) and not each.requires_grad and each.data_ptr() not in taken:
+            taken.add(each.data_ptr())
+            yield from [each] * (each.untyped_storage().data_ptr() not in of_data)
+
+
+def _makes_model(captured: Captured) -> bool:
+    """Return whether a loop, or the code between two loops, has made all parameters that are trained now."""
+    graph, used = captured.graph, captured.notes["used"]["roots"]
+    roots = [graph[0].parts()[f"{BESIDE}roots {at}"] for at, step in enumerate(used) if step >= captured.step - 1]
+    waiting, parameters = [graph[part[0]] for part in roots], []
+    for node in waiting:  # the list grows
+        members = [(name, graph[part[0]]) for name, part in node.parts().items() if nodes.is_node(part)]
+        waiting += [each for name, each in members if str(name)[0] == "/"]
+        parameters += [each for name, each in members if str(name)[0] == "."]
+    return bool(parameters) and all(each.first is None for each in parameters)
+
+
+class _Earlier(Captured):
+    """The variables at the beginning of a stretch. It has no tensors."""
+
+    def __init__(self, later: Captured, stretch: Stretch) -> None:
+        self.step, self.loaded = stretch.step, later.loaded
+        self.notes = {**later.notes, "route": stretch.route, "settings": {}, "taken": ()}
+        self.graph, self.first = nodes.decode(stretch.graph), nodes.decode(stretch.first)
+
+    def tensors(self) -> tuple[dict[str, torch.Tensor], dict[str, list[int]]]:
+        return {}, {}

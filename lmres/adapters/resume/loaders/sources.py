@@ -1,0 +1,166 @@
+"""Count what the loop takes from sources that cannot be set to a place, and take as many items in a new process.
+
+A *source* is a queue, or an iterator that takes its items from something that cannot be seen into: a reader, a thread,
+another process. Only the outermost ones count, which the program's variables and loops hold. Each gets a ``Counted`` in
+its place at the first forward after it was made, and the count begins there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import queue
+import time
+import types
+import weakref
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from lmres.adapters.capture import rng
+from lmres.adapters.spi.engine import Position
+from lmres.adapters.variables import frames, opaque, views
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.counted import Counted
+from lmres.adapters.variables.nodes import BESIDE, Graph, Kind, is_node
+from lmres.adapters.variables.walk import Walk
+from lmres.system.log_output import say
+
+PROGRESS_EVERY_S = 5.0
+QUEUE_S = 60.0
+"""How long a queue that is read again may take for one item."""
+_HOLDERS = (Kind.SCOPE, Kind.OBJECT, Kind.TUPLE)
+_ONLY_ITERATORS = ("builtins", "itertools", "_csv", "multiprocessing.pool")
+"""The program cannot tell a stand-in from an iterator of these modules. Others get one only in a ``for`` loop."""
+
+
+class Taken(NamedTuple):
+    """What a state has of one source. ``node``: in its graph. The others are as in ``Counted``."""
+
+    node: int
+    since: int
+    taken: int
+    at_forward: int
+    first_batch: int
+
+
+class Sources:
+    """The counted sources of this process."""
+
+    def __init__(self, engine: Position) -> None:
+        self.are_stale = True
+        """A source may have been made since the last ``watch``."""
+        self._engine = engine
+        self._counted: weakref.WeakValueDictionary[int, Counted] = weakref.WeakValueDictionary()
+
+    def at_forward(self) -> None:
+        for each in self._counted.values() if self._counted else ():
+            each.at_forward = each.taken
+
+    def watch(self, found: Walk, batch: Callable[[], int]) -> None:
+        """Count the sources of this walk from now on. ``batch``: returns the hash of the batch of this forward."""
+        self.are_stale, new = False, {}
+        for index, holder, place in _held(found.graph):
+            source = found.objects[index]
+            known = self._counted.get(id(source))
+            counted = known or Counted(source, self._engine.steps, self._ended)
+            if _put(found, index, holder, place, counted) and known is None:
+                new[index] = self._counted[id(source)] = counted
+        for index, counted in new.items():
+            counted.first_batch = batch()
+            inner = (at for at, _ in opaque.inside(found.graph, [index]) if at != index and at in new)
+            counted.feeds = [new[at] for at in inner if not opaque.is_queue(found.graph[at])]
+
+    def _ended(self, since: int) -> None:
+        self.are_stale |= self._engine.steps > since + 1  # else each round makes its own
+
+    def taken(self, found: Walk) -> list[Taken]:
+        """Return the counts for the state of this walk. A queue counts only if each step has taken from it."""
+        places = {id(each): at for at, each in enumerate(found.objects)} if self._counted else {}
+        held = [(places[key], each) for key, each in self._counted.items() if key in places and each.since >= 0]
+        held.sort(key=lambda pair: -len(list(opaque.inside(found.graph, [pair[0]]))))  # one may take from another
+        return [
+            Taken(at, each.since, each.taken, each.at_forward, each.first_batch)
+            for at, each in held
+            if each.taken >= (max(1, self._engine.steps - each.since - 1) if opaque.is_queue(found.graph[at]) else 0)
+        ]
+
+    def lacking(self, source: Any, then: Taken, step: int, own_step: int) -> int:
+        """Return how many items lie between this source and its place at ``step``.
+
+        The set-up may have moved it to the program's own checkpoint of ``own_step``. Then it has begun with another
+        batch, and the items until that step are estimated from those of a step."""
+        mine, rate = self._counted.get(id(source)), then.at_forward / max(1, step - 1 - then.since)
+        is_moved = own_step > then.since and (mine is None or not 0 != mine.first_batch == then.first_batch)
+        before_forward = max(0, round(rate) - (then.taken - then.at_forward))
+        made = mine.taken if mine is not None else -before_forward
+        return then.taken - made - (round(rate * (own_step - then.since)) if is_moved else 0)
+
+    def take(self, source: Any, count: int, name: str, alive: Callable[[], None]) -> tuple[str, str]:
+        """Take so many items. Return why the source is not at its place, and a doubt; each may be empty."""
+        if hasattr(source, "__next__"):
+            take: Callable[[], Any] = functools.partial(next, self._counted.get(id(source)) or source)
+        else:
+            take = functools.partial(source.get, timeout=QUEUE_S)
+        before, told_s = rng.pack(rng.get_rng()), time.monotonic()
+        for number in range(count):
+            try:
+                take()
+            except (StopIteration, queue.Empty):
+                return f"the data order differs: {name} has given only {number} of {count} items again", ""
+            alive()
+            if time.monotonic() - told_s >= PROGRESS_EVERY_S:
+                told_s = time.monotonic()
+                say(f"lmres: {name} cannot be set to its place, so it is read up to it: item {number} of {count}")
+        draws = f"{name} was read again, and draws from the process's random generators: give it one of its own"
+        return "", draws * (before != rng.pack(rng.get_rng()))
+
+    def go_on(self, found: Walk, twins: Mapping[int, int], taken: Collection[Taken], placed: Collection[int]) -> None:
+        """Continue the counts of a restored state. ``placed``: its nodes that are at their places."""
+        self.watch(found, lambda: 0)
+        known = {
+            id(found.objects[twins[each.node]]): each for each in taken if each.node in placed and each.node in twins
+        }
+        for key, counted in self._counted.items():
+            _, counted.since, counted.taken, counted.at_forward, counted.first_batch = known.get(key, (0, -1, 0, 0, 0))
+
+
+def _held(graph: Graph) -> Iterator[tuple[int, int, Any]]:
+    """Yield each source with each of its holders, and its place there."""
+    waiting = [part[0] for name, part in graph[0].parts().items() if name[0] != BESIDE and is_node(part)]
+    seen = set(waiting)
+    for holder in waiting:  # the list grows
+        for place, part in graph[holder].parts().items() if not graph[holder].is_record else ():
+            node = graph[part[0]] if is_node(part) else None
+            if node is None or part[0] in seen:
+                continue
+            if node.kind in _HOLDERS:
+                seen.add(part[0])
+                waiting.append(part[0])
+            elif opaque.is_queue(node) or (node.kind is not Kind.PASS and opaque.may_hide(graph, part)):
+                yield part[0], holder, place
+
+
+def _put(found: Walk, index: int, holder: int, place: Any, counted: Counted) -> bool:
+    """Put the stand-in in one place of its source, and return whether that was possible."""
+    owner, source, kind = found.objects[holder], counted.source, found.graph[holder].kind
+    if opaque.is_queue(found.graph[index]):
+        with contextlib.suppress(TypeError):  # it is written in C
+            vars(source)["get"] = counted
+            return True
+    if not hasattr(type(source), "__next__") or kind is Kind.TUPLE:
+        return False
+    if kind is Kind.SCOPE and type(place) is int:
+        flow, frame = flow_of(owner.frame.f_code), owner.frame
+        slots = flow.iterators(frame.f_lasti)
+        if place == len(slots) - 1 and flow.instructions[flow.index(frame.f_lasti)].opname in ("FOR_ITER", "SEND"):
+            return False  # the running instruction has taken it
+        frames.put_on_stack(frame, slots[place], counted)
+    elif type(source) is not types.GeneratorType and type(source).__module__ not in _ONLY_ITERATORS:
+        return False
+    elif type(place) is str:
+        views.set_attribute(owner, place, counted)
+    elif type(owner) is list or (type(owner) is dict and type(place) is tuple):
+        owner[place[0] if type(place) is tuple else place] = counted
+    else:
+        return False
+    return True

@@ -1,0 +1,97 @@
+"""Keep a round that a resume runs from showing outside. The fence holds files, commands and requests; this does the rest.
+
+1. Nothing is printed or logged. What C code writes to the standard error stays, since it may explain a crash.
+2. A call that reports to an experiment tracker is refused.
+3. From the first forward on, no work is handed to another thread or process, which might do it after the fence is down.
+   Code that loads data may do that. A daemon thread may start, since it may be needed later.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from inspect import CO_GENERATOR
+from types import FrameType
+from typing import Any
+
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.names import REPORTERS
+from lmres.adapters.variables.scopes import module_of, stack
+
+SETTLE_S = 2.0
+"""How long the threads that a round has started may take to come to a wait."""
+_REPORTS = frozenset({"log", "log_metric", "log_metrics", "log_artifact", "log_model", "report_scalar", "track"})
+_WAITING = ("threading", "queue", "selectors", "concurrent.futures", "multiprocessing")
+WATCHED = frozenset({"put", "submit", "apply_async", "start", *_REPORTS})
+"""The names of the functions that ``at_call`` looks at."""
+
+
+class Silence(contextlib.ExitStack):
+    """Holds until it is closed. ``refuse`` ends the program's call."""
+
+    def __init__(self, refuse: Callable[[str], None]) -> None:
+        super().__init__()
+        self.has_forward = False
+        self._refuse, self._threads = refuse, set(threading.enumerate())
+        _flush()
+        with contextlib.suppress(OSError), open(os.devnull, "rb+") as nowhere:  # noqa: PTH123 (it may have no output)
+            self.callback(os.close, output := os.dup(1))
+            self.callback(os.dup2, output, 1)
+            os.dup2(nowhere.fileno(), 1)
+        self.callback(_flush)
+        for own in (vars(each) for each in (sys.stderr, sys.__stderr__) if hasattr(each, "__dict__")):
+            if "write" not in own:
+                own["write"] = len
+                self.callback(own.pop, "write", None)
+        self.callback(logging.disable, logging.root.manager.disable)
+        logging.disable()
+
+    def at_call(self, frame: FrameType) -> None:
+        module, name, caller = module_of(frame), frame.f_code.co_name, frame.f_back
+        if name in _REPORTS and module.partition(".")[0] in REPORTERS:
+            self._refuse(f"a report to {module.partition('.')[0]}")
+        if not (self.has_forward and module.startswith(_WAITING) and caller is not None) or is_loading(frame):
+            return
+        owner = frames.variables(frame).get("self")
+        if name in ("submit", "apply_async"):
+            frames.assign(frame, "fn" if name == "submit" else "func", _do_nothing)
+        elif module_of(caller).startswith(_WAITING) and caller.f_code.co_name != "put_nowait":
+            return
+        elif name == "put" and (module != "queue" or getattr(getattr(owner, "not_empty", None), "_waiters", None)):
+            self._refuse("an item for another thread or process")
+        elif name == "start" and not getattr(owner, "daemon", True):
+            vars(owner)["run"] = _do_nothing
+
+    def settle(self) -> None:
+        """Wait until the new threads have ended or wait themselves, but at most ``SETTLE_S``."""
+        end_s = time.monotonic() + SETTLE_S
+        while time.monotonic() < end_s:
+            tops = sys._current_frames()
+            new = (tops.get(each.ident or 0) for each in set(threading.enumerate()) - self._threads)
+            if all(top is None or module_of(top).startswith(_WAITING) for top in new):
+                return
+            time.sleep(0.005)
+
+
+def is_loading(frame: FrameType) -> bool:
+    """Return whether an iterator of the program makes this call."""
+    return any(
+        each.f_code.co_name in ("__next__", "__iter__", "__getitem__")
+        or (each.f_code.co_flags & CO_GENERATOR and each.f_back and module_of(each.f_back) != "contextlib")
+        for each in stack(frame)
+    )
+
+
+def _do_nothing(*args: Any, **kwargs: Any) -> None:
+    """Stands for the work of a thread."""
+
+
+def _flush() -> None:
+    for each in (sys.stdout, sys.__stdout__):
+        with contextlib.suppress(AttributeError, OSError, ValueError):  # the program meets that error itself
+            each.flush()  # type: ignore[union-attr]
