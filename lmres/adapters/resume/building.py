@@ -28,7 +28,7 @@ from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.rounds import Rounds
 from lmres.adapters.resume.route import Route, Running, Site
 from lmres.adapters.resume.seeker import Seeker, is_loop
-from lmres.adapters.resume.structure import Change, Stretch
+from lmres.adapters.resume.structure import Stretch
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import leaves
 from lmres.adapters.variables.nodes import BESIDE, Kind
@@ -141,7 +141,7 @@ class Builder:
             made = self._stretch.end_step if self._stretch is not None else self._begins_at
             is_same_round = self._later is None and self._has_own_model
             if self._later is None:
-                self._later = self._lacking()
+                self._later = self._lacking(running[-1][0])
             self._stretch = self._later.pop(0) if self._later else None
             if self._stretch is not None:
                 self.writer, is_same_round = self._final.for_stretch(_Earlier(self._captured, self._stretch)), False
@@ -165,11 +165,10 @@ class Builder:
         found = [self._final.is_in_round(frame, each.loop) for frame, each in running[:-1]]
         return all(has_begun and not at if each is None else each for at, each in enumerate(found))
 
-    def _lacking(self) -> list[Stretch]:
+    def _lacking(self, frame: FrameType) -> list[Stretch]:
         """Return the stretches of any rank that lacks a change. Each rank has kept those of its own changes."""
         notes = self._captured.notes
-        changes = [Change(*each) for each in notes.get("changes", ())]
-        lacks = self._contents.structure.differences(changes, has_new_settings=self._final.has_new_settings)
+        lacks = self._contents.other_structure(notes, frame, has_new_settings=self._final.has_new_settings)
         mine = notes["learned"].get(structure.BUILDING, "") if lacks else ""
         (packed,) = ranks.first_texts([mine], "stretches", is_patient=True)
         since = notes["learned"].get(ROUND_BEGAN, 0) if self._has_own_model else 0

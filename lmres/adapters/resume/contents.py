@@ -34,7 +34,7 @@ from lmres.adapters.resume.loaders.sources import Sources
 from lmres.adapters.resume.outputs import places
 from lmres.adapters.resume.registry import KINDS
 from lmres.adapters.resume.route import Route
-from lmres.adapters.resume.structure import Structure
+from lmres.adapters.resume.structure import Change, Structure
 from lmres.adapters.spi.registry import framework_of, managed
 from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
@@ -110,6 +110,12 @@ class ProgramContents:
             self.sources.watch(self.walk(scopes(frame), []), batch)
         self.sources.at_forward()
 
+    def other_structure(self, notes: Mapping[str, Any], frame: FrameType, *, has_new_settings: bool) -> list[str]:
+        """Return how the structure of this process differs from that of a state with these notes."""
+        changes = [Change(*each) for each in notes.get("changes", ())]
+        walked = self.walk(scopes(frame), []) if changes else None
+        return self.structure.differences(changes, walked, has_new_settings=has_new_settings)
+
     def beside(self) -> dict[str, Any]:
         """Return the objects that lmres knows of, whether a variable holds them or not."""
         found = {kind: list(getattr(self._engine.objects, kind)) for kind in KINDS} | {"passes": list(self.passes)}
@@ -162,7 +168,7 @@ class ProgramContents:
         extra = {
             "route": route,
             "is_in_loop": is_in_loop,
-            "changes": self.structure.changes(route, graph, self._first_graph),
+            "changes": self.structure.changes(found, route, graph, self._first_graph),
             "taken": taken,
             "set_up": self.set_up,
             "learned": engine.learned,

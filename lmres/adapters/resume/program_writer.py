@@ -218,7 +218,7 @@ class ProgramWriter:
     def take_items(self, frame: FrameType, loop: Loop, *, is_last: bool = False) -> str:
         """Move a loop whose iterator cannot be seen into: take its items up to the captured one, without its body.
         Return why it is not at its place, or an empty text."""
-        node, slots = self._scope(frame), flow_of(frame.f_code).iterators(frame.f_lasti)
+        graph, node, slots = self._captured.graph, self._scope(frame), flow_of(frame.f_code).iterators(frame.f_lasti)
         if self._other is not None and node is not None:
             iterator = node.items[len(slots) - 1] if loop.target and 0 < len(slots) <= len(node.items) else None
             self._other.at_head(Head(loop, node, iterator))
@@ -226,16 +226,19 @@ class ProgramWriter:
             loop.target is None
             or node is None
             or len(node.items) < len(slots)
-            or not hides(self._captured.graph, node.items[len(slots) - 1])
+            or not hides(graph, node.items[len(slots) - 1])
         ):
             return ""
+        counted = [each.node for each in self._taken]
+        if node.items[len(slots) - 1][0] not in counted and not hides(graph, node.items[len(slots) - 1], counted):
+            return ""  # it is written around a source that is read again
         unpack = compile(f"({ast.unparse(loop.target)}) = __item__", "<lmres>", "exec")
         names = [
             each.id for each in ast.walk(loop.target) if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)
         ]
         parts, present = node.parts(), scope_of(frame).variables()
         counts = {name: parts[name] for name in names if type(parts.get(name)) is int}
-        if is_last and not counts and any([each.node] == node.items[len(slots) - 1] for each in self._taken):
+        if is_last and not counts and node.items[len(slots) - 1][0] in counted:
             return ""  # ``read_again`` knows how many
         goal = counts or {name: _content(self._writer.make(parts[name])) for name in names if name in parts}
         items = itertools.islice(frames.on_stack(frame, slots[-1]), MAX_ITEMS_A_STEP * (self._captured.step + 1))
@@ -267,9 +270,7 @@ class ProgramWriter:
             name = next(path for path, node in nodes.below(graph, [0]) if node is graph[then.node])
             count = sources.lacking(source, then, self._captured.step, own_step)
             problem, doubt = sources.take(source, count, name, alive)
-            verdict.differences[:0] = filter(
-                None, [problem or f"the data order differs: {name} is past its place" * (count < 0)]
-            )
+            verdict.faults += filter(None, [problem or f"{name} is past its place" * (count < 0)])
             verdict.unseen += filter(None, [doubt])
             self._rules.own, self.has_read = {*self._rules.own, then.node}, True
 

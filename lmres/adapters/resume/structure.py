@@ -22,6 +22,7 @@ from lmres.adapters.capture.program import class_name, walk
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.route import Route
 from lmres.adapters.variables import nodes
+from lmres.adapters.variables.walk import Walk
 
 BUILDING = "rounds that have changed the structure"
 """A key of ``learned``."""
@@ -76,10 +77,11 @@ class Structure:
         self._engine = engine
         self._first: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 
-    def look(self) -> list[Change]:
-        """Describe all parts. What a loop has added counts as changed if it is a whole model, or has hooks."""
+    def look(self, walked: Walk | None = None) -> list[Change]:
+        """Describe all parts. What a loop has added counts as changed if it is a whole model, or has hooks.
+        ``walked`` shows the wrappers that the loop has put around a model, and has not called yet."""
         found = []
-        for name, part, is_recent in self._parts():
+        for name, part, is_recent in self._parts(walked):
             text = _describe(part)
             if part not in self._first:
                 is_added = self._engine.attempts > 0 and (name == "the model" or " hook " in text.replace("-", " "))
@@ -87,20 +89,25 @@ class Structure:
             found.append(Change(name, self._first[part] if is_recent else text, text))
         return found
 
-    def _parts(self) -> Iterator[tuple[str, Any, bool]]:
+    def _parts(self, walked: Walk | None) -> Iterator[tuple[str, Any, bool]]:
         """Yield each part with its name, and whether it is in use. The others may be garbage."""
-        engine = self._engine
-        for _, used, root in engine.objects.roots.all():
-            for prefix, module in walk(root):
-                yield f"the module '{prefix[:-1]}'" if prefix else "the model", module, used >= engine.steps - 1
+        engine, seen = self._engine, set()
+        models = [(root, used >= engine.steps - 1) for _, used, root in engine.objects.roots.all()]
+        made = zip(walked.graph, walked.objects, strict=True) if walked is not None else ()
+        new = (each for node, each in made if node.first is None and issubclass(type(each), torch.nn.Module))
+        models += [(each, True) for each in new if any(child in self._first for child in each._modules.values())]
+        for model, is_recent in models:
+            for prefix, module in walk(model) if model not in seen else ():
+                seen.add(module)
+                yield f"the module '{prefix[:-1]}'" if prefix else "the model", module, is_recent
         for _, used, optimizer in engine.objects.optimizers.all():
             yield "the optimizer", optimizer, used >= engine.steps - 1
 
-    def changes(self, route: Route, graph: bytes, first: bytes) -> list[Change]:
+    def changes(self, walked: Walk, route: Route, graph: bytes, first: bytes) -> list[Change]:
         """Return the changes for a state with this route and these graphs. Keep the stretch that has led to them."""
         engine, last = self._engine, self.last
         known = {each[::2]: each for each in last.changes} if last is not None else {}
-        found = sorted({known.get(each[::2], each) for each in self.look()})  # a restore may have made them
+        found = sorted({known.get(each[::2], each) for each in self.look(walked)})  # a restore may have made them
         changes = [each for each in found if each.first != each.now]
         has_rounds = last is not None and last.step < engine.steps and last.route[0] and route.running
         if last is not None and has_rounds and not route.exit and changes != list(last.changes):
@@ -111,10 +118,10 @@ class Structure:
         self.last = Stretch(engine.steps, route, graph, first, changes)
         return changes
 
-    def differences(self, changes: Sequence[Change], *, has_new_settings: bool) -> list[str]:
+    def differences(self, changes: Sequence[Change], walked: Walk | None, *, has_new_settings: bool) -> list[str]:
         """Return how this process differs from one with these changes. With new settings a part may be another one
         from the start, so it differs only if it is as it was before the change."""
-        here = self.look()
+        here = self.look(walked)
         present, wanted = {each[::2] for each in here}, {each[::2] for each in changes}
         texts = {each.name: each.now for each in here}
         lacking = [

@@ -217,7 +217,9 @@ class WayBack:
                 return
             with self._part("the program's loop"):
                 if writer is not None and (problem := writer.take_items(frame, loop, is_last=is_last)):
-                    self._verdict.differences += [problem] * (writer is self._writer)
+                    is_fault = "taken" in self._captured.notes and self._other is None  # since format 11
+                    found = self._verdict.faults if is_fault else self._verdict.differences
+                    found += [problem] * (writer is self._writer)
             if is_last:
                 self._arrive(frame, None)
                 return
@@ -486,7 +488,7 @@ class WayBack:
                 if writer is not None:
                     engine.guarded(functools.partial(writer.check, frame, arguments, moves=not self.starts_by_itself))
             with self._part("the structure"):
-                self._check_structure()
+                self._check_structure(frame)
             with self._part("the new settings"):
                 engine.guarded(self._tune)
         for put_back in own_rng:
@@ -505,13 +507,13 @@ class WayBack:
             [numbers.get(id(each), 0) for each in stepped] or [0] * (-1 in captured.notes.get("stepped", ())),
         )
 
-    def _check_structure(self) -> None:
+    def _check_structure(self, frame: FrameType) -> None:
         captured, verdict, structure = self._captured, self._verdict, self._contents.structure
         if "changes" not in captured.notes:  # formats 1 to 10
             return
         changes = [Change(*each) for each in captured.notes["changes"]]
         is_other = self._other is not None or self._writer is None or self._writer.has_new_settings
-        verdict.faults += (found := structure.differences(changes, has_new_settings=is_other))
+        verdict.faults += (found := self._contents.other_structure(captured.notes, frame, has_new_settings=is_other))
         self._evidence.lessons.keep(other_structure=bool(found) and self._builder is not None)
         structure.last = Stretch(
             captured.step, captured.route, captured.note(GRAPH), captured.note(FIRST_GRAPH), changes

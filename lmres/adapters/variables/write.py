@@ -595,4 +595,4 @@ def _holding(atom: Any) -> Node:
 
 
 def _is_same(a: Any, b: Any) -> bool:
-    return a is b or (type(a) in ATOMS and same(a, b))
+    return bare(a) is bare(b) or (type(a) in ATOMS and same(a, b))

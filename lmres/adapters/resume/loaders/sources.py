@@ -106,7 +106,7 @@ class Sources:
             try:
                 take()
             except (StopIteration, queue.Empty):
-                return f"the data order differs: {name} has given only {number} of {count} items again", ""
+                return f"{name} has given only {number} of {count} items again", ""
             alive()
             if time.monotonic() - told_s >= PROGRESS_EVERY_S:
                 told_s = time.monotonic()
