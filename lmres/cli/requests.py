@@ -140,7 +140,7 @@ READMIT = Command(
 )
 REHEARSE = Command(
     name="rehearse",
-    help="restart the workers once at a step boundary, without a lost step; exit 1 unless they come back exactly",
+    help="restart the workers once, and repeat three steps to prove the resume; exit 1 unless it is exact",
     configure=_configure_restart,
     run=_rehearse,
 )

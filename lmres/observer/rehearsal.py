@@ -15,6 +15,7 @@ from lmres.rendezvous.protocol.joining import run_is_over
 from lmres.rendezvous.protocol.levels import lowest
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import rehearsal
+from lmres.rendezvous.protocol.planner.fallback import is_unproved
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Declined, Rehearsal
 from lmres.rendezvous.protocol.view import View
@@ -26,7 +27,7 @@ class RehearsalResult:
     """``level``: the lowest that a node has reported, None if there is no result. ``reason``: why it is not ``exact``.
 
     ``step``: where the workers were stopped. ``attempts``: how often they were started. ``total_s``: the time of the
-    last attempt, up to the first new step.
+    last attempt, up to the first new step. ``proved_by``: the way of the resume, if the repeated steps have proved it.
     """
 
     run_id: str
@@ -38,6 +39,7 @@ class RehearsalResult:
     steps_lost: int | None = None
     attempts: int = 0
     total_s: float | None = None
+    proved_by: str = ""
     message: str
 
 
@@ -107,6 +109,9 @@ def result_of(view: View, request: Rehearsal, run_id: str) -> RehearsalResult | 
         worst = lowest(reports)
         if worst is None or len(reports) < len((plan.parts or (plan,))[0].active):
             continue
+        is_compared = worst.level == "exact" and group is None and any(r.proved_by is None for r in reports)
+        if is_compared and (is_unproved(plans[attempts].cause) if plans[attempts:] else not run_is_over(view)):
+            continue
         total_s = max((s for r in reports if (s := r.phases.get("total_s")) is not None), default=None)
         lost = max((r.steps_lost for r in reports if r.steps_lost is not None), default=None)
         how = f"at the level {worst.level}" if worst.level else "at a level that is not known"
@@ -115,9 +120,12 @@ def result_of(view: View, request: Rehearsal, run_id: str) -> RehearsalResult | 
         message += f" in {total_s:.1f} s" if total_s is not None else ""
         message += f", at attempt {attempts} (see lmres incidents)" if attempts > 1 else ""
         message += f"; {lost} steps are repeated" if lost else ""
+        message += f"; the resume is proved, by {worst.proved_by}" if worst.proved_by else ""
         message += f": {worst.reason}" if worst.reason else ""
         found = _restarted(run_id, plans[:attempts], worst.reason, message)
-        return replace(found, level=worst.level or None, steps_lost=lost, total_s=total_s)
+        return replace(
+            found, level=worst.level or None, steps_lost=lost, total_s=total_s, proved_by=worst.proved_by or ""
+        )
     if run_is_over(view):
         return _unfinished(view, request, run_id, f"before the run ended ({run_state(view).reason})")
     return None

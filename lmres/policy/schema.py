@@ -226,7 +226,7 @@ class Recovery(Section):
         25.0, "Time from a signal to the end of the agent, state saved; less than the scheduler's grace period."
     )
     rehearse_at_step: Count | None = setting(
-        None, "Restart the workers once at this step, without a lost step, to prove the resume; null: never."
+        None, "Restart the workers once at this step, and repeat three steps to prove the resume; null: never."
     )
 
 

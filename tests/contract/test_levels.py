@@ -138,7 +138,6 @@ def test_a_repeated_step_with_the_same_result_removes_doubts(program: Start) -> 
         ("plain", 9, "exact", "weights"),
         ("plain", 0, "exact", "none"),
         ("frozen", 9, "exact", "batches"),
-        ("hidden_now", 9, "state", "batches"),
         ("hidden_batch", 9, "state", "none"),
     ],
 )
@@ -151,11 +150,13 @@ def test_verified_says_what_was_equal(program: Start, kind: str, later: int, lev
     assert ("another batch" in resumed.level[1]) == (kind == "hidden_batch")
 
 
-@pytest.mark.parametrize(("kind", "levels"), [("hidden_now", ["state"]), ("hidden_later", ["exact", "state"])])
-def test_a_repeated_step_with_another_result_shows_hidden_state(program: Start, kind: str, levels: list[str]) -> None:
+@pytest.mark.parametrize(("kind", "step"), [("hidden_now", 9), ("hidden_later", 10)])
+def test_a_repeated_step_with_another_result_shows_hidden_state(program: Start, kind: str, step: int) -> None:
     trial = program("stops.py", kind)
     trial.recorded(8, 11)
-    assert [note[1] for note in trial.resumed(8, later=11).noted("returned")] == levels
+    resumed = trial.resumed(8, later=11)
+    ((_, message, error),) = resumed.noted("failure")
+    assert error == "Unproved" and f"step {step} gave" in message and len(resumed.noted("captured")) <= step - 9
 
 
 def test_a_restore_that_was_not_exact_is_no_evidence_for_the_next(program: Start, tmp_path: Path) -> None:

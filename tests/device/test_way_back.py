@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.contract.resume_kit import Life, Nursery, Trial
+from tests.corpus.row import PROGRAMS
 from tests.device import kit
 
 MOST = 1.02
@@ -57,6 +58,32 @@ def test_the_first_step_is_compared(nursery: Nursery, tmp_path: Path, shift: str
     resumed = trial.resumed(STEP - 2, later=STEP + 1, env={"SHIFT": shift})
     assert (resumed.level[0], resumed.verified) == (level, verified)
     assert ("another batch" in resumed.level[1]) == (level == "state")
+
+
+def resumed_with_noise(nursery: Nursery, folder: Path, words: str, **env: str) -> Life:
+    name, *arguments = words.split()
+    program = str(kit.PROGRAMS / "noisy.py"), str(PROGRAMS / name), *arguments
+    trial = Trial(nursery, folder, *program, ranks=1 + ("wraps" in words), env={"DEVICE": "cuda"})
+    trial.recorded(26, 29)
+    return trial.resumed(26, later=29, env=env)
+
+
+BUILT = [f"once.py {kind}" for kind in ("hooks", "registers", "wraps", "prunes", "casts")]
+BUILT += [f"sources.py {kind}" for kind in ("reader", "queue", "epochs")]
+
+
+@pytest.mark.parametrize("words", [*BUILT, "once.py plain epochs", "sources.py future"])
+def test_noise_in_the_last_bits_raises_no_alarm(nursery: Nursery, tmp_path: Path, words: str) -> None:
+    resumed = resumed_with_noise(nursery, tmp_path, words)
+    assert (
+        resumed.level == ("exact", "") and all(note[1] for note in resumed.noted("proved")) and not any(resumed.codes)
+    )
+
+
+@pytest.mark.parametrize("words", BUILT)
+def test_a_damaged_training_does_not_go_on(nursery: Nursery, tmp_path: Path, words: str) -> None:
+    resumed = resumed_with_noise(nursery, tmp_path, words, WITHOUT_MEANS="1")
+    assert {note[2] for note in resumed.noted("failure")} == {"Unproved"} and not any(resumed.last_words)
 
 
 def test_a_container_that_is_too_large_to_be_captured_is_compared(nursery: Nursery, tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-FORMAT = 10
+FORMAT = 11
 """Of the image and its notes. Any change of them needs a new number, and a step in ``upgrade``."""
 
 

@@ -1,8 +1,9 @@
 """Keep hashes of the steps after each capture, so that the process that repeats them can show that it is exact.
 
 For ``STEPS`` steps after a capture, the arguments of the step's first forward are hashed, and a sample of the
-parameters and buffers after it. On a device the loss is kept too, and which of these tensors have changed. All lies at the end of the rank's log in its vault, which outlives the worker. They are no
-part of a state, and do not leave the host. No step waits for a device: its samples are hashed when they have arrived.
+parameters and buffers after it. On a device the loss is kept too, and which of these tensors have changed. All that
+lies at the end of the rank's log in its vault, which outlives the worker. It is no part of a state, and does not leave
+the host. No step waits for a device: its samples are hashed when they have arrived.
 """
 
 from __future__ import annotations

@@ -258,6 +258,10 @@ class ProgramWriter:
         graph = self._captured.graph
         return self._reads_again or opaque.is_queue(graph[then.node]) or hides(graph, [then.node])
 
+    def _name(self, then: Taken) -> str:
+        graph = self._captured.graph
+        return next((path for path, node in nodes.below(graph, [0]) if node is graph[then.node]), "a source")
+
     def read_again(self, frame: FrameType, own_step: int, alive: Callable[[], None]) -> None:
         """Take the items that lie between the counted sources and their places. Call it before ``write``.
         ``own_step``: that of the checkpoint which the program has loaded, or 0."""
@@ -266,8 +270,7 @@ class ProgramWriter:
         present = self._contents.walk(scopes(frame)) if due else self._fresh
         twins = compare.pairs(graph, present.graph) if due else {}
         for then in (each for each in due if each.node in twins):
-            source = present.objects[twins[then.node]]
-            name = next(path for path, node in nodes.below(graph, [0]) if node is graph[then.node])
+            source, name = present.objects[twins[then.node]], self._name(then)
             count = sources.lacking(source, then, self._captured.step, own_step)
             problem, doubt = sources.take(source, count, name, alive)
             verdict.faults += filter(None, [problem or f"{name} is past its place" * (count < 0)])
@@ -324,6 +327,9 @@ class ProgramWriter:
         if moves and arguments is None:
             placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]
             twins = compare.pairs(captured.graph, now.graph) if placed else {}
+            verdict.faults += [
+                f"{self._name(each)} is not at its place" for each in self._taken if each.node not in placed
+            ]
             self._contents.sources.go_on(now, twins, self._taken, placed)
         settings = [each for each in found if each.is_settled and changes.sort(each) == "setting"]
         kept = self._rules.replaced

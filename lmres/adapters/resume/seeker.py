@@ -81,7 +81,7 @@ class Seeker:
         return self._is_on and self._follow_round is not None
 
     def let_run(self, follow: Callable[[FrameType], None]) -> None:
-        """Leave no loop out and write nothing, until ``follow`` calls ``seek_again``. It gets each line on the route."""
+        """Leave no loop out and write nothing, until ``follow`` calls ``seek_again``. It gets the route's lines."""
         self._follow_round = follow
 
     def seek_again(self, frame: FrameType, loop: Loop, *, is_at_head: bool) -> None:

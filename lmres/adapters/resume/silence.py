@@ -1,4 +1,4 @@
-"""Keep a round that a resume runs from showing outside. The fence holds files, commands and requests; this does the rest.
+"""Keep a round that a resume runs from showing outside, beside the files, commands and requests that the fence holds.
 
 1. Nothing is printed or logged. What C code writes to the standard error stays, since it may explain a crash.
 2. A call that reports to an experiment tracker is refused.
@@ -39,7 +39,7 @@ class Silence(contextlib.ExitStack):
         self.has_forward = False
         self._refuse, self._threads = refuse, set(threading.enumerate())
         _flush()
-        with contextlib.suppress(OSError), open(os.devnull, "rb+") as nowhere:  # noqa: PTH123 (it may have no output)
+        with contextlib.suppress(OSError), open(os.devnull, "rb+") as nowhere:  # it may have no output
             self.callback(os.close, output := os.dup(1))
             self.callback(os.dup2, output, 1)
             os.dup2(nowhere.fileno(), 1)

@@ -8,13 +8,13 @@ finding    for example                                       what follows
 fault      a hook is missing                                 the attempt fails before its first step
 difference a new setting; a variable that was not written    the level ``state``
 doubt      the set-up has made another value                 ``state``, unless a repeated step gives the same result
-unseen     the loop has made an object that is not walked    ``state``, unless two do: the first one's batch may be stored
+unseen     the loop has made an object that is not walked    ``state``, unless two do: a state may hold a batch
 excuse     the source was edited; another kind of processor  nothing, but repeated steps may differ
 ========== ================================================= =========================================================
 
 A repeated step that differs without such a reason fails the attempt, and the next one takes another way. The level is
-``state`` only if the program does not repeat itself, or if its data come in another order whatever is tried. An ordinary
-checkpoint would change both.
+``state`` only if the program does not repeat itself, or if its data come in another order whatever is tried. An
+ordinary checkpoint would change both.
 
 On the CPU a step must give the same bits. Kernels of devices need not, so there its loss must be near the earlier one,
 and each tensor that changed in two steps must still change.
@@ -236,11 +236,10 @@ class Verdict:
             self._report.returned("exact", self._step, "", verified)
         if is_proved and (way != self.way or unseen):
             learned[PROOF] = self.way, [*harmless, *unseen][-MAX_BATCHES:]
-        if learned.get(PROOF, ("",))[0] == self.way and (is_first or self._equal_steps == PROOF_STEPS):
-            self._report.proved(self.way, self._step)
         if found.more:
             self._pending = self._judge
         else:
+            self._report.proved(self.way * (learned.get(PROOF, ("",))[0] == self.way), self._step)
             self._evidence.lessons.forget()
 
     def _lower(self, reasons: Sequence[str], verified: str = "none") -> None:

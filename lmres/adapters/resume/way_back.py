@@ -1,9 +1,9 @@
 """Bring a new process to the step of a captured state.
 
 The ``Seeker`` leads the program to the captured head. At its first loop the set-up has ended: its values are compared
-with those of the earlier one, and its outputs are completed. Then the rounds run that build something (``building``). At
-the head of each outer loop the variables are written back. At the arrival the sources are read up to their places and
-everything is written, and then all is walked again and compared with the capture.
+with those of the earlier one, and its outputs are completed. Then the rounds run that build something (``building``).
+At the head of each outer loop the variables are written back. At the arrival the sources are read up to their places
+and everything is written, and then all is walked again and compared with the capture.
 
 An attempt that has failed leaves ``lessons``, and the next one takes another way: without the rounds if they were the
 cause, and with all data read again if a loader was.

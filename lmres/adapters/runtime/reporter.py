@@ -57,7 +57,8 @@ class Reporter:
         self._send({"kind": "returned", "level": level, "step": step, "reason": reason[:2000], "verified": verified})
 
     def proved(self, way: str, step: int) -> None:
-        """Report that repeated steps have proved this way to resume, now or earlier in the run."""
+        """Report that no step is left to compare. ``way``: that of this resume if repeated steps have proved it, now or
+        earlier in the run; else empty."""
         self._send({"kind": "proved", "way": way, "step": step})
 
     def unsought(self, reason: str) -> None:

@@ -65,7 +65,8 @@ class Rules:
     this process would end it. ``is_at_forward``: the program has already passed tensors to a forward.
     ``makes_objects``: objects of libraries are made also where none like them stands, although they may lack parts.
     ``is_switched_off``: a new setting may be why a place is empty. ``is_same_start``: it is not, for all we know.
-    ``in_place``: those objects of a model, by their ids. ``move_pass``: see ``resume.loaders``; it returns the iterator, and whether it had to be moved.
+    ``in_place``: those objects of a model, by their ids.
+    ``move_pass``: see ``resume.loaders``; it returns the iterator, and whether it had to be moved.
     """
 
     renames: Mapping[str, str] = field(default_factory=dict)

@@ -47,14 +47,14 @@ NOT_REPORTED = "the workers have not reported where they went on"
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Continuation:
     """Where training went on. ``level`` is empty if that is not known. ``reason``: why it is not ``exact``.
-    ``proved_by``: the way of the resume, if repeated steps have proved it."""
+    ``proved_by``: the way of the resume, if repeated steps have proved it; else empty. None while steps are compared."""
 
     level: str
     step: int = 0
     reason: str = ""
     steps_lost: int | None = None
     verified: str = "none"
-    proved_by: str = ""
+    proved_by: str | None = None
 
 
 class HasLevel(Protocol):
@@ -104,7 +104,8 @@ class Attempt:
         """The ranks that have completed a step."""
         self._is_replica = is_replica
         self._said: Continuation | None = None
-        self._verified, self._proved_by = "none", ""
+        self._verified = "none"
+        self._proved_by: str | None = None
 
     def hear(self, rank: int, message: Mapping[str, Any]) -> None:
         """Take in a message of a worker. The program can write to the same channel, so it may hold anything."""
@@ -119,7 +120,7 @@ class Attempt:
             if message.get("verified") in VERIFIED:  # the ranks have agreed on it, so the newest message counts
                 self._verified = message["verified"]
         elif kind == "proved":
-            self._proved_by = plain_text(str(message.get("way"))[:MAX_REASON])
+            self._proved_by = plain_text(str(message.get("way") or "")[:MAX_REASON])
         elif kind == "began" and (self.made or self._begins_again):
             self._lower("own_checkpoint" if message.get("loaded") is True else "start", step, reason or self._why)
 

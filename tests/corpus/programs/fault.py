@@ -13,6 +13,7 @@ import sys
 import torch
 
 os.chdir(os.environ.get("WORK", "."))
+DEVICE = os.environ.get("DEVICE", "cpu")
 
 
 def after_step(step):
@@ -34,7 +35,7 @@ def digest(tensors):
     found = hashlib.sha256()
     for tensor in tensors:
         local = getattr(tensor, "ds_tensor", getattr(tensor, "_local_tensor", tensor))
-        found.update(local.detach().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes())
+        found.update(local.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes())
     return found.hexdigest()[:16]
 
 

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import torch
-from fault import after_step, result
+from fault import DEVICE, after_step, result
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parametrizations, prune
@@ -20,10 +20,11 @@ from one_time_work import ScaledLinear, WorkingCopies, scaling
 kind = sys.argv[1]
 torch.manual_seed(0)
 net = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Tanh(), ScaledLinear(8, 1, is_scaled=kind == "registers"))
+net.to(DEVICE)
 model = WorkingCopies(net) if kind == "hooks" else net
 optimizer = torch.optim.AdamW(model.masters if kind == "hooks" else net.parameters(), 0.01)
 if kind == "wraps":
-    torch.distributed.init_process_group("gloo")
+    torch.distributed.init_process_group("gloo" if DEVICE == "cpu" else "nccl")
     net[0].requires_grad_(False)
     model = DistributedDataParallel(net)
     torch.manual_seed(1 + torch.distributed.get_rank())
@@ -52,7 +53,7 @@ def change():
 def train(count):
     global step
     for _ in range(count):
-        x = torch.randn(16, 8) * 1.05**step
+        x = torch.randn(16, 8).to(DEVICE) * 1.05**step
         with scaling():
             loss = (model(x) - x.sum(1, keepdim=True)).pow(2).mean()
         optimizer.zero_grad()

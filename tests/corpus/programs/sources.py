@@ -18,11 +18,11 @@ from concurrent.futures import ThreadPoolExecutor
 from io import BytesIO
 
 import torch
-from fault import after_step, result
+from fault import DEVICE, after_step, result
 
 kind = sys.argv[1]
 torch.manual_seed(0)
-model = torch.nn.Linear(8, 8)
+model = torch.nn.Linear(8, 8).to(DEVICE)
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 step = 0
 if os.path.exists("last.pt"):
@@ -58,7 +58,7 @@ def from_shards():
 
 def train(batch):
     global step
-    x = torch.as_tensor(batch)
+    x = torch.as_tensor(batch).to(DEVICE)
     optimizer.zero_grad()
     (model(x) - x.flip(1)).pow(2).mean().backward()
     optimizer.step()

@@ -12,7 +12,7 @@ class Agent:
     """A fake agent whose request changes at set times."""
 
     def __init__(self, *words: tuple[float, int]) -> None:
-        self.words = words
+        self.words, self.more = words, 0
         self.now_s = 100.0
         self.began_s = self.now_s
         self.told: list[tuple[int, int, str]] = []
@@ -33,6 +33,9 @@ class Agent:
     def paused(self, step: int, *, not_before: int = 0, problem: str = "") -> None:
         self.told.append((step, not_before, problem))
 
+    def beyond(self) -> int:
+        return self.more
+
     def goes_on(self, step: int) -> None:
         self.gone_on.append(step)
 
@@ -50,6 +53,15 @@ class Agent:
 def test_without_a_request_it_does_not_pause() -> None:
     agent = Agent()
     assert not agent.boundary(5) and agent.passed_s == 0
+
+
+def test_for_a_rehearsal_it_saves_the_step_and_pauses_three_later() -> None:
+    agent, saved = Agent((0, 7), (2, 0)), []
+    agent.more = 3
+    for step in range(7, 11):
+        assert agent.told == [] and agent.passed_s == 0
+        agent.boundary(step, lambda: not saved.append(agent.worker_pause.is_beyond()))
+    assert saved == [False] and agent.told == [(7, 0, "")] and agent.passed_s >= 2
 
 
 def test_it_pauses_at_the_requested_step_and_saves_it() -> None:

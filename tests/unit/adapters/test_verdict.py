@@ -11,7 +11,7 @@ from lmres.adapters.resume import ranks
 from lmres.adapters.resume.evidence import Evidence, hash_of_batch
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.verdict import MAX_SHOWN, Verdict, sentence
-from lmres.errors import NotExact
+from lmres.errors import NotExact, Unproved
 from tests.messages import mentions
 
 STEP, RESTORED, BATCH, WEIGHTS, OTHER = 10, 100, 101, 102, 999
@@ -28,16 +28,18 @@ def fail(error: Exception) -> None:
 class Restarted:
     """A worker after its restore. ``left``: the hashes of the batch and of the weights, for each lost step."""
 
-    def __init__(self, *left: tuple[int, int], **settings: Any) -> None:
-        earlier = Evidence(memory := log())
+    def __init__(self, *left: tuple[int, int], after: "Restarted | None" = None, **settings: Any) -> None:
+        self.memory = memory = after.memory if after else log()
+        earlier = Evidence(memory)
         for step, (batch, weights) in enumerate(left, STEP + 1):
             earlier.add("batches", step, batch)
             earlier.add("weights", step, weights)
         self.reports: list[tuple[str, int, str, str]] = []
         needed = dict.fromkeys(("vault", "run_id", "topology"), "") | {"generation": 1, "resume_step": STEP}
         given = ResumeSettings(resume="auto", interval_steps=1, overhead_budget=0.01, **needed, **settings)
-        report: Any = SimpleNamespace(returned=lambda *told: self.reports.append(told))
-        self.verdict = Verdict(Evidence(memory), given, report, fail)
+        report: Any = SimpleNamespace(returned=lambda *told: self.reports.append(told), proved=lambda way, _: None)
+        self.engine: Any = SimpleNamespace(learned=after.engine.learned if after else {}, steps=0)
+        self.verdict = Verdict(self.engine, Evidence(memory), given, report, fail)
         self.verdict.expect(earlier.process)
 
     def run(self, *steps: tuple[int, Any], differences: Sequence[str] = (), doubts: Sequence[str] = ()) -> list[Any]:
@@ -60,19 +62,34 @@ def on_device(number: int, *, is_there: bool = False) -> Any:
     ("then", "now", "plain", "with_doubt"),
     [
         ((BATCH, WEIGHTS), (BATCH, WEIGHTS), ("exact", "weights"), "exact"),
-        ((BATCH, WEIGHTS), (BATCH, on_device(WEIGHTS)), ("exact", "weights"), "exact"),
-        ((BATCH, WEIGHTS), (BATCH, on_device(OTHER)), ("exact", "batches"), "state"),
         ((BATCH, RESTORED), (BATCH, RESTORED), ("exact", "batches"), "state"),
         ((BATCH, 0), (BATCH, WEIGHTS), ("exact", "batches"), "state"),
         ((0, 0), (BATCH, WEIGHTS), ("exact", "none"), "state"),
-        ((BATCH, WEIGHTS), (BATCH, OTHER), ("state", "batches"), "state"),
-        ((BATCH, WEIGHTS), (OTHER, on_device(OTHER)), ("state", "none"), "state"),
+        ((BATCH, WEIGHTS), (OTHER, OTHER), ("state", "none"), "state"),
     ],
-    ids=["equal", "equal later", "last bits", "frozen", "died in it", "new step", "other weights", "other batch"],
+    ids=["equal", "frozen", "died in it", "new step", "other batch"],
 )
 def test_the_first_step_decides(then: Any, now: Any, plain: tuple[str, str], with_doubt: str) -> None:
     assert Restarted(then).run(now) == [plain]
     assert Restarted(then).run(now, doubts=["a doubt"]) == [(with_doubt, plain[1])]
+
+
+def test_other_weights_fail_the_attempt_unless_the_next_one_shows_that_the_program_does_not_repeat_itself() -> None:
+    worker = None
+    for _ in range(2):
+        with pytest.raises(Unproved, match=f"step {STEP + 1} gave other parameters"):
+            (worker := Restarted((BATCH, WEIGHTS), after=worker)).run((BATCH, OTHER))
+    for _ in range(2):  # the second time that is known
+        assert (worker := Restarted((BATCH, WEIGHTS), after=worker)).run((BATCH, OTHER + 1)) == [("state", "batches")]
+
+
+@pytest.mark.parametrize(("steps", "level"), [(0, "state"), (1, "state"), (2, "exact")])
+def test_what_cannot_be_seen_needs_two_steps_once_in_a_run(steps: int, level: str) -> None:
+    worker = None
+    for left in ([(BATCH, WEIGHTS)] * steps, []):
+        worker = Restarted(*left, after=worker)
+        worker.verdict.unseen.append("reader cannot be seen into")
+        assert worker.run((BATCH, WEIGHTS), (BATCH, WEIGHTS))[-1][0] == level
 
 
 def test_nothing_is_reported_before_a_step() -> None:
@@ -98,13 +115,13 @@ def test_steps_that_may_have_been_computed_wrongly_prove_nothing() -> None:
 def test_the_policy_exact_fails_as_early_as_it_can() -> None:
     with pytest.raises(NotExact, match=r"best was 1.*workers\.resume"):
         Restarted(exact_only=True).run(differences=["best was 1, is 2"])
-    with pytest.raises(NotExact, match="parameters"):
-        Restarted((BATCH, WEIGHTS), exact_only=True).run((BATCH, OTHER))
+    with pytest.raises(NotExact, match="batch"):
+        Restarted((BATCH, WEIGHTS), exact_only=True).run((OTHER, OTHER))
     assert Restarted((BATCH, WEIGHTS), exact_only=True).run((BATCH, WEIGHTS), doubts=["a"]) == [("exact", "weights")]
 
 
 def test_a_finding_of_any_rank_counts_unless_this_one_has_restarted_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranks, "first_texts", lambda own: ["rank 1 has lost a variable", *own[1:]])
+    monkeypatch.setattr(ranks, "first_texts", lambda own, _: ["rank 1 has lost a variable", *own[1:]])
     together, alone = Restarted(), Restarted()
     alone.verdict.is_alone = True
     assert (together.run((BATCH, WEIGHTS)), alone.run((BATCH, WEIGHTS))) == ([("state", "none")], [("exact", "none")])

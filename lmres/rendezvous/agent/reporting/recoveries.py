@@ -216,5 +216,5 @@ def _are_in_loop(worker_group: WorkerGroup) -> bool:
 
 
 def _with_level(record: Recovered, now: Continuation) -> Recovered:
-    record = replace(record, verified=now.verified, proved_by=now.proved_by or None)
+    record = replace(record, verified=now.verified, proved_by=now.proved_by)
     return replace(record, level=now.level, reason=now.reason, steps_lost=now.steps_lost)

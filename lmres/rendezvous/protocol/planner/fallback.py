@@ -11,10 +11,10 @@ failures what the workers do                                       when
 ======== ========================================================= ====================================================
 
 A resume has failed if the workers fail before their first new step, or find that they do not continue the same training
-(``UNPROVED``). Then they choose the next way themselves, and none is ``direct``. That spends no restart. A new step sets
-the count back to 0. A later failure that follows each restore at the same step leads to the last row at once: ``direct`` would
-only run the whole loop again on trained weights. So does a state of another number of ranks that the workers can not
-reshard; the run then never asks them again.
+(``UNPROVED``). Then they choose the next way themselves, and none is ``direct``. That spends no restart. A new step
+sets the count back to 0. A later failure that follows each restore at the same step leads to the last row at once:
+``direct`` would only run the whole loop again on trained weights. So does a state of another number of ranks that the
+workers can not reshard; the run then never asks them again.
 
 A failure is the program's *own* if it came in a generation that restored nothing, if it first came long after its
 restore (``blame.NEAR_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
