@@ -91,6 +91,10 @@ class Lightning(Framework):
             self.after_import(engine, fabric, leave_out)
             loop = f"{trainer}.loops.training_epoch_loop"
             self.after_import(engine, loop, lambda module: _any_rank_tells(module._TrainingEpochLoop))
+            strategy = f"{trainer}.strategies.strategy"
+            self.after_import(
+                engine, strategy, lambda module: _fence_steps(engine, forwards, module._ForwardRedirection)
+            )
             checkpoints = f"{trainer}.callbacks.model_checkpoint"
             self.after_import(
                 engine, checkpoints, lambda module: _ignore_lost_files(engine, self.fit, module.ModelCheckpoint)
@@ -110,6 +114,23 @@ def _count_on(tracker: Any, count: int) -> None:
 def _any_rank_tells(kind: Any) -> None:
     if hasattr(kind, "_broadcast_sigterm_tensor"):  # since 2.6
         patches.put(table.LIGHTNING, kind, "_broadcast_sigterm_tensor", any_source()(kind._broadcast_sigterm_tensor))
+
+
+def _fence_steps(engine: Engine, forwards: Forwards, kind: Any) -> None:
+    """Under DDP, ``training_step`` runs inside the wrapper's forward. A resume must see it as the program's code."""
+    original = kind.__call__
+
+    @functools.wraps(original)
+    def __call__(self: Any, wrapper: Any, module: Any, name: str, *args: Any, **kwargs: Any) -> Any:
+        if engine.phase != "seek" or name in vars(module):
+            return original(self, wrapper, module, name, *args, **kwargs)
+        vars(module)[name] = functools.partial(engine.as_program, forwards.within, getattr(module, name))
+        try:
+            return original(self, wrapper, module, name, *args, **kwargs)
+        finally:
+            del vars(module)[name]
+
+    patches.put(table.LIGHTNING, kind, "__call__", __call__)
 
 
 def _keep_version(engine: Engine, kind: Any, numbers: Iterator[int]) -> None:

@@ -225,12 +225,13 @@ DEEPSPEED = Patch(
 LIGHTNING = Patch(
     "lightning.pytorch.callbacks.model_checkpoint.ModelCheckpoint.file_exists"
     " lightning.pytorch.loops.training_epoch_loop._TrainingEpochLoop._broadcast_sigterm_tensor"
+    " lightning.pytorch.strategies.strategy._ForwardRedirection.__call__"
     " lightning.fabric.loggers.csv_logs._ExperimentWriter.__init__ .save ._check_log_dir_exists"
     " lightning.fabric.loggers.csv_logs.CSVLogger._get_next_version"
     " lightning.fabric.loggers.tensorboard.TensorBoardLogger._get_next_version"
     " lightning.pytorch.loggers.tensorboard.TensorBoardLogger._get_next_version",
     when=f"{IMPORTED}, also as `pytorch_lightning`",
-    purpose="continue its logs and checkpoints in place; go on without rank 0 in quorum mode",
+    purpose="continue its logs and checkpoints in place; fence a step that a resume runs; go on without rank 0 in quorum mode",
     reason="callbacks do not reach these",
 )
 MEGATRON = Patch(

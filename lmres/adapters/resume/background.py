@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import time
+import weakref
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,26 +20,31 @@ _REASON = "the program has work in the background, such as a save, that has not 
 
 
 class Background:
-    """``has_saved``: the program has begun a save since the last capture, in any thread."""
+    """Knows the futures that the captures of this process wait for."""
 
     def __init__(self) -> None:
-        self.has_saved = False
         self._awaited: Sequence[concurrent.futures.Future[Any]] = ()
+        self._ignored: weakref.WeakSet[Any] = weakref.WeakSet()
         self._since_s: float | None = None
+        self._has_saved = False  # since the last capture
+
+    def note_save(self, is_in_background: bool) -> None:
+        self._has_saved |= is_in_background
 
     def objection(self) -> str:
         """Return why no state is captured now, or an empty text."""
         return _REASON if not self._is_overdue() and not all(each.done() for each in self._awaited) else ""
 
     def accepts(self, unfinished: Sequence[concurrent.futures.Future[Any]]) -> bool:
-        """Return whether a state with these futures may be captured."""
-        if not unfinished:
-            self._awaited, self._since_s, self.has_saved = (), None, False
-        elif not self._is_overdue():
-            self._awaited, self._since_s = unfinished, self._since_s or time.monotonic()
-            concurrent.futures.wait(unfinished, SOON_S)
+        """Return whether a state may be captured in which these futures have no result."""
+        new = [each for each in unfinished if each not in self._ignored]
+        if new and not self._is_overdue():
+            self._awaited, self._since_s = new, self._since_s or time.monotonic()
+            concurrent.futures.wait(new, SOON_S)
             return False
+        self._ignored.update(new)
+        self._awaited, self._since_s, self._has_saved = (), None, False
         return True
 
     def _is_overdue(self) -> bool:
-        return self._since_s is not None and time.monotonic() > self._since_s + (SAVE_S if self.has_saved else OTHER_S)
+        return self._since_s is not None and time.monotonic() > self._since_s + (SAVE_S if self._has_saved else OTHER_S)

@@ -101,7 +101,7 @@ class Checkpointer(ReleasedState):
         self._saves = ranks.Saves()
         self._background = Background()
         own.on_save = self._after_own_save
-        own.before_save.append(lambda: setattr(self._background, "has_saved", True))
+        own.before_save.append(self._background.note_save)
         self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
         self._saved_step = self._nonfinite_step = self._flushing_step = -1
         self._is_asked = self._has_begun = False
@@ -309,7 +309,7 @@ class Checkpointer(ReleasedState):
         is_waiting = self._pending is not None or (is_unsure and self._reserved is None)
         if self._is_due(step) or self._pause.is_asked(step):
             self._objected = self.objection(moment[0]) or self._background.objection()
-        if self._pause.is_beyond():
+        if self._pause.is_beyond() or (self._verdict.is_proving and not pace.is_kept(step)):
             self._begun_step = step  # no capture is missing
         elif pace.is_kept(step) and self._may_insist and not self._objected:
             with profiled("lmres::capture"):
@@ -533,12 +533,11 @@ class Checkpointer(ReleasedState):
         guesses: list[Guess] = []
         snapshot = self.snapshot(moment, guesses)
         if not self._background.accepts(self._contents.unfinished):
-            if self._background.objection():
+            snapshot = snapshot if self._background.objection() else self.snapshot(moment, guesses := [])
+            if self._background.objection() or not self._background.accepts(self._contents.unfinished):
                 if grant is not None:
                     self._vault.discard(grant)
                 return
-            snapshot = self.snapshot(moment, guesses := [])
-            self._background.accepts(self._contents.unfinished)
         layout = plan_layout(snapshot)
         if not self._fits(layout):
             if grant is not None:

@@ -162,7 +162,7 @@ class ProgramContents:
         self._note_hidden(found.graph, [each.node for each in taken])
         inert = (each for node, each in zip(found.graph, found.objects, strict=True) if node.kind is Kind.INERT)
         futures = (each for each in inert if issubclass(type(each), Future) and self.baseline.index_of(each) is None)
-        self.unfinished = [each for each in futures if not each.done()]
+        self.unfinished = [each for each in futures if not each.done() or not (each.cancelled() or each.exception())]
         places.note_folders(engine, self._coming_folders)
         numbers = [number for number, _, _ in objects.optimizers.all()]
         extra = {

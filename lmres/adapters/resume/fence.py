@@ -22,6 +22,7 @@ import fcntl
 import functools
 import io
 import os
+import queue
 import re
 import shutil
 import socket
@@ -41,10 +42,14 @@ from lmres.adapters.resume.outputs import places
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.names import is_walked
 from lmres.adapters.variables.scopes import is_program, module_of, stack
 from lmres.system.file_times import dividing_time
 
-_CACHES = re.compile(r"__pycache__|/\.cache/|torchinductor|/\.triton/|\.lock$|^/(dev|proc)/")
+_CACHES = re.compile(
+    r"__pycache__|/\.cache/(torch|huggingface|triton|flashinfer|matplotlib)|torchinductor|/\.triton/|\.lock$"
+    r"|^/(dev/(?!shm/)|proc/)"
+)
 _CHANGES = {"os.remove": 1, "os.rmdir": 1, "os.truncate": 1, "shutil.rmtree": 1, "os.rename": 2, "shutil.move": 2}
 """Events of Python's audit hooks, each with the number of its paths."""
 _COMMANDS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.spawn")
@@ -52,6 +57,7 @@ _REQUEST = re.compile(rb"(?!GET|HEAD|OPTIONS|CONNECT)([A-Z]+ \S+) HTTP/")
 _READS_REMOTELY = re.compile(
     r"_?(ls|info|cat|get|head|list|exists|is|find|glob|walk|du|size|set_session|inner_fetch|fetch|connect)"
 )
+_CALLBACK = re.compile(r"_?(on|log|save|write|flush|upload|push)(_|$)")
 _SAVERS = {("torch.serialization", "save"): "f", ("safetensors.torch", "save_file"): "filename"}
 _LOOKS_AT_CALLER = frozenset({"builtins", "sys", "inspect", "typing", "collections", "enum", "warnings", "logging"})
 
@@ -131,6 +137,13 @@ class Fence:
     def is_guarding(self) -> bool:
         return self._is_up and not self._engine.inside
 
+    def guards(self, frame: FrameType) -> bool:
+        """Return whether a refusal ends only a call of this frame, and not the frame itself. In a round that holds for
+        the callbacks of libraries too, or one rank would leave out the rest of its step."""
+        is_callback = self._silence is not None and _CALLBACK.match(frame.f_code.co_name)
+        is_library = is_callback and is_walked(module := module_of(frame)) and not module.startswith("torch.")
+        return self.is_guarding and (is_program(frame.f_code.co_filename) or bool(is_library))
+
     @property
     def _is_free(self) -> bool:
         """Whether a loader, a forward or our own code runs in this thread."""
@@ -153,7 +166,7 @@ class Fence:
             with ending:
                 ending.settle() if waits else None
 
-    def before_save(self) -> None:
+    def before_save(self, _: bool) -> None:
         """Refuse a save in another thread during a round. ``at_call`` sees only the main one."""
         if self._silence is not None and threading.get_ident() != self._main:
             self._refuse("a save")
@@ -336,7 +349,8 @@ class Fence:
                     else []
                 )
                 self._refuse(f"{event} of {paths[-1]}")
-            self._saved += [_absolute(paths[1])] if len(paths) > 1 and _absolute(paths[0]) in self._saved else []
+            if len(paths) > 1 and _absolute(paths[0]) in self._saved and not os.path.lexists(paths[1]):
+                self._saved.append(_absolute(paths[1]))
         elif event in _COMMANDS and (running := stack(sys._getframe())) and _is_called_by(running[-1]):
             self._refuse(f"the command {arguments[0]}")
         elif (
@@ -365,6 +379,8 @@ class Fence:
             if (database := getattr(owner, "connection", owner)) not in self._databases:
                 self._databases[database] = database.in_transaction
                 database.execute("pragma query_only = on")
+        if self._silence is not None and type(owner) is queue.SimpleQueue and name.startswith("put"):
+            self._silence.at_put(frame)
         is_sent = (isinstance(owner, socket.socket) and name.startswith("send")) or (
             type(owner).__name__ == "_SSLSocket" and name == "write"
         )

@@ -6,6 +6,8 @@ import json
 from typing import Any
 
 LESSONS_BYTES = 1024
+READS_AGAIN, SKIPS_ROUNDS = "a resume reads the data again", "a resume runs no round"
+"""Keys of ``learned``: the lessons that a resume has taken. They are stored with the state."""
 
 
 class Lessons:

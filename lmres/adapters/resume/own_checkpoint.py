@@ -6,6 +6,7 @@ import contextlib
 import io
 import os
 import sys
+import threading
 from collections.abc import Callable, Iterable
 from pathlib import PurePath
 from types import FrameType
@@ -36,8 +37,9 @@ class OwnCheckpoints:
     def __init__(self, engine: Position, report: Reporter, job_began_s: float) -> None:
         self.before_load: set[tuple[str, Any]] | None = None
         self.on_save: Callable[[], None] = lambda: None
-        self.before_save: list[Callable[[], None]] = []
-        """Called for each save, in any phase and thread. ``on_save`` is only for those of the training."""
+        self.before_save: list[Callable[[bool], None]] = []
+        """Called for each save, in any phase and thread, with whether it goes on in the background.
+        ``on_save`` is only for those of the training."""
         self._engine, self._report, self._job_began_s = engine, report, job_began_s
         for name in checkpoints.OPENERS:
             patches.wrap(table.FILES, torch.serialization, name, self._noticing)
@@ -47,7 +49,7 @@ class OwnCheckpoints:
         def call(*args: Any, **kwargs: Any) -> Any:
             loads = not saves or any(type(each) is str and each == "rb" for each in args[1:])
             if not any(issubclass(type(each), io.BytesIO) for each in args) or not _is_pickling(sys._getframe(1)):
-                self._loading() if loads else self._saving()
+                self._loading() if loads else self._saving(is_async=getattr(original, "__name__", "") == "async_save")
                 self._tell((*args, *kwargs.values()), loads=loads)
             return original(*args, **kwargs)
 
@@ -75,9 +77,9 @@ class OwnCheckpoints:
             )
             self.before_load = {(name, value) for name, value in found if type(value) in (int, float, bool)}
 
-    def _saving(self) -> None:
+    def _saving(self, *, is_async: bool) -> None:
         for each in self.before_save:
-            each()
+            each(is_async or threading.current_thread() is not threading.main_thread())
         if self._engine.phase == "live" and self._engine.outside():
             self.on_save()
 

@@ -120,10 +120,12 @@ class ProgramWriter:
 
     @property
     def counts_items(self) -> bool:
-        """Whether a variable holds a source that must be read up to its place."""
+        """Whether a round would take items from a source that must be read up to its place. The loop's own first item
+        is taken in any case."""
         graph = self._captured.graph
         in_loops = {part[0] for node in graph if node.kind is Kind.SCOPE for part in node.items if nodes.is_node(part)}
-        return any(self._must_read(each) and each.node not in in_loops for each in self._taken)
+        due = [each for each in self._taken if self._must_read(each)]
+        return any(each.node not in in_loops or each.taken > self._captured.step - each.since for each in due)
 
     def for_stretch(self, earlier: Captured) -> ProgramWriter:
         """Return a writer that sets the counters and the loops as they were in an earlier state, perhaps of another
@@ -271,7 +273,8 @@ class ProgramWriter:
         twins = compare.pairs(graph, present.graph) if due else {}
         for then in (each for each in due if each.node in twins):
             source, name = present.objects[twins[then.node]], self._name(then)
-            count = sources.lacking(source, then, self._captured.step, own_step)
+            count, is_estimated = sources.lacking(source, then, self._captured.step, own_step)
+            verdict.unseen += [f"the place of {name} is estimated"] * is_estimated
             problem, doubt = sources.take(source, count, name, alive)
             verdict.faults += filter(None, [problem or f"{name} is past its place" * (count < 0)])
             verdict.unseen += filter(None, [doubt])

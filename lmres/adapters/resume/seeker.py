@@ -22,7 +22,7 @@ from lmres.adapters.resume.route import Route, Site, calls_to
 from lmres.adapters.resume.source import Loop, Text, function_of
 from lmres.adapters.resume.unread import UnreadTensors
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.scopes import is_program, module_of
+from lmres.adapters.variables.scopes import module_of
 
 MAX_GUARDED = 5000
 """So many instructions of a function beside the route are traced, for the fence. Its callers stay guarded."""
@@ -142,8 +142,7 @@ class Seeker:
         elif code.co_name in UnreadTensors.WATCHED and event and self._unread is not None:
             self._unread.at_call(frame)
         is_on_route = code.co_name in self._names and (module_of(frame), code.co_name) in self._functions
-        is_guarded = self.has_route and self._fence.is_guarding
-        if not (is_on_route or (is_guarded and is_program(code.co_filename) and self.may_trace(frame))):
+        if not (is_on_route or (self.has_route and self._fence.guards(frame) and self.may_trace(frame))):
             return None
         if not isinstance(frame.f_trace, _Follower):  # a generator is called again after each yield
             frame.f_trace = _Follower(self, is_on_route=is_on_route)

@@ -25,9 +25,9 @@ from lmres.adapters.variables.scopes import module_of, stack
 
 SETTLE_S = 2.0
 """How long the threads that a round has started may take to come to a wait."""
-_REPORTS = frozenset({"log", "log_metric", "log_metrics", "log_artifact", "log_model", "report_scalar", "track"})
+_REPORTS = frozenset({"log", "log_metric", "log_metrics", "log_artifact", "log_model", "report_scalar"})
 _WAITING = ("threading", "queue", "selectors", "concurrent.futures", "multiprocessing")
-WATCHED = frozenset({"put", "submit", "apply_async", "start", *_REPORTS})
+WATCHED = frozenset({"put", "get", "submit", "apply_async", "start", *_REPORTS})
 """The names of the functions that ``at_call`` looks at."""
 
 
@@ -36,7 +36,7 @@ class Silence(contextlib.ExitStack):
 
     def __init__(self, refuse: Callable[[str], None]) -> None:
         super().__init__()
-        self.has_forward = False
+        self.has_forward = self._has_refused_item = False
         self._refuse, self._threads = refuse, set(threading.enumerate())
         _flush()
         with contextlib.suppress(OSError), open(os.devnull, "rb+") as nowhere:  # it may have no output
@@ -57,15 +57,21 @@ class Silence(contextlib.ExitStack):
             self._refuse(f"a report to {module.partition('.')[0]}")
         if not (self.has_forward and module.startswith(_WAITING) and caller is not None) or is_loading(frame):
             return
-        owner = frames.variables(frame).get("self")
+        owner: Any = frames.variables(frame).get("self")
         if name in ("submit", "apply_async"):
             frames.assign(frame, "fn" if name == "submit" else "func", _do_nothing)
-        elif module_of(caller).startswith(_WAITING) and caller.f_code.co_name != "put_nowait":
-            return
-        elif name == "put" and (module != "queue" or getattr(getattr(owner, "not_empty", None), "_waiters", None)):
+        elif name == "put":
+            self.at_put(caller)
+        elif name == "get" and self._has_refused_item and module.endswith(("queue", "queues")) and owner.empty():
+            self._refuse("an answer to a refused item")
+        elif name == "start" and not module_of(caller).startswith(_WAITING) and hasattr(owner, "run"):
+            vars(owner).update({} if module == "threading" and owner.daemon else {"run": _do_nothing})
+
+    def at_put(self, caller: FrameType) -> None:
+        is_internal = module_of(caller).startswith(_WAITING) and caller.f_code.co_name != "put_nowait"
+        if self.has_forward and not (is_internal or is_loading(caller)):
+            self._has_refused_item = True
             self._refuse("an item for another thread or process")
-        elif name == "start" and not getattr(owner, "daemon", True):
-            vars(owner)["run"] = _do_nothing
 
     def settle(self) -> None:
         """Wait until the new threads have ended or wait themselves, but at most ``SETTLE_S``."""

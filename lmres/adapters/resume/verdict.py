@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 from lmres.adapters.capture.fingerprint import Late
 from lmres.adapters.resume import ranks
 from lmres.adapters.resume.evidence import STEPS, SUBJECTS, Evidence, Losses, Moved, Number, Subject, as_loss, awaited
+from lmres.adapters.resume.lessons import READS_AGAIN
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.engine import Memory
@@ -44,6 +45,7 @@ TOLERANCE = 0.01
 PROOF = "how the resume was proved"
 UNREPEATABLE = "the program does not repeat itself"
 """Keys of ``learned``."""
+NO_ROUND = "the first round has not run again, so what it does once may be missing"
 _WAYS_OUT = "Set workers.resume: auto to continue all the same, or env and start the loop at LMRES_RESUME_STEP"
 
 
@@ -103,6 +105,11 @@ class Verdict:
         self._sample: tuple[int, int | Late] = (0, 0)
         self._level = ""
 
+    @property
+    def is_proving(self) -> bool:
+        """Whether steps are still to be compared. A state from now would be the start of the next attempt."""
+        return self._pending == self._judge
+
     def expect(self, process: int) -> None:
         """Read what this earlier process has left. It stays for the next attempt, until the level is lowered."""
         if process and not self._settings.distrusts_log:
@@ -133,6 +140,7 @@ class Verdict:
     def note_batch(self, step: int, number: Number) -> None:
         """Keep the hash of a batch. With several optimizers a step has several, and the last one is kept."""
         self._batches.append(number)
+        self._losses = Losses()
         self._keep("batches", step, number)
 
     def note_loss(self, tensors: Sequence[Any]) -> None:
@@ -145,7 +153,7 @@ class Verdict:
         if isinstance(sample, Late):
             found["losses"], self._losses = self._losses, Losses()
             found |= {"moved": Moved(last, sample)} if isinstance(last, Late) and last_step == step - 1 else {}
-        if self._pending == self._judge:
+        if self.is_proving:
             self._findings = self._compared(step, found)
         self._batches.clear()
         for subject, number in found.items():
@@ -163,6 +171,7 @@ class Verdict:
         seen = _Findings(batches="yes" * (then["batches"] in batches), more="yes" * is_due)
         if batches and not seen.batches:  # the earlier process may have died before its last one
             self._evidence.lessons.keep(other_data=True)
+            self._engine.learned.pop(READS_AGAIN, None)  # if it was tried, it has not helped
             other = f"step {step} had another batch than before the restart"
             return _Findings(other=other, explained="yes" * (not self.can_read_again))
         if not now["weights"] or now["weights"] == then["weights"]:
@@ -177,18 +186,18 @@ class Verdict:
             return self._deviates(seen, step, f"had the loss {loss:.6g}, and {before:.6g} before the restart", loss)
         return seen._replace(equal="yes" * bool(now["losses"]))
 
-    def _is_near(self, a: float, b: float) -> bool:
+    def _is_near(self, a: float, b: float, tolerance: float = TOLERANCE) -> bool:
         steps = range(self._step + 1, self._step + STEPS + 1)
         losses = [as_loss(number) for step, number in self._expected.get("losses", {}).items() if step in steps]
         scale = max(filter(math.isfinite, map(abs, losses)), default=0.0)
-        return not math.isfinite(b) or abs(a - b) <= TOLERANCE * scale
+        return not math.isfinite(b) or abs(a - b) <= tolerance * scale
 
     def _deviates(self, seen: _Findings, step: int, what: str, result: float) -> _Findings:
-        """If the last attempt has computed yet another result at this step, no way would repeat it."""
+        """If the last attempt has deviated in another way, no attempt would repeat it."""
         last_step, last = self._evidence.lessons.before.get("result", (0, 0))
         self._evidence.lessons.keep(result=(step, result))
-        is_same = result == last or (type(result) is float and self._is_near(result, last))
-        is_random = last_step == step and not is_same
+        is_same = result == last or (type(result) is float and self._is_near(result, last, TOLERANCE / 10))
+        is_random = bool(last_step) and not (last_step == step and is_same)
         return seen._replace(other=f"step {step} {what}", explained=UNREPEATABLE * is_random)
 
     # -- the level -----------------------------------------------------------------------------------------------------
@@ -212,7 +221,12 @@ class Verdict:
         learned, is_first = self._engine.learned, not self._level
         way, harmless = learned.get(PROOF, ("", ()))
         unseen = [each for each in self.unseen if each not in harmless]
-        is_explained = self.excuses or (unseen and not self.can_read_again) or self.is_alone or UNREPEATABLE in learned
+        is_explained = (
+            self.excuses
+            or (set(unseen) - {NO_ROUND} and not self.can_read_again)
+            or self.is_alone
+            or UNREPEATABLE in learned
+        )
         mine = self._findings._replace(
             differs=sentence([*self.differences, *self.doubts, *unseen]) if self.differences else "",
             doubt=sentence(self.doubts) * is_first,

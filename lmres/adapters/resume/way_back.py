@@ -32,6 +32,7 @@ from lmres.adapters.resume.contents import FIRST_GRAPH, GRAPH, LEFT, ProgramCont
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.fence import Fence
+from lmres.adapters.resume.lessons import READS_AGAIN, SKIPS_ROUNDS
 from lmres.adapters.resume.loaders.passes import pass_of
 from lmres.adapters.resume.old_formats import OldWriter
 from lmres.adapters.resume.outputs import places, repeats
@@ -43,7 +44,7 @@ from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.source import Loop
 from lmres.adapters.resume.structure import Change, Stretch
 from lmres.adapters.resume.unread import UnreadTensors
-from lmres.adapters.resume.verdict import Verdict, sentence
+from lmres.adapters.resume.verdict import NO_ROUND, Verdict, sentence
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.engine import NO_REPEAT
@@ -58,8 +59,6 @@ from lmres.system.log_output import say
 from lmres.system.torch_names import describe
 
 Failure = ResumeError | StateError
-READS_AGAIN, SKIPS_ROUNDS = "a resume reads the data again", "a resume runs no round"
-"""Keys of ``learned``: what an earlier resume has needed."""
 
 
 class WayBack:
@@ -119,7 +118,7 @@ class WayBack:
         own.before_save.append(self._fence.before_save)
         contents.passes.on_error = functools.partial(evidence.lessons.keep, other_data=True)
         if not settings.failures:  # else a late read may have been the failure
-            own.before_save.append(self._unread.read_all)
+            own.before_save.append(lambda _: self._unread.read_all())
             self._fence.on_c_call = self._unread.at_c_call
             self._unread.install()
         with self._part("the program's loop"):
@@ -343,7 +342,7 @@ class WayBack:
                 places.complete(
                     engine, self._writer.renames, captured.notes["set_up"]["files"], contents.set_up["files"]
                 )
-        self._own_checkpoint = step
+        self._own_checkpoint = step if step > 1 else 0  # 1 stands for any load
         if step > captured.step:
             self._use_own_checkpoint(step)
         elif (
@@ -361,14 +360,12 @@ class WayBack:
         has_failed = settings.failures and (lessons.before.get("in_round") or lessons.before.get("other_structure"))
         is_at_step = self._own_checkpoint == captured.step
         is_finished = captured.route.exit and (is_at_step or not (settings.failures or writer.has_new_settings))
-        reasons = [has_failed or SKIPS_ROUNDS in engine.learned, is_finished or (is_at_step and writer.counts_items)]
-        have_failed, are_needless = ranks.first_texts(
-            ["yes" * bool(each) for each in reasons], "rounds", is_patient=True
-        )
-        if have_failed:
-            engine.learned[SKIPS_ROUNDS] = True
-            self._verdict.unseen.append("the first round could not run again, so what it does once may be missing")
-        return None if have_failed or are_needless else builder
+        reasons = [has_failed or SKIPS_ROUNDS in engine.learned, is_at_step and writer.counts_items, is_finished]
+        found = ranks.first_texts(["yes" * bool(each) for each in reasons], "rounds", is_patient=True)
+        have_failed, would_pass_place, are_finished = map(bool, found)
+        engine.learned |= {SKIPS_ROUNDS: True} if have_failed else {}
+        self._verdict.unseen += [NO_ROUND] * ((have_failed or would_pass_place) and not are_finished)
+        return None if any(found) else builder
 
     def _trained(self) -> list[Any]:
         objects = self._engine.objects

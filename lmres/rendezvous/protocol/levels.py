@@ -47,7 +47,7 @@ NOT_REPORTED = "the workers have not reported where they went on"
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Continuation:
     """Where training went on. ``level`` is empty if that is not known. ``reason``: why it is not ``exact``.
-    ``proved_by``: the way of the resume, if repeated steps have proved it; else empty. None while steps are compared."""
+    ``proved_by``: the way of the resume, if repeated steps have proved it, or empty. None while they are compared."""
 
     level: str
     step: int = 0

@@ -44,7 +44,7 @@ model.register_forward_hook(lambda *_: forwards.write(b".") and None)
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 uploads, pool = queue.Queue(), ThreadPoolExecutor(1)
 threading.Thread(target=upload, daemon=True).start()
-log = open("log.txt", "w")
+log, score = open("log.txt", "w"), None
 for step in range(40):
     score = evaluate() if step == 0 else score
     optimizer.zero_grad()

@@ -1,9 +1,9 @@
 """``sources.py KIND [saves]``: a loop whose data cannot be set to a place.
 
-``reader``: a generator keeps the reader of its present shard, and the loop fetches ahead. ``process``: a generator takes
-from the queue of another process. ``queue``: the loop itself takes from that of a thread. ``future``: an executor
-fetches the next batch. ``epochs``: each epoch takes a part of one stream. ``sampler``: torchdata's distributed sampler.
-With ``saves`` the program continues from a checkpoint of its own, which has the place in the data.
+``reader``: a generator keeps the reader of its present shard, and the loop fetches ahead. ``process``: a generator
+takes from the queue of another process. ``queue``: the loop itself takes from that of a thread. ``future``: an
+executor fetches the next batch. ``epochs``: each epoch takes a part of one stream. ``sampler``: torchdata's
+distributed sampler. With ``saves`` the program continues from a checkpoint of its own, at its place in the data.
 """
 
 import itertools

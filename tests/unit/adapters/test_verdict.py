@@ -80,7 +80,8 @@ def test_other_weights_fail_the_attempt_unless_the_next_one_shows_that_the_progr
         with pytest.raises(Unproved, match=f"step {STEP + 1} gave other parameters"):
             (worker := Restarted((BATCH, WEIGHTS), after=worker)).run((BATCH, OTHER))
     for _ in range(2):  # the second time that is known
-        assert (worker := Restarted((BATCH, WEIGHTS), after=worker)).run((BATCH, OTHER + 1)) == [("state", "batches")]
+        worker = Restarted((BATCH, WEIGHTS), after=worker)
+        assert worker.run((BATCH, OTHER + 1)) == [("state", "batches")]
 
 
 @pytest.mark.parametrize(("steps", "level"), [(0, "state"), (1, "state"), (2, "exact")])

@@ -48,6 +48,7 @@ from lmres.adapters.variables.opaque import hides
 from lmres.system.log_output import say
 
 PROGRESS_EVERY_S = 5.0
+FIRST_BATCHES = 64
 IN_THREAD = "the data order differs: another thread takes the batches"
 
 
@@ -107,7 +108,8 @@ class Mover:
             with rng.kept_rng():
                 self.move(iterator, loader, place, state)
         has_notes = is_stream(iterator) and any(note[0] for note in place.notes.values())
-        is_set = _pass(iterator).is_set = is_written or state is not None or has_notes
+        is_set = is_written or state is not None or has_notes
+        _pass(iterator).set_until = (place.delivered + FIRST_BATCHES) * is_set
         self.has_set, self.has_read = self.has_set or is_set, self.has_read or (is_stream(iterator) and not is_set)
         self._moved[id(node)] = iterator, _pass(iterator).delivered
         return iterator, known is None or not is_written

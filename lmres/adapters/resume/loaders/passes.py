@@ -70,8 +70,8 @@ class Pass:
         # Only for a pass that is moved.
         self.before_first: Callable[[Any], None] | None = None
         """Called with the iterator before the first index is taken."""
-        self.is_set = False
-        """It was not read up to its place, but has loaded a state."""
+        self.set_until = 0
+        """If it has loaded a state, an error up to this batch may come from that."""
         self.goals: dict[int, Note] = {}
         self.rounds = 0
         self.state: Any = None
@@ -170,7 +170,7 @@ class Passes:
         self.held = HELD_BATCHES
         """So many of the last batches of a pass are kept during a resume."""
         self.on_error: Callable[[], None] = lambda: None
-        """Called when a pass raises that was set to its place."""
+        """Called when a pass raises soon after it was set to its place."""
         self._engine = engine
         self._main = threading.get_ident()
         self._numbers = itertools.count()
@@ -257,7 +257,7 @@ class Passes:
                 raise
             except Exception:  # the program may go on with the next batch
                 vars(iterator)[_PASS].delivered += 1
-                self.on_error() if mine.is_set else None
+                self.on_error() if mine.delivered <= mine.set_until else None
                 raise
             mine = vars(iterator)[_PASS]  # a load may have begun it anew
             mine.delivered += 1

@@ -13,6 +13,7 @@ import queue
 import time
 import types
 import weakref
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -26,8 +27,9 @@ from lmres.adapters.variables.walk import Walk
 from lmres.system.log_output import say
 
 PROGRESS_EVERY_S = 5.0
-QUEUE_S = 60.0
+QUEUE_S = 30
 """How long a queue that is read again may take for one item."""
+MAX_ANSWERS = 16
 _HOLDERS = (Kind.SCOPE, Kind.OBJECT, Kind.TUPLE)
 _ONLY_ITERATORS = ("builtins", "itertools", "_csv", "multiprocessing.pool")
 """The program cannot tell a stand-in from an iterator of these modules. Others get one only in a ``for`` loop."""
@@ -84,8 +86,8 @@ class Sources:
             if each.taken >= (max(1, self._engine.steps - each.since - 1) if opaque.is_queue(found.graph[at]) else 0)
         ]
 
-    def lacking(self, source: Any, then: Taken, step: int, own_step: int) -> int:
-        """Return how many items lie between this source and its place at ``step``.
+    def lacking(self, source: Any, then: Taken, step: int, own_step: int) -> tuple[int, bool]:
+        """Return how many items lie between this source and its place at ``step``, and whether that is a guess.
 
         The set-up may have moved it to the program's own checkpoint of ``own_step``. Then it has begun with another
         batch, and the items until that step are estimated from those of a step."""
@@ -93,19 +95,25 @@ class Sources:
         is_moved = own_step > then.since and (mine is None or not 0 != mine.first_batch == then.first_batch)
         before_forward = max(0, round(rate) - (then.taken - then.at_forward))
         made = mine.taken if mine is not None else -before_forward
-        return then.taken - made - (round(rate * (own_step - then.since)) if is_moved else 0)
+        count = then.taken - made - (round(rate * (own_step - then.since)) if is_moved else 0)
+        return count, (is_moved or mine is None) and rate != round(rate)
 
     def take(self, source: Any, count: int, name: str, alive: Callable[[], None]) -> tuple[str, str]:
         """Take so many items. Return why the source is not at its place, and a doubt; each may be empty."""
         if hasattr(source, "__next__"):
             take: Callable[[], Any] = functools.partial(next, self._counted.get(id(source)) or source)
         else:
-            take = functools.partial(source.get, timeout=QUEUE_S)
+            take = functools.partial(_get, source, alive)
+        last: deque[Any] = deque(maxlen=0 if hasattr(source, "__next__") else MAX_ANSWERS)
         before, told_s = rng.pack(rng.get_rng()), time.monotonic()
         for number in range(count):
             try:
-                take()
-            except (StopIteration, queue.Empty):
+                last.append(take())
+            except queue.Empty:  # it has only answers to the program's own items
+                for item in last:
+                    source.put(item)
+                return "", f"{name} has given only {number} of {count} items again"
+            except StopIteration:
                 return f"{name} has given only {number} of {count} items again", ""
             alive()
             if time.monotonic() - told_s >= PROGRESS_EVERY_S:
@@ -122,6 +130,14 @@ class Sources:
         }
         for key, counted in self._counted.items():
             _, counted.since, counted.taken, counted.at_forward, counted.first_batch = known.get(key, (0, -1, 0, 0, 0))
+
+
+def _get(source: Any, alive: Callable[[], None]) -> Any:
+    for _ in range(QUEUE_S):
+        with contextlib.suppress(queue.Empty):
+            return source.get(timeout=1)
+        alive()
+    raise queue.Empty
 
 
 def _held(graph: Graph) -> Iterator[tuple[int, int, Any]]:

@@ -1,8 +1,9 @@
 """Find out whether a rehearsal is due: a restart without a failure, which tests the resume before it is needed.
 
 The operator asks for one with a ``Rehearsal`` record, the policy with ``recovery.rehearse_at_step``. All workers save
-one step (``pausing``) and make a few more. The plan restores that step, so the others are repeated and compared. If that is not possible, an agent writes
-``Declined``, the workers continue, and nothing restarts. The plan and that record exclude each other.
+one step (``pausing``) and make a few more. The plan restores that step, so the others are repeated and compared. If
+that is not possible, an agent writes ``Declined``, the workers continue, and nothing restarts. The plan and that record
+exclude each other.
 
 In ``mode: quorum`` one replica leaves and comes back instead (``replicas.py``).
 """
