@@ -231,7 +231,7 @@ LIGHTNING = Patch(
     " lightning.fabric.loggers.tensorboard.TensorBoardLogger._get_next_version"
     " lightning.pytorch.loggers.tensorboard.TensorBoardLogger._get_next_version",
     when=f"{IMPORTED}, also as `pytorch_lightning`",
-    purpose="continue its logs and checkpoints in place; fence a step that a resume runs; go on without rank 0 in quorum mode",
+    purpose="continue logs and checkpoints in place; fence the step of a resume; go on without rank 0 in quorum mode",
     reason="callbacks do not reach these",
 )
 MEGATRON = Patch(
