@@ -71,7 +71,7 @@ class Demo:
 
         The agents start them beside the training. A real one lasts long enough for that; this one pauses if it must.
         """
-        self.say("waiting until the warm workers are ready")
+        self.say(f"training until step {step}, and until the warm workers are ready")
         self.wait_step(step)
         if not self.cluster.is_warm(generation):
             self.pause_file.touch()

@@ -14,7 +14,7 @@
 #   --renew       writes the seconds of the tests that have passed to tests/seconds.txt
 #   --coverage    says how much of each package the tests have run, in all processes
 #
-# tests/seconds.txt says which check runs a test. The order of the tests is fixed. A test whose program is missing is
+# tests/seconds.txt says which check runs a test. The tests are not shuffled. A test whose program is missing is
 # skipped and names the package; as root, .ci/run takes the same arguments and installs these first.
 #
 # JOBS: the number of tests that run at a time (default 3). REPORTS: a folder for the results as JUnit files.

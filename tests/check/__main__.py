@@ -54,7 +54,9 @@ def pytest(*arguments: str | Path) -> bool:
     """Run pytest, and return whether it has found nothing wrong."""
     # -v undoes the -q of pyproject.toml. -r names what has failed and what was skipped.
     command = [*PYTEST, "-v", "-rfEs", "-p", "tests.check.plugin", f"--journal={JOURNAL}", *arguments]
-    return subprocess.run(command, check=False).returncode in (0, NO_TESTS)
+    if (code := subprocess.run(command, check=False).returncode) not in (0, 1, NO_TESTS):
+        print(f"FAILED: pytest has ended with {code}, so tests may not have run. Repeat the check with --continue.")
+    return code in (0, NO_TESTS)
 
 
 def run_files(files: Collection[str], markers: str, *options: str) -> bool:
@@ -83,9 +85,9 @@ def run_check(given: argparse.Namespace, passed: Collection[str], scratch: Path)
     if given.check != "default":
         environments.add_layers({parts.part_of(line.test) for line in own})
     if given.check == "all":
-        os.environ["LMRES_TESTS_THOROUGH"] = "1"
+        os.environ[journal.THOROUGH] = "1"
     (scratch / "without").write_text("\n".join([*passed, *(line_coverage.DISTURBED if given.coverage else ())]))
-    files = [file for file in parts.files() if file not in needless]
+    files = [file for file in parts.files() if file not in needless or parts.part_of(file) == "quick"]
     return run_files(files, " or ".join(given.chosen_parts), f"--check={given.check}", f"--without={scratch}/without")
 
 
@@ -93,6 +95,7 @@ def run_failed(scratch: Path) -> bool:
     """Run the tests whose newest result is a failure, and forget those that no longer exist."""
     failed = {test: result for test, result in journal.read(JOURNAL).items() if result.outcome == "failed"}
     print(f"{len(failed)} tests or files have failed, and have not passed since.", flush=True)
+    os.environ.update({journal.THOROUGH: "1"} if any(each.is_thorough for each in failed.values()) else {})
     (scratch / "failed").write_text("\n".join(failed))
     files = [file for file in parts.files() if file in set(map(seconds.file_of, failed))]
     is_good = run_files(files, " or ".join(parts.PARTS), f"--only={scratch}/failed")
@@ -117,7 +120,7 @@ def renew(results: list[journal.Result]) -> None:
     cases = seconds.of_cases((line for line in listed.splitlines() if line.startswith("tests/")), seconds.read())
     for result in results:
         if result.outcome == "passed" and result.test in cases:
-            cases[result.test] = replace(cases[result.test], seconds=result.seconds)
+            cases[result.test] = replace(cases[result.test], seconds=max(result.seconds, 0.01))
     seconds.write(cases)
     for check, budget_s in seconds.BUDGETS_S.items():
         print(f"The {check} check takes {seconds.cost_s(check, cases.values()):.0f} s of its budget of {budget_s} s.")
@@ -168,6 +171,8 @@ def main(words: Sequence[str]) -> int:
         renew(results())
     if any(each.outcome == "failed" for each in results()):
         print("To run only what has failed, also after an edit: bash tests/run.sh --failed")
+    if earlier := sum(each.time < time.time() - (time.monotonic() - started_s) for each in results()):
+        print(f"{earlier} of these results are from an earlier run, perhaps of other code.")
     print(f"This took {(time.monotonic() - started_s) / 60:.1f} minutes.\n{journal.table(results())}")
     return 0 if is_good else 1
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections import Counter
 from collections.abc import Iterable
@@ -12,6 +13,8 @@ from pathlib import Path
 from tests.check.parts import PARTS, part_of
 
 OUTCOMES = ("passed", "failed", "skipped")
+THOROUGH = "LMRES_TESTS_THOROUGH"
+"""With this variable, tests try more steps and new examples."""
 
 
 @dataclass(frozen=True)
@@ -22,6 +25,7 @@ class Result:
     outcome: str
     seconds: float
     time: float
+    is_thorough: bool = False
 
 
 def read(path: Path) -> dict[str, Result]:
@@ -32,7 +36,7 @@ def read(path: Path) -> dict[str, Result]:
 
 def append(path: Path, test: str, outcome: str, seconds: float) -> None:
     with path.open("a") as file:
-        file.write("\n" + json.dumps(asdict(Result(test, outcome, seconds, time.time()))))
+        file.write("\n" + json.dumps(asdict(Result(test, outcome, seconds, time.time(), THOROUGH in os.environ))))
 
 
 def replace(path: Path, results: Iterable[Result]) -> None:

@@ -104,7 +104,7 @@ ALONE = {
     "e2e/test_stragglers.py",
 }
 """Tests of hangs, stragglers, heartbeats and false alarms. The load of another test would be a fault that they have not
-planted, so no other test runs beside them."""
+planted, so no other test runs beside them. The stories have limits of several seconds instead."""
 
 
 def files() -> list[str]:

@@ -76,10 +76,14 @@ def of_cases(tests: Iterable[str], lines: Iterable[Line]) -> dict[str, Line]:
     for line in lines:
         named[line.test].append(line)
     shares = {name: _shares(own) for name, own in named.items()}
-    found = {}
+    found, tests = {}, dict.fromkeys(tests)
+    # A case that was renamed must not leave its check, so all that have no line of their own join that.
+    renamed = {function_of(name): own[0].check for name, own in named.items() if "[" in name and name not in tests}
     for test in tests:
         own = shares.get(test) or shares.get(function_of(test))
         check, seconds = next(own) if own else (parts.first_check(test), 0.0)
+        if test not in shares:
+            check = min(check, renamed.get(function_of(test), check), key=CHECKS.index)
         found[test] = Line(check, seconds, 1, test)
     return found
 

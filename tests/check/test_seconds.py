@@ -1,4 +1,4 @@
-"""``tests/seconds.txt`` has the tests that exist, and each check keeps its budget."""
+"""``tests/seconds.txt`` has each test that may be slow, and each check keeps its budget."""
 
 import re
 
@@ -23,9 +23,7 @@ def test_each_test_that_may_be_slow_is_measured():
     new = {test for test in written if parts.part_of(test) != "quick"} - {
         seconds.function_of(each.test) for each in LINES
     }
-    new |= {
-        each.test for each in LINES if each.check != "all" and each.seconds == 0 and each.test.startswith("tests/e2e")
-    }
+    new |= {e.test for e in LINES if e.check != "all" and e.seconds == 0 and parts.part_of(e.test) != "quick"}
     assert not new, f"measure them: bash tests/run.sh --renew {' '.join(sorted(new))}"
 
 
@@ -42,6 +40,7 @@ def test_cases_keep_their_checks_through_the_file(tmp_path):
     lines = seconds.read(tmp_path / "file")
     assert len(lines) == 4 and seconds.of_cases(cases, lines) == cases
     assert [*seconds.of_cases([*cases, "tests/test_a.py::test_b[new]"], lines).values()][-1].check == "all"
+    assert seconds.of_cases([test.replace("1 x", "1 y") for test in cases], lines)[test].check == "full"
 
 
 def test_a_wrong_line_is_named(tmp_path):

@@ -14,13 +14,13 @@ TESTS = (
     "contract/test_export_groups.py",
     "contract/test_exits.py",
     *(
-        f"corpus/test_failing.py::test_a_killed_program_ends_like_a_clean_run[{row}]"
+        f"corpus/test_all.py::test_a_row_is_as_good_as_expected[{row}]"
         for row in ("small/cycle x2", "small/averages x2", "effects/bucket buffer")
     ),
     "e2e/test_signals.py::test_a_handler_that_ends_the_loop_is_no_success[all]",
     "e2e/test_state.py::test_a_worker_then_a_node_killed_at_random[0]",
     "e2e/test_quorum.py::test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back",
-    "e2e/test_quorum.py::test_agents_start_the_replicas_of_a_manager",
+    "stories/test_groups.py::test_a_manager_loses_one_replica_and_then_all",
 )
 RUN_S = 1500
 

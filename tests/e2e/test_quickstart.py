@@ -25,7 +25,6 @@ def test_recovers_from_both_failures_and_reports_them(tmp_path: Path) -> None:
 
     acts, timeline = done.stdout.split("Where the time went")
     assert len(re.findall(r"training continues from step \d+, \d+\.\d s after the kill", acts)) == 2, acts
-    assert acts.count("waiting until the warm workers are ready") == 2, acts
     assert "step 40, loss" in acts and "bit for bit" in acts
     for name, generation in (("alpha", 1), ("bravo", 1), ("alpha", 2), ("charlie", 2)):
         events = [

@@ -108,6 +108,7 @@ class Story(Run):
         living = self.cluster.living()
         self.plant("stop")
         assert [node.wait_exit() for node in living] == [0] * len(living)
+        assert {node.wait_exit() for node in self.cluster.nodes.values()} <= {0, -signal.SIGKILL}
         assert self.generation() == self.now
         steps = ends(self.folder)[0].split()[4]
         assert ends(self.folder) == clean_end((*self.reference, steps), self.ranks, imported=self.cluster.imported)

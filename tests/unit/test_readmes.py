@@ -19,6 +19,7 @@ FILE = re.compile(r"[\w./-]+\.(py|md|sh|yaml|yml|toml|json|jsonl|txt|csv|pt|sbat
 DOTTED = re.compile(r"[A-Za-z_]\w*(\.\w+)+")
 PATCHED = {target.rpartition(".")[0] for row in TABLE for target in row.targets}
 """Frameworks among these need not be installed."""
+RUNS = ("e2e", "stories")
 NOT_OURS = {
     # files of the user, and files that a run writes
     "train.py",
@@ -92,7 +93,7 @@ def resolves(text: str) -> bool:
 @cache
 def sources() -> dict[str, str]:
     """Return the source of each module of ``lmres`` and of the end-to-end tests, by its name."""
-    paths = (p for p in tree() if p.suffix == ".py" and (p.is_relative_to(GUIDE.parent) or p.parent.name == "e2e"))
+    paths = (p for p in tree() if p.suffix == ".py" and (p.is_relative_to(GUIDE.parent) or p.parent.name in RUNS))
     return {".".join(p.relative_to(ROOT).with_suffix("").parts): p.read_text(encoding="utf-8") for p in paths}
 
 
