@@ -24,9 +24,12 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers", "gpus(count): a case of the simulated device that also runs on so many real GPUs"
     )
     leaks.mark_descendants()
-    # A shell makes its background jobs ignore SIGINT, and all programs that they start.
+    # A shell makes its background jobs ignore SIGINT and SIGQUIT, and all programs that they start; nohup, SIGHUP.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in (signal.SIGQUIT, signal.SIGHUP):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)  # a program inherits no handler
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects

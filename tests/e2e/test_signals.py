@@ -26,17 +26,6 @@ TABLE = [
 """A Latin square: each signal meets each target and each handler once, and each target meets each handler."""
 
 
-@pytest.fixture(autouse=True)
-def no_signal_is_ignored():
-    """Under ``nohup``, or in a shell's background, the job would inherit ignored signals. It inherits no handler."""
-    ignored = [number for number in END_SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
-    for number in ignored:
-        signal.signal(number, lambda *_: None)
-    yield
-    for number in ignored:
-        signal.signal(number, signal.SIG_IGN)
-
-
 def job(folder: Path, name: str, mode: str, handler: str, **more):
     """Captures are 50 steps apart, so each one is made for the signal."""
     policy = f"mode: {mode}\ncheckpoint: {{interval_steps: 50, durable: {{directory: {folder / 'files'}}}}}\n"
