@@ -19,7 +19,7 @@ FILE = re.compile(r"[\w./-]+\.(py|md|sh|yaml|yml|toml|json|jsonl|txt|csv|pt|sbat
 DOTTED = re.compile(r"[A-Za-z_]\w*(\.\w+)+")
 PATCHED = {target.rpartition(".")[0] for row in TABLE for target in row.targets}
 """Frameworks among these need not be installed."""
-RUNS = ("e2e", "stories")
+RUNS = ("e2e", "stories", "contract")
 NOT_OURS = {
     # files of the user, and files that a run writes
     "train.py",
