@@ -136,10 +136,10 @@ def _describe(part: Any) -> str:
     own = vars(part)
     found = [f"{kind} {_name(each)}" for name, kind in _HOOKS.items() for each in (own.get(name) or {}).values()]
     if isinstance(part, torch.nn.Module):
-        tensors = [each for each in own["_parameters"].values() if each is not None]
+        tensors = [each for each in part._parameters.values() if each is not None]
         hooks = (getattr(each, name, None) for each in tensors for name in _HOOKS_OF_TENSORS)
         found += [f"gradient hook {_name(each)}" for held in hooks if held for each in held.values()]
-        found += [f"child {class_name(each)}" for each in own["_modules"].values() if each is not None]
+        found += [f"child {class_name(each)}" for each in part._modules.values() if each is not None]
         if "forward" in own and getattr(own["forward"], "__func__", None) is not getattr(type(part), "forward", None):
             found.append(f"forward {_name(own['forward'])}")
         if hasattr(own.get("reducer"), "get_backward_stats"):  # DDP has chosen its parameters when it was made

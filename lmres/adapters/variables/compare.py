@@ -120,7 +120,8 @@ def differences(
         path, a, b, was, began, is_own = waiting.popleft()
         node = then[a[0]] if is_node(a) else None
         if node is not None and unseen is not None and a[0] not in seen and node.first is None and is_opaque(node):
-            unseen.append(f"{path} ({_shown(then, a)}) cannot be seen into")
+            is_in_file = node.label == "numpy:memmap"
+            unseen += [] if is_in_file else [f"{path} ({_shown(then, a)}) cannot be seen into"]
         if node is not None and (a[0] in seen or node.kind is Kind.INERT):
             continue
         if node is not None and node.label == REFERENCE and is_node(b):  # its target may be gone in either process
