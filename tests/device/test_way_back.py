@@ -64,8 +64,10 @@ def resumed_with_noise(nursery: Nursery, folder: Path, words: str, **env: str) -
     name, *arguments = words.split()
     program = str(kit.PROGRAMS / "noisy.py"), str(PROGRAMS / name), *arguments
     trial = Trial(nursery, folder, *program, ranks=1 + ("wraps" in words), env={"DEVICE": "cuda"})
-    trial.recorded(26, 29)
-    return trial.resumed(26, later=29, env=env)
+    notes = trial.recorded(*range(24, 36)).notes
+    steps = set.intersection(*({note[1] for note in rank if note[0] == "captured"} for rank in notes))
+    step = min(steps.intersection(range(24, 32)))  # a capture from a device may last for several steps
+    return trial.resumed(step, later=min(steps.intersection(range(step + 3, 36))), env=env)
 
 
 BUILT = [f"once.py {kind}" for kind in ("hooks", "registers", "wraps", "prunes", "casts")]

@@ -17,7 +17,9 @@ def test_the_policy_rehearses_once_at_its_step(tmp_path: Path) -> None:
         a, _ = run.cluster.form("a", "b")
         run.assert_bitwise()
         assert [(e["recovery_step"], e["charged"]) for e in a.events("plan_committed")] == [(0, []), (7, [])]
-        assert [(e["exact"], e["steps_lost"]) for e in a.events("recovery_completed")] == [(True, 3)]
+        assert [(e["verified"], e["steps_lost"]) for e in a.events("recovery_completed", exact=True)] == [
+            ("weights", 3)
+        ]
         assert sorted(set(run.printed())) == list(range(1, 21))
         assert run.cluster.all_events("fault_detected") == []
 

@@ -27,7 +27,7 @@ from lmres.adapters.resume.lessons import Lessons
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.rounds import Rounds
 from lmres.adapters.resume.route import Route, Running, Site
-from lmres.adapters.resume.seeker import Seeker, is_loop
+from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.structure import Stretch
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import leaves
@@ -151,7 +151,8 @@ class Builder:
             self._seeker.route = Route.read(self._stretch.route) if self._stretch else self._captured.route
             sites = self._seeker.route.running
             is_there = len(sites) == len(running) and all(
-                is_loop(site, frame, each.loop) for site, (frame, each) in zip(sites, running, strict=True)
+                self._seeker.site_of(frame, each.loop) == site
+                for site, (frame, each) in zip(sites, running, strict=True)
             )
             is_same_round = is_there and not self._seeker.route.exit and (is_same_round or len(running) == 1)
             for frame, each in running[:-1] if is_same_round and not self._has_own_model else ():

@@ -25,7 +25,7 @@ from lmres.adapters.variables.frames import MISSING
 
 Sort = Literal["process", "name", "loaded", "setting"]
 _STAMP = re.compile(r"\d{3}|[0-9a-f]{8}|\d+[-_:]\d+")
-_ADDRESSES, _UNIX_TIMES = (1 << 44, 1 << 63), (1.5e9, 4e9)
+_ADDRESSES, _UNIX_TIMES, _UNIX_MS = (1 << 44, 1 << 63), (1.5e9, 4e9), (1.5e12, 4e12)
 _AT_A_FRESH_START = (None, 0, -1, math.inf, -math.inf)
 MIN_TELLING = 4
 
@@ -98,7 +98,7 @@ class Changes:
         if b is MISSING:  # the first round of a loop has made it, such as a function
             return not str(a).startswith(("a tensor", "an array"))
         if isinstance(a, Description):
-            return False
+            return a.startswith(("a tensor [] ", "a tensor [1] ")) and "time" in found.path.rpartition(".")[2]
         if type(a) is not type(b) or type(a) is bool:
             return False
         if (a, b) in self.lives:
@@ -108,7 +108,7 @@ class Changes:
             )
         if type(a) is str:
             return any(type(x) is str and len(x) >= MIN_TELLING and a.replace(x, y) == b for x, y in self.lives)
-        is_large = any(low < a < high and low < b < high for low, high in (_ADDRESSES, _UNIX_TIMES))
+        is_large = any(low < a < high and low < b < high for low, high in (_ADDRESSES, _UNIX_TIMES, _UNIX_MS))
         return (is_large and "seed" not in found.path.lower()) or (type(a) is float and bool(CLOCKS.search(found.path)))
 
     def overrules(self, name: Any, then: Any, now: Any) -> bool:

@@ -458,9 +458,12 @@ class Checkpointer(ReleasedState):
 
     def _capture_now(self, step: int, moment: Moment) -> bool:
         """Capture and seal exactly this step. Return False if that is not possible yet. Raises CanNotSave."""
+        seals = self._seals
         if self._pending is None or self._pending.step != step:
-            self._capture(step, moment)
+            self._capture(step, moment)  # it may seal at once
         if self._pending is None:
+            if self._seals > seals and self._saved_step == step:
+                return True
             if self._vault.gate > step:
                 raise CanNotSave(not_before=self._vault.gate)
             self._vault.need_slot(step)

@@ -154,7 +154,7 @@ class Fence:
             sys.setprofile(self._on_profile if is_on else None)
 
     def begin_round(self) -> None:
-        self._silence = self._silence or silence.Silence(self._refuse)
+        self._silence = self._silence or silence.Silence(self._refuse, self.guards)
 
     def note_forward(self) -> None:
         if self._silence is not None:

@@ -139,7 +139,7 @@ class Seeker:
         code = frame.f_code
         if code.co_name in self._fence.WATCHED and event:
             self._fence.at_call(frame)
-        elif code.co_name in UnreadTensors.WATCHED and event and self._unread is not None:
+        if code.co_name in UnreadTensors.WATCHED and event and self._unread is not None:
             self._unread.at_call(frame)
         is_on_route = code.co_name in self._names and (module_of(frame), code.co_name) in self._functions
         if not (is_on_route or (self.has_route and self._fence.guards(frame) and self.may_trace(frame))):

@@ -32,12 +32,13 @@ WATCHED = frozenset({"put", "get", "submit", "apply_async", "start", *_REPORTS})
 
 
 class Silence(contextlib.ExitStack):
-    """Holds until it is closed. ``refuse`` ends the program's call."""
+    """Holds until it is closed. ``refuse`` ends the program's call. ``guards``: whether a frame is the program's, or a
+    callback. Other code of libraries may hand its computing to threads."""
 
-    def __init__(self, refuse: Callable[[str], None]) -> None:
+    def __init__(self, refuse: Callable[[str], None], guards: Callable[[FrameType], bool]) -> None:
         super().__init__()
         self.has_forward = self._has_refused_item = False
-        self._refuse, self._threads = refuse, set(threading.enumerate())
+        self._refuse, self._guards, self._threads = refuse, guards, set(threading.enumerate())
         _flush()
         with contextlib.suppress(OSError), open(os.devnull, "rb+") as nowhere:  # it may have no output
             self.callback(os.close, output := os.dup(1))
@@ -55,7 +56,7 @@ class Silence(contextlib.ExitStack):
         module, name, caller = module_of(frame), frame.f_code.co_name, frame.f_back
         if name in _REPORTS and module.partition(".")[0] in REPORTERS:
             self._refuse(f"a report to {module.partition('.')[0]}")
-        if not (self.has_forward and module.startswith(_WAITING) and caller is not None) or is_loading(frame):
+        if not (module.startswith(_WAITING) and caller is not None and self._is_held(caller)):
             return
         owner: Any = frames.variables(frame).get("self")
         if name in ("submit", "apply_async"):
@@ -64,14 +65,20 @@ class Silence(contextlib.ExitStack):
             self.at_put(caller)
         elif name == "get" and self._has_refused_item and module.endswith(("queue", "queues")) and owner.empty():
             self._refuse("an answer to a refused item")
-        elif name == "start" and not module_of(caller).startswith(_WAITING) and hasattr(owner, "run"):
+        elif name == "start" and hasattr(owner, "run"):
             vars(owner).update({} if module == "threading" and owner.daemon else {"run": _do_nothing})
 
     def at_put(self, caller: FrameType) -> None:
-        is_internal = module_of(caller).startswith(_WAITING) and caller.f_code.co_name != "put_nowait"
-        if self.has_forward and not (is_internal or is_loading(caller)):
+        if self._is_held(caller):
             self._has_refused_item = True
             self._refuse("an item for another thread or process")
+
+    def _is_held(self, caller: FrameType) -> bool:
+        while caller.f_back is not None and (
+            module_of(caller).startswith("lmres.") or caller.f_code.co_name.endswith("_nowait")
+        ):
+            caller = caller.f_back
+        return self.has_forward and self._guards(caller) and not is_loading(caller)
 
     def settle(self) -> None:
         """Wait until the new threads have ended or wait themselves, but at most ``SETTLE_S``."""

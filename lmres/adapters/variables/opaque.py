@@ -13,7 +13,7 @@ _WITHOUT_STATE = frozenset(
         *REPORTERS,
         *("lmres", "torch", "builtins", "typing", "types", "functools", "operator", "contextlib", "weakref", "re"),
         *("logging", "warnings", "threading", "_thread", "_io", "time", "os", "pathlib", "argparse", "signal"),
-        *("csv", "_csv", "json", "datetime", "inspect", "abc", "tempfile"),
+        *("csv", "_csv", "json", "datetime", "inspect", "abc", "tempfile", "unittest"),
         *("tensor", "tokenizers", "tiktoken", "sentencepiece", "regex", "jinja2", "triton", "fsspec", "filelock"),
         *("deepspeed", "megatron", "lightning", "pytorch_lightning"),  # their adapters have left these parts out
     }

@@ -94,7 +94,7 @@ def _viewer(kind: Any) -> Viewer:
         return lambda value: Node(Kind.TUPLE, label, items=list(_base_of(kind).__iter__(value)))
     if issubclass(kind, torch.optim.Optimizer) or (is_walked(module) and _layout(kind)[0]):
         return functools.partial(_object, label, *_layout(kind)[1:])
-    if hasattr(kind, "__next__"):
+    if hasattr(kind, "__next__") and module != "unittest.mock":  # libraries put mocks in place of what is missing
         return _iterator if module in ("builtins", "itertools", "collections", "_collections", "array") else _hidden
     if kind.__name__ == "SummaryWriter" and module.startswith(("torch.", "tensorboardX.")):
         return _board

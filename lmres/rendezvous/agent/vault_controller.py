@@ -224,7 +224,8 @@ class VaultController:
             adapter=self._context.policy.adapter,
             exact_only=resume == "exact",
             direct=plan.fallback.direct,
-            distrusts_log=traits_of(plan.failure_class).voids_state or plan.repeats_abandoned_steps,
+            distrusts_log=(traits_of(plan.failure_class).voids_state and not plan.rehearsal)
+            or plan.repeats_abandoned_steps,
             is_rehearsal=bool(plan.rehearsal),
             is_new_job=plan.is_new_job,
             is_finished=bool(plan.is_finished),

@@ -230,7 +230,8 @@ class Timing:
         if head is None or self._pausing_ms is None:
             return False
         steps, kept = self._newest_step() - head.recovery_step, self.cache.leases.kept(n.node_id for n in head.active)
-        return attended_ms - self._pausing_ms >= allowed_ms(generation_ms, steps, kept, self._beyond)
+        paused_ms = attended_ms - self._pausing_ms
+        return paused_ms >= allowed_ms(max(0, generation_ms - paused_ms), steps, kept, self._beyond)
 
     def _newest_step(self) -> int:
         """Return the newest step in the leases of the active nodes, 0 if none reports one."""

@@ -17,7 +17,7 @@ torch.manual_seed(1)
 data, model = Rows(), net(width=32 if kind != "shape" or life == 1 else 24)
 optimizer = (torch.optim.SGD if kind == "optimizer" and life == 2 else torch.optim.Adam)(model.parameters(), lr=1e-2)
 if kind == "frozen":
-    optimizer.param_groups[0]["lr"] = 0.0
+    optimizer.param_groups[0]["lr"] = model[1].momentum = 0.0
 restarts = 0
 if life == 2 and (kind == "counter" or (kind == "rank" and os.environ["RANK"] == "1")):
     restarts = 1

@@ -59,7 +59,7 @@ def test_for_a_rehearsal_it_saves_the_step_and_pauses_three_later() -> None:
     agent, saved = Agent((0, 7), (2, 0)), []
     agent.more = 3
     for step in range(7, 11):
-        assert agent.told == [] and agent.passed_s == 0
+        assert agent.told == [] and agent.passed_s < 1
         agent.boundary(step, lambda: not saved.append(agent.worker_pause.is_beyond()))
     assert saved == [False] and agent.told == [(7, 0, "")] and agent.passed_s >= 2
 

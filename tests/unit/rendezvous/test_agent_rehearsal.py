@@ -22,7 +22,7 @@ def test_workers_that_do_not_all_stop_in_time_go_on_and_are_not_asked_again(engi
         let(a, b, c, ms=250)
     assert asked(a, b) == [NEXT_BOUNDARY, NEXT_BOUNDARY]
     stands(a, 9)
-    for _ in range(PAUSE_MS // 250 + 4):
+    for _ in range(PAUSE_MS // 250 + 8):  # and three steps more
         let(a, b, c, ms=250)
     assert a.agent.view.get(Declined, 1) is not None
     assert asked(a, b) == [None, None] and a.agent.view.generation == 1
