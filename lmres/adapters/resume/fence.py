@@ -376,7 +376,8 @@ class Fence:
         owner, name = getattr(called, "__self__", None), getattr(called, "__name__", "")
         if type(owner).__module__ == "sqlite3" and name.startswith("execute"):
             self.excuses += 1
-            if (database := getattr(owner, "connection", owner)) not in self._databases:
+            database: Any = getattr(owner, "connection", owner)
+            if database not in self._databases:
                 self._databases[database] = database.in_transaction
                 database.execute("pragma query_only = on")
         if self._silence is not None and type(owner) is queue.SimpleQueue and name.startswith("put"):

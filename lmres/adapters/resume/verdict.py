@@ -111,7 +111,7 @@ class Verdict:
         return self._pending == self._judge
 
     def expect(self, process: int) -> None:
-        """Read what this earlier process has left. It stays for the next attempt, until the level is lowered."""
+        """Read what this earlier process has left. It stays for the next attempt, until the steps are judged."""
         if process and not self._settings.distrusts_log:
             self._evidence.process = process
             self._expected = {subject: self._evidence.of(process, subject) for subject in SUBJECTS}
@@ -160,7 +160,8 @@ class Verdict:
             self._keep(subject, step, number)
 
     def _keep(self, subject: Subject, step: int, number: Number) -> None:
-        if step not in self._expected.get(subject, ()):
+        """A step that is still to be judged is no evidence for another attempt."""
+        if not self.is_proving:
             self._evidence.add(subject, step, number)
 
     def _compared(self, step: int, found: dict[Subject, Number]) -> _Findings:
@@ -254,7 +255,7 @@ class Verdict:
             self._pending = self._judge
         else:
             self._report.proved(self.way * (learned.get(PROOF, ("",))[0] == self.way), self._step)
-            self._evidence.lessons.forget()
+            self._forget_expected()
 
     def _lower(self, reasons: Sequence[str], verified: str = "none") -> None:
         self._forget_expected()
@@ -266,7 +267,7 @@ class Verdict:
             self._report.returned("state", self._step, sentence(reasons), verified)
 
     def _forget_expected(self) -> None:
-        """From here on the training is another one than that of the earlier process."""
+        """From here on the evidence is this process's own: on a device the two drift apart."""
         self._expected = {}
         self._evidence.begin_anew()
 
