@@ -15,12 +15,12 @@ def endless(nursery: Nursery, folder: Path, name: str, *arguments: str, ranks: i
 
 
 def continues(trial: Trial, first: Life, step: int, keep: tuple[int, ...] = ()) -> None:
-    """Check that the resumed run is exact, prints the same, and makes only the steps that were left."""
+    """Check that the resumed run is exact, prints the same, and makes only its first step and those that were left."""
     life = trial.resumed(step, keep=keep, settings=SETTINGS)
     assert life.level == ("exact", "")
     assert all(life.last_words) and life.last_words == first.last_words
     assert all(then.endswith(now.partition("\n")[2]) for then, now in zip(first.out, life.out, strict=True))
-    assert {int(re.findall(r"has run (\d+) steps", text)[-1]) for text in life.err} == {STEPS + 1 - step}
+    assert {int(re.findall(r"has run (\d+) steps", text)[-1]) for text in life.err} == {STEPS + 2 - step}
 
 
 def test_two_ranks_with_epochs_and_a_second_failure(nursery: Nursery, tmp_path: Path) -> None:

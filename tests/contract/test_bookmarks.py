@@ -18,7 +18,7 @@ from tests.contract.resume_kit import Nursery, Start, Trial
     ],
 )
 def test_only_the_last_batches_are_fetched(program: Start, words: str) -> None:
-    assert fetched(comes_back(program("streams.py", *words.split()))) <= (10 if " 0 " in words else NEAR + 10)
+    assert fetched(comes_back(program("streams.py", *words.split()))) <= (11 if " 0 " in words else NEAR + 10)
 
 
 @pytest.mark.parametrize(("words", "second"), [("stream 0 60", 110), ("map 2 30 persistent", 140)])

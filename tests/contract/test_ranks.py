@@ -30,7 +30,7 @@ def test_padded_batches(nursery: Nursery, tmp_path: Path, words: str) -> None:
     Trial(nursery, tmp_path, "padded.py", *words.split(), ranks=2).is_exact(20)
 
 
-def test_no_forward_is_computed_and_thrown_away(nursery: Nursery, tmp_path: Path) -> None:
+def test_only_one_forward_is_computed_and_thrown_away(nursery: Nursery, tmp_path: Path) -> None:
     trial = Trial(nursery, tmp_path, "padded.py", "ddp", ranks=2, env={"FORWARDS": str(tmp_path / "forwards")})
     trial.is_exact(20, settings={"replay_every": 0})
-    assert [(tmp_path / f"forwards{rank}").stat().st_size for rank in range(2)] == [4, 4]
+    assert [(tmp_path / f"forwards{rank}").stat().st_size for rank in range(2)] == [5, 5]

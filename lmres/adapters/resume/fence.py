@@ -402,6 +402,8 @@ class Fence:
             is_excused = self.excuses != before and not isinstance(error, StopIteration)
             if not self._is_up or not (is_excused or is_repeated or isinstance(error, Refused)):
                 raise
+            if type(error).__module__ == "sqlite3" and self._silence is None:
+                self.refused.append("a change of an SQLite database")
         self.on_refused()  # Python has dropped the hook that has raised
         sys.setprofile(self._on_profile)
         return nothing_for(sys._getframe(1))

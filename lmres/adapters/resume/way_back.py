@@ -130,7 +130,8 @@ class WayBack:
         engine.recall(notes["learned"], [*notes["lost_times"], (notes.get("time", now), now)])
         engine.count_evaluations(counts=notes.get("evaluation_counts", False))
         engine.learned.pop(NO_REPEAT, None)
-        engine.learned |= {READS_AGAIN: True} if self._evidence.lessons.before.get("other_data") else {}
+        if self._evidence.lessons.before.get("other_data"):
+            engine.learned[READS_AGAIN] = True
         if not self._captured.has_graph:
             old_formats.prepare(self._captured, self._contents, moves=not self.starts_by_itself)
         if self._resharding is None:
@@ -363,7 +364,8 @@ class WayBack:
         reasons = [has_failed or SKIPS_ROUNDS in engine.learned, is_at_step and writer.counts_items, is_finished]
         found = ranks.first_texts(["yes" * bool(each) for each in reasons], "rounds", is_patient=True)
         have_failed, would_pass_place, are_finished = map(bool, found)
-        engine.learned |= {SKIPS_ROUNDS: True} if have_failed else {}
+        if have_failed:
+            engine.learned[SKIPS_ROUNDS] = True
         self._verdict.unseen += [NO_ROUND] * ((have_failed or would_pass_place) and not are_finished)
         return None if any(found) else builder
 

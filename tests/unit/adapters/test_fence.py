@@ -81,10 +81,10 @@ def test_reading_and_new_files_and_caches_are_free(tmp_path: Path) -> None:
         assert open('old.pt').read() == 'old'
         os.makedirs('new'); pathlib.Path('new/a').write_text('a'); os.rename('new/a', 'new/b')
         with tempfile.TemporaryDirectory(dir='.') as scratch: pathlib.Path(scratch, 'a').write_text('a')
-        pathlib.Path('.cache/kernel').write_text('new')
+        pathlib.Path('.triton/kernel').write_text('new')
     """
-    assert run(tmp_path, head, set_up="os.mkdir('.cache'); pathlib.Path('.cache/kernel').write_text('old')") == []
-    assert files(tmp_path) == OLD | {"new/b": "a", ".cache/kernel": "new"}
+    assert run(tmp_path, head, set_up="os.mkdir('.triton'); pathlib.Path('.triton/kernel').write_text('old')") == []
+    assert files(tmp_path) == OLD | {"new/b": "a", ".triton/kernel": "new"}
 
 
 def test_a_checkpoint_in_a_cache_is_neither_replaced_nor_removed(tmp_path: Path) -> None:

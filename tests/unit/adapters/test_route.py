@@ -21,7 +21,7 @@ from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.source import Loop
 from tests.messages import mentions
 
-NO_FENCE: Any = SimpleNamespace(WATCHED=(), is_guarding=False, guard_call=lambda frame: None)
+NO_FENCE: Any = SimpleNamespace(WATCHED=(), excuses=0, guards=lambda frame: False, guard_call=lambda frame: None)
 
 
 class Done(BaseException):
