@@ -37,6 +37,7 @@ from lmres.adapters.resume.registry import KINDS
 from lmres.adapters.resume.route import Route, Site
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.source import Loop
+from lmres.adapters.resume.structure import Change
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.registry import managed, misfits
@@ -346,6 +347,9 @@ class Newcomer:
         if is_at_forward:
             verdict.differences.append(captured.notes.get("unsought") or "the state was restored at the first forward")
         verdict.differences += misfits(engine.objects.roots, "exactness", "position")
+        changes, structure = [Change(*each) for each in captured.notes.get("changes", ())], self._contents.structure
+        # No round has run, so the first step may still make a change. Another replica may have other hooks throughout.
+        verdict.after_step = lambda: verdict.faults.extend(structure.differences(changes, None, has_new_settings=True))
         self._report.restored(captured.step, restored.source, restored.bytes, (time.perf_counter() - began_s) * 1000)
         verdict.restored(captured.step, self._contents.fingerprint(with_buffers=True))
         places.note_loop(engine)

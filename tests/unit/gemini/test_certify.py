@@ -172,6 +172,15 @@ def test_if_all_differ_from_each_other_the_program_causes_it() -> None:
     assert group.safe == key(3)
 
 
+def test_a_difference_that_begins_with_a_resume_is_never_the_programs_own() -> None:
+    before = Group(3)
+    before.step(1)
+    for _ in range(2):  # also when it comes again in the same way
+        before = Group(3, base=Key(1, 0), before=before.certifier)
+        before.step(2, {0: "a", 1: "b", 2: "c"})
+        assert before.safe == Key(1, 0) and [each.key for each in before.findings()] == [key(2)]
+
+
 def test_if_ranks_differ_in_the_same_way_again_the_program_causes_it() -> None:
     first = Group(2)
     first.step(1)

@@ -7,6 +7,7 @@ a map-style data set                                its pass begins again as it 
 with workers                                        the same; each worker loads its last note and fetches what follows
 a stream in this process                            its generators are written like all others
 a stream that cannot be seen into, with a state     it loads its own state, and so does a loader of torchdata
+a stream of Mosaic                                  it is told its epoch, and how many samples to leave out
 a stream that cannot be seen into, without a state  it is read up to its place
 =================================================== ==================================================================
 
@@ -95,6 +96,11 @@ class Mover:
         state = None
         if is_written:
             self._write_stream(iterator, place, put)
+        elif "origin" in parts:
+            origin, skipped = put("origin", MISSING), place.delivered if is_trusted and loader.batch_size else 0
+            state = origin if skipped else None
+            with rng.kept_rng():
+                self._move_told(iterator, loader, place, dict(origin), skipped)
         else:
             lacks_buffer = is_stream(iterator) and streams.lacks_buffer(loader.dataset)
             is_trusted = is_trusted and not (lacks_buffer and not self._has_loaded)
@@ -177,6 +183,15 @@ class Mover:
             and place.indices not in (0, mine.place(iterator).indices)
         ):
             self.differences.append("the data order differs: a data loader gives other samples at the same place")
+
+    def _move_told(self, iterator: Any, loader: Any, place: Place, origin: dict[str, Any], skipped: int) -> None:
+        """Move the pass of a stream that can be told how many batches to leave out."""
+        if loader.num_workers:
+            iterator._shutdown_workers()
+        streams.load_after(loader.dataset, origin, skipped * (loader.batch_size or 0))
+        self._begin(iterator, loader, place, None, {}, skipped)
+        self._fetch(iterator, self._scaled(place, loader) - skipped, [])
+        _pass(iterator).origin = origin
 
     def _scaled(self, place: Place, loader: Any) -> int:
         """Return how many batches must count as delivered, if the pass has another length now."""

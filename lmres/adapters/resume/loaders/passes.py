@@ -66,6 +66,8 @@ class Pass:
         self.indices: Any = None
         self.notes: dict[int, Note] = {}
         self.problem = ""
+        self.origin: dict[str, Any] | None = None
+        """See ``streams.origin_of``."""
 
         # Only for a pass that is moved.
         self.before_first: Callable[[Any], None] | None = None
@@ -150,7 +152,10 @@ def _view(iterator: Any) -> Node:
     if mine is None or (loader := mine.loader()) is None:
         return Node(Kind.HIDDEN, label)
     parts = {"loader": loader}
-    if is_stream(iterator) and not mine.workers and mine.load is None:
+    mine.origin = mine.origin or (streams.origin_of(loader.dataset) if mine.delivered and not mine.is_over else None)
+    if mine.origin is not None:
+        parts["origin"] = mine.origin
+    elif is_stream(iterator) and not mine.workers and mine.load is None:
         parts |= {"stream": iterator._dataset_fetcher.dataset_iter, "ended": iterator._dataset_fetcher.ended}
     if mine.load is not None:
         parts["state"] = mine.state

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -25,8 +26,24 @@ def state_of(fetcher: Any) -> list[Any] | None:
         return None
     try:
         return [part.state_dict() if has_state(part) else None for part in parts]
-    except TypeError:  # it needs arguments, as that of Mosaic's streams does
+    except TypeError:  # it needs arguments
         return None
+
+
+def origin_of(dataset: Any) -> dict[str, Any] | None:
+    """Return the state at which the present pass has begun, if the stream is of Mosaic's kind: its state is an epoch and
+    the samples that all ranks have taken, and it keeps both in shared memory."""
+    code = getattr(getattr(type(dataset), "state_dict", None), "__code__", None)
+    is_told = code is not None and code.co_varnames[1 : code.co_argcount] == ("num_samples", "from_beginning")
+    return dataset.state_dict(0, False) if is_told else None
+
+
+def load_after(dataset: Any, origin: dict[str, Any], samples: int) -> None:
+    """Let the next pass begin so many samples of each rank after a state of ``origin_of``."""
+    ranks = int(os.environ.get("WORLD_SIZE", "1")) // (dataset.replication or 1)
+    place = min(origin["sample_in_epoch"] + samples * ranks, dataset.epoch_size)
+    dataset.next_epoch = origin["epoch"]  # it ignores the state of an earlier epoch
+    dataset.load_state_dict(origin | {"sample_in_epoch": place})
 
 
 def load(fetcher: Any, state: list[Any]) -> None:
