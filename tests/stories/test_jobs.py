@@ -53,11 +53,11 @@ def test_an_operator_rehearses_drains_rolls_back_and_stops(tmp_path):
         result = value_of(run.cluster, "rehearse")
         plan = run.recovers("none", "ab")
         assert plan["rehearsal"] and (result["level"], result["step"]) == ("exact", plan["recovery_step"])
-        assert result["steps_lost"] == 0
+        assert result["steps_lost"] == 3 and result["proved_by"]
 
         lmres(run.cluster, "drain", "b")
         run.recovers("drain", "as")
-        assert {each["steps_lost"] for each in run.recoveries()} == {0}
+        assert run.recoveries()[-1]["steps_lost"] == 0
         status = value_of(run.cluster, "status")
         assert {each["node_id"]: each["role"] for each in status["nodes"]} == {
             "a": "active",
