@@ -73,6 +73,17 @@ def test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails(tmp_path: Path
         assert {note["pid"] for note in run.notes(0)} == {first}
 
 
+def test_a_replica_with_another_structure_does_not_train_on(tmp_path: Path) -> None:
+    with training(tmp_path, "a", "b", env={"HOOKS_AFTER": "5"}) as run:
+        first, victim = run.pid(0), run.pid(1)
+        node = run.holder(victim)
+        os.kill(victim, signal.SIGKILL)
+        wait_until("the refusal", lambda: mentions(node.log, "would not continue the same training", "gradient hook"))
+        run.wait_steps(0, MORE_STEPS)
+        later = [note["pid"] for note in run.notes(1) if note["pid"] != victim]
+        assert len(later) == len(set(later)) and {note["pid"] for note in run.notes(0)} == {first}
+
+
 def test_one_replica_rehearses_its_way_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Once for the policy, and once for the operator."""
     with training(tmp_path, "a", "b", policy="recovery: {rehearse_at_step: 30}\n") as run:

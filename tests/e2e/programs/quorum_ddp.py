@@ -2,6 +2,7 @@
 It ends when there is a file ``stop``. A file ``hang RANK``, ``fail RANK`` or ``exit RANK`` does that to a rank. With a
 file ``RANK dies`` a rank is killed after its next step, and with ``RANK saves`` it is not ready to end. Ranks fail from
 step ``FAILS_AFTER`` on. With ``SAVES_EVERY`` it writes checkpoints, and continues from the newest one.
+After step ``HOOKS_AFTER`` it lets torch clip a gradient.
 """
 
 import hashlib
@@ -65,6 +66,8 @@ for epoch in itertools.count():
         step += 1
         if step >= int(os.environ.get("FAILS_AFTER", step + 1)):
             raise ValueError("all ranks fail")
+        if step == int(os.environ.get("HOOKS_AFTER", "0")):
+            model.module[0].weight.register_hook(nn.Hardtanh(-0.01, 0.01))
         mean = loss.detach().clone()
         dist.all_reduce(mean)
         best = min(best, mean.item() / world)
