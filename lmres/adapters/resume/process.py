@@ -37,6 +37,8 @@ _MOMENTS = re.compile(r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|nex
 """Those that may hold a moment, and no sum of seconds."""
 _FROM_CLOCK = re.compile(r"([\w.]+) = [\w.]*(monotonic|perf_counter|default_timer)\(\)$")
 _BEGAN_S = time.monotonic()
+_moved: set[float] = set()
+"""The moments of earlier processes, as ``move_clocks`` has written them."""
 
 
 def settings() -> dict[str, Any]:
@@ -64,18 +66,21 @@ def put(changed: Mapping[str, Any]) -> None:
             os.environ.pop(name[1:], None) if value is None else os.environ.update({name[1:]: value})
 
 
-def lifetime() -> tuple[float, float]:
-    """Return the first and the present time of this process, by the monotonic clock."""
-    return _BEGAN_S, time.monotonic()
+def lifetime() -> tuple[float, ...]:
+    """Return the first and the present time of this process by the monotonic clock, and the moments before it."""
+    return _BEGAN_S, time.monotonic(), *sorted(_moved)
 
 
-def reset_clocks(graph: Graph, then: Iterable[float], running: Iterable[FrameType]) -> None:
-    """Replace the monotonic times in a graph by the present one: on another host they may lie far in the future.
-    ``then``: the ``lifetime`` of its process."""
-    (first, last), now = then, time.monotonic()
+def move_clocks(graph: Graph, then: Iterable[float], running: Iterable[FrameType]) -> None:
+    """Move the monotonic times in a graph, so that each is as long ago as it was at the capture. Each host has a clock
+    of its own. ``then``: the ``lifetime`` of its process."""
+    (first, last, *earlier), now = then, time.monotonic()
+    _moved.clear()
     texts = (each.text.text for frame in running for each in function_of(frame).statements)
     assigned = {found[1].rpartition(".")[2] for text in texts if (found := _FROM_CLOCK.match(text))}
     for node in graph:
         for at, (name, value) in enumerate(zip(node.names, node.values, strict=True)):
-            if type(value) is float and first <= value <= last and (name in assigned or _MOMENTS.search(name)):
-                node.values[at] = now  # type: ignore[index]
+            is_time = type(value) is float and (first <= value <= last or value in earlier)
+            if is_time and (name in assigned or _MOMENTS.search(name)):
+                node.values[at] = moved = value + now - last  # type: ignore[index]
+                _moved.add(moved)

@@ -285,7 +285,7 @@ class ProgramWriter:
         graph, rules = self._captured.graph, self._rules
         rules.is_at_forward = arguments is not None
         process.put(self._captured.notes["settings"])
-        process.reset_clocks(graph, self._captured.notes["lifetime"], stack(frame))
+        process.move_clocks(graph, self._captured.notes["lifetime"], stack(frame))
         present = self._contents.walk(self._roots(frame, arguments))
         twins = compare.pairs(graph, present.graph)
         if not moves:

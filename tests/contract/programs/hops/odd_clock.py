@@ -9,6 +9,7 @@ from common import loss_of, make
 model, optimizer = make()
 run = {"pid": os.getpid(), "steps": 0}
 born = time.monotonic()
+start, elapsed = time.monotonic(), 0.0
 for step in range(300_000):
     if step % 200 == 0:
         saved = time.monotonic()
@@ -19,4 +20,6 @@ for step in range(300_000):
     optimizer.step()
     run["steps"] += 1
     assert run["pid"] == os.getpid() and saved >= born
+    before, elapsed = elapsed, time.monotonic() - start
+    assert elapsed >= before, "litgpt demands that"
     print(run["steps"], loss.item())
