@@ -6,8 +6,8 @@ Each call writes records into a view, as the store would give them, and a line i
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Any, TypeVar
 
 from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
 from lmres.policy.schema import Recovery
@@ -40,9 +40,23 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.evidence import classify_exception, classify_exit
-from lmres.scout.hangs.report import DeviceObservation, GroupObservation, HangReport, OpMark, WorkerObservation
+from lmres.scout.hangs.report import DeviceObservation, HangReport, OpMark
 from lmres.store.api import StoreEntry
-from tests.samples import config_of, member_of
+from tests.samples import config_of, copy_of, member_of
+from tests.unit.scout import sights
+
+Told = TypeVar("Told", bound=Any)
+
+
+class Golden:
+    """Keeps the lines of a story, to which the test goes on adding, for the comparison in ``conftest.py``."""
+
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+
+    def __call__(self, story: Told) -> Told:
+        self.lines = story.lines
+        return story
 
 
 class Story:
@@ -140,64 +154,36 @@ class Story:
         self.lines.append(f"generation {plan.generation} forms{budget}")
         return self
 
-    def exits(
-        self,
-        node: str,
-        status: int,
-        *,
-        step: int | None = None,
-        at_ms: int = 0,
-        boot: str = "",
-        on_way_back: bool = False,
-    ) -> Story:
-        what = {"status": status, "exception": None, "on_way_back": on_way_back}
-        return self._fails(node, classify_exit(status), step=step, at_ms=at_ms, boot=boot, **what)
+    def exits(self, node: str, status: int, **when: Any) -> Story:
+        """``when``: as in ``_fails``."""
+        return self._fails(node, classify_exit(status), exit_status=status, **when)
 
-    def raises(
-        self,
-        node: str,
-        type_name: str,
-        message: str,
-        *,
-        step: int | None = None,
-        at_ms: int = 0,
-        boot: str = "",
-        on_way_back: bool = False,
-        in_set_up: bool = False,
-        after_loop: bool = False,
-    ) -> Story:
+    def raises(self, node: str, type_name: str, message: str, **when: Any) -> Story:
+        """``when``: as in ``_fails``."""
         finding = classify_exception(type_name=type_name, message=message)
         exception = ExceptionInfo(type_name=type_name, message=message)
-        what = {"status": 1, "exception": exception, "on_way_back": on_way_back, "in_set_up": in_set_up}
-        return self._fails(node, finding, step=step, at_ms=at_ms, boot=boot, after_loop=after_loop, **what)
+        return self._fails(node, finding, exit_status=1, exception=exception, **when)
 
     def has_own_checkpoint(self, use: Any = "loaded") -> Story:
         self.put(self.keys.of(OwnCheckpoint, use), OwnCheckpoint(use=use))
         self.lines.append(f"the program has {use} a checkpoint of its own")
         return self
 
-    def _fails(self, node: str, finding: Any, **what: Any) -> Story:
-        plan = self.head()
-        slot = next(n.slot for n in plan.active if n.node_id == node)
-        cause = Cause(
-            failure_class=finding.failure_class,
-            node_id=node,
-            incarnation=self.incarnation(node),
-            host=f"host-{node}",
-            detail=finding.detail,
-            rank=slot,
-            local_rank=0,
-            exit_status=what["status"],
-            exception=what["exception"],
-            step=what["step"],
-            on_way_back=what["on_way_back"],
-            in_set_up=what.get("in_set_up", False),
-            after_loop=what.get("after_loop", False),
-        )
-        self.sees(node, cause, weight=finding.weight, at_ms=what["at_ms"], boot=what["boot"])
+    def _fails(self, node: str, finding: Any, *, at_ms: int = 0, boot: str = "", **more: Any) -> Story:
+        """``more``: fields of ``Cause``, such as ``step``, ``on_way_back``, ``in_set_up`` and ``after_loop``."""
+        cause = self.cause(node, finding.failure_class, finding.detail, **more)
+        self.sees(node, cause, weight=finding.weight, at_ms=at_ms, boot=boot)
         where = " (in its set-up)" if cause.in_set_up else " (during its resume)" if cause.on_way_back else ""
         self.lines.append(f"evidence: {finding.weight}, {cause.headline()}{where}")
         return self
+
+    def cause(self, node: str | None, failure_class: str, detail: str, **more: Any) -> Cause:
+        """Return a failure of this node's worker, or one that names no node."""
+        who: dict[str, Any] = {"node_id": "", "incarnation": "", "host": ""}
+        if node:
+            who = {"node_id": node, "incarnation": self.incarnation(node), "host": f"host-{node}", "local_rank": 0}
+            who["rank"] = next(n.slot for n in self.head().active if n.node_id == node)
+        return Cause(failure_class=failure_class, detail=detail, **who, **more)
 
     def sees(self, node: str, cause: Cause, *, weight: Any, at_ms: int = 0, boot: str = "", **more: Any) -> Story:
         generation = self.head().generation
@@ -292,37 +278,13 @@ class Story:
         )
         last = OpMark(number=entered, op=op, shape=shape, step=step - (entered < 10))
         ranks = tuple(n.slot for n in head.active)
-        group = GroupObservation(
-            name="0",
-            ranks=ranks,
-            entered=entered,
-            left=entered - 1,
-            recent=(*recent, last),
-            started=gpu[1] if gpu else None,
-        )
+        seen = sights.group(entered, entered - 1, ranks=ranks, recent=(*recent, last))
         stood_ms = quiet_ms if gpu and gpu[0] != "idle" else 0
-        worker = WorkerObservation(
-            rank=slot,
-            local_rank=0,
-            pid=100 + slot,
-            step=step,
-            phase=phase,
-            phase_ms=quiet_ms,
-            quiet_ms=quiet_ms,
-            state=state,
-            groups=(group,),
-            timeout_ms=3000,
-            device=DeviceObservation(state=gpu[0], quiet_ms=stood_ms, stall_ms=stood_ms) if gpu else None,
-        )
-        hang_report = HangReport(
-            generation=head.generation,
-            node_id=node,
-            incarnation=self.incarnation(node),
-            number=1 + (said.number if said is not None else 0),
-            alarm=alarm,
-            timeout_ms=3000,
-            workers=(worker,),
-        )
+        device = DeviceObservation(state=gpu[0], quiet_ms=stood_ms, stall_ms=stood_ms) if gpu else None
+        doing = {"step": step, "phase": phase, "phase_ms": quiet_ms, "quiet_ms": quiet_ms, "state": state}
+        worker = sights.worker(slot, replace(seen, started=gpu[1] if gpu else None), device=device, **doing)
+        who = {"generation": head.generation, "node_id": node, "incarnation": self.incarnation(node)}
+        hang_report = sights.report_of(worker, number=1 + (said.number if said is not None else 0), alarm=alarm, **who)
         self.put(self.keys.of(HangReport, head.generation, node), hang_report)
         kind = "alarm" if alarm else "withdrawn" if said is not None and said.alarm else "look"
         self.lines.append(
@@ -386,18 +348,7 @@ class Story:
 
     def finds(self, node: str, failure_class: str, suspect: str | None, detail: str, **more: Any) -> Story:
         """Evidence of a detector: ``more`` as in ``Evidence``."""
-        head = self.head()
-        slot = next((n.slot for n in head.active if n.node_id == suspect), None)
-        cause = Cause(
-            failure_class=failure_class,
-            node_id=suspect or "",
-            incarnation=self.incarnation(suspect) if suspect else "",
-            host=f"host-{suspect}" if suspect else "",
-            detail=detail,
-            rank=slot,
-            local_rank=0 if suspect else None,
-            step=9,
-        )
+        cause = self.cause(suspect, failure_class, detail, step=9)
         self.sees(node, cause, weight="primary", **more)
         shown = "".join(f", {name} {value}" for name, value in sorted(more.items()))
         self.lines.append(f"found by {node}: {failure_class}, {cause.headline()}{shown}")
@@ -468,9 +419,6 @@ class Story:
             self.put(self.keys.of_record(record), record)
         return decision
 
-    def transcript(self) -> str:
-        return "\n".join(self.lines) + "\n"
-
 
 def started(*, nodes: str = "ab", standbys: str = "", **settings: Any) -> Story:
     """A run whose first generation has formed."""
@@ -491,9 +439,9 @@ def _copy(text: str, place: Any, topology: str, *, ddp: bool, finite: bool) -> C
     rank, _, key = name.partition("@")
     step, _, origin = key.partition("/")
     parts = {p: f"{p} {key}{'' if ddp and p == 'shared' else f' {rank}'}" for p in ("shared", "own", "log")}
-    return Copy(
-        rank=int(rank),
-        step=int(step),
+    return copy_of(
+        int(rank),
+        int(step),
         origin=int(origin),
         has=tuple(only.split("+")) if only else ("shared", "own", "log"),
         place=place,
@@ -577,9 +525,3 @@ def watched(**settings: object) -> Story:
     story = started(**settings)  # type: ignore[arg-type]
     story.watched = True
     return story
-
-
-def stories_in(names: Mapping[str, Any], *, but: str = "") -> tuple[Callable[[], Any], ...]:
-    """Return the public functions that a module has defined so far, given its ``globals()``."""
-    own = (each for each in names.values() if callable(each) and getattr(each, "__module__", "") == names["__name__"])
-    return tuple(each for each in own if not each.__name__.startswith(("_", "test_")) and each.__name__ != but)

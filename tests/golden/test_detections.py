@@ -1,270 +1,225 @@
 """Transcripts of decisions after alarms, sick hosts and what detectors have found: as in ``test_decisions``."""
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 
 from tests.golden import story as stories
-from tests.golden.story import Story, stories_in, watched
+from tests.golden.story import Golden, Story, watched
 
 LOST = ("torch.distributed.DistBackendError", "Connection closed by peer [10.0.0.98]:41234")
 
 
-def hang_of_a_stopped_worker() -> Story:
-    story = watched(nodes="abc", standbys="d")
+def test_hang_of_a_stopped_worker(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="d"))
     story.looks("a", alarm=True).waits()
     story.looks("b", entered=9, phase="user", state="T").waits()
     story.looks("c").commits()
-    return story
 
 
-def hang_again_moves_the_slot() -> Story:
-    story = watched(nodes="abc", standbys="d")
+def test_hang_again_moves_the_slot(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="d"))
     story.looks("a", alarm=True).looks("b", entered=9, phase="loader").looks("c").commits()
     story.forms()
     story.looks("a", alarm=True, step=12).looks("b", entered=9, phase="loader", step=12).looks("c", step=12).commits()
-    return story
 
 
-def hang_of_a_gpu_while_another_rank_logs() -> Story:
-    story = watched(standbys="d")
+def test_hang_of_a_gpu_while_another_rank_logs(golden: Golden) -> None:
+    story = golden(watched(standbys="d"))
     for step in (7, 12):
         story.looks("a", alarm=True, phase="user", step=step, gpu=("waits", 10))
         story.looks("b", entered=30, step=step, gpu=("works", 9)).commits()
         story.forms()
-    return story
 
 
-def hang_of_a_gpu_ends_with_the_watchdog_of_another_rank() -> Story:
-    story = watched(standbys="d")
+def test_hang_of_a_gpu_ends_with_the_watchdog_of_another_rank(golden: Golden) -> None:
+    story = golden(watched(standbys="d"))
     story.exits("a", -6, step=7).waits()
     story.looks("a", state="Z", quiet_ms=2500, gpu=("waits", 10))
     story.looks("b", entered=30, quiet_ms=2400, gpu=("works", 9)).commits()
-    return story
 
 
-def hang_of_the_network_ends_with_a_watchdog() -> Story:
-    story = watched(standbys="d")
+def test_hang_of_the_network_ends_with_a_watchdog(golden: Golden) -> None:
+    story = golden(watched(standbys="d"))
     story.exits("a", -6, step=7)
     story.looks("a", state="Z", quiet_ms=2500, gpu=("waits", 10))
     story.looks("b", entered=30, quiet_ms=2400, gpu=("waits", 10)).commits()
-    return story
 
 
-def exit_while_a_gpu_waits_is_no_hang() -> Story:
-    story = watched(standbys="d")
+def test_exit_while_a_gpu_waits_is_no_hang(golden: Golden) -> None:
+    story = golden(watched(standbys="d"))
     story.exits("a", 1, step=7)
     story.looks("a", state="Z", quiet_ms=2500, gpu=("waits", 10))
     story.looks("b", entered=9, phase="checkpoint_io", quiet_ms=2400, gpu=("idle", 9)).commits()
-    return story
 
 
-def hang_of_everybody_blames_nobody() -> Story:
-    story = watched(nodes="abc", standbys="d")
-    story.looks("a", alarm=True).looks("b", alarm=True).looks("c").commits()
-    return story
+def test_hang_of_everybody_blames_nobody(golden: Golden) -> None:
+    golden(watched(nodes="abc", standbys="d")).looks("a", alarm=True).looks("b", alarm=True).looks("c").commits()
 
 
-def hang_and_one_does_not_tell() -> Story:
-    story = watched(nodes="abc", standbys="d")
+def test_hang_and_one_does_not_tell(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="d"))
     story.looks("a", alarm=True).looks("b").waits()
     story.commits(sightings_overdue=frozenset("c"))
-    return story
 
 
-def hang_alarm_is_withdrawn() -> Story:
-    story = watched(nodes="abc")
+def test_hang_alarm_is_withdrawn(golden: Golden) -> None:
+    story = golden(watched(nodes="abc"))
     story.looks("a", alarm=True).waits()
     story.looks("b").looks("a", quiet_ms=10).waits()
     story.looks("c", quiet_ms=20).waits()
-    return story
 
 
-def hang_second_alarm_is_not_judged_by_what_was_seen_before() -> Story:
-    story = watched(nodes="abc", standbys="d")
+def test_hang_second_alarm_is_not_judged_by_what_was_seen_before(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="d"))
     story.looks("a", alarm=True).looks("b", entered=9, phase="user").looks("c").looks("a", quiet_ms=10).waits()
     story.looks("a", alarm=True, entered=30, step=17).waits()
     story.looks("c", entered=30, step=17).commits(sightings_overdue=frozenset("b"))
-    return story
 
 
-def hang_alarm_of_one_that_ended_well() -> Story:
-    story = watched(nodes="abc")
+def test_hang_alarm_of_one_that_ended_well(golden: Golden) -> None:
+    story = golden(watched(nodes="abc"))
     story.looks("a", alarm=True, entered=9, phase="user").waits()
     story.succeeds("a").looks("b").looks("c").waits()
-    return story
 
 
-def desync_is_asked_for_anew_after_an_old_look() -> Story:
-    story = watched(nodes="abc")
+def test_desync_is_asked_for_anew_after_an_old_look(golden: Golden) -> None:
+    story = golden(watched(nodes="abc"))
     story.looks("a", alarm=True).looks("b").looks("c").looks("a", quiet_ms=10).waits()
     story.raises("a", *LOST, step=17).waits()
-    return story
 
 
-def hang_and_then_the_crash_that_caused_it() -> Story:
-    story = watched(nodes="abc")
+def test_hang_and_then_the_crash_that_caused_it(golden: Golden) -> None:
+    story = golden(watched(nodes="abc"))
     story.looks("a", alarm=True).waits()
     story.exits("b", -9, step=7).commits()
-    return story
 
 
-def hang_of_one_that_may_be_slow() -> Story:
-    story = watched(nodes="abc")
+def test_hang_of_one_that_may_be_slow(golden: Golden) -> None:
+    story = golden(watched(nodes="abc"))
     story.looks("a", alarm=True).looks("b", entered=9, phase="checkpoint_io", quiet_ms=500).looks("c").waits()
-    return story
 
 
-def hang_with_state() -> Story:
-    story = watched(nodes="abc", standbys="d", checkpointing=True)
+def test_hang_with_state(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="d", checkpointing=True))
     story.looks("a", alarm=True).looks("b", entered=9, phase="user", state="T").looks("c").waits()
     story.holds("a", "0@7/1").holds("b", "1@7/1").holds("c", "2@7/1").holds("d").commits()
-    return story
 
 
-def desync_behind_a_broken_connection() -> Story:
-    story = watched(nodes="abc", standbys="d")
+def test_desync_behind_a_broken_connection(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="d"))
     story.raises("a", *LOST, step=7).waits()
     story.looks("a").looks("b", shape="float32[9]").looks("c").commits()
-    return story
 
 
-def desync_of_two_is_inconclusive() -> Story:
-    story = watched()
-    story.exits("a", -6, step=7).looks("a").looks("b", shape="float32[9]").commits()
-    return story
+def test_desync_of_two_is_inconclusive(golden: Golden) -> None:
+    golden(watched()).exits("a", -6, step=7).looks("a").looks("b", shape="float32[9]").commits()
 
 
-def broken_connection_without_desync() -> Story:
-    story = watched()
-    story.exits("b", 1, step=7).looks("a").looks("b").commits()
-    return story
+def test_broken_connection_without_desync(golden: Golden) -> None:
+    golden(watched()).exits("b", 1, step=7).looks("a").looks("b").commits()
 
 
-def unhealthy_node_is_replaced() -> Story:
-    story = watched(standbys="c")
-    story.health("b", "the command said: NVLink down").commits()
-    return story
+def test_unhealthy_node_is_replaced(golden: Golden) -> None:
+    golden(watched(standbys="c")).health("b", "the command said: NVLink down").commits()
 
 
-def unhealthy_node_without_standby_trains_on() -> Story:
-    story = watched()
+def test_unhealthy_node_without_standby_trains_on(golden: Golden) -> None:
+    story = golden(watched())
     story.health("b", "disk: 40 MB free").waits()
     story.health("b").waits()
-    return story
 
 
-def unhealthy_standby_is_not_chosen() -> Story:
-    story = watched(standbys="cd")
-    story.health("c", "ECC errors").goes("b").commits()
-    return story
+def test_unhealthy_standby_is_not_chosen(golden: Golden) -> None:
+    golden(watched(standbys="cd")).health("c", "ECC errors").goes("b").commits()
 
 
-def unhealthy_before_the_start() -> Story:
-    story = Story()
+def test_unhealthy_before_the_start(golden: Golden) -> None:
+    story = golden(Story())
     story.joins("a", "b").health("a", "no link").waits()
     story.joins("c").commits()
-    return story
 
 
-def unhealthy_nodes_are_better_than_none() -> Story:
-    story = Story()
+def test_unhealthy_nodes_are_better_than_none(golden: Golden) -> None:
+    story = golden(Story())
     story.joins("a", "b").health("a", "no link").waits()
     story.commits(healthy_overdue=True)
-    return story
 
 
-def straggler_is_reported() -> Story:
-    story = watched(nodes="abc", standbys="d")
+def test_straggler_is_reported(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="d"))
     story.finds("a", "straggler", "b", "2.1 times slower in its loader", reaction="report").waits()
-    return story
 
 
-def straggler_is_replaced() -> Story:
-    story = watched(nodes="abc", standbys="d")
+def test_straggler_is_replaced(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="d"))
     story.finds("a", "straggler", "b", "2.1 times slower in compute", reaction="replace").commits()
-    return story
 
 
-def corruption_is_evicted_and_rolled_back() -> Story:
-    story = watched(nodes="abc", standbys="d", checkpointing=True)
+def test_corruption_is_evicted_and_rolled_back(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="d", checkpointing=True))
     story.finds("a", "silent_corruption", "b", "its parameters differ at step 9", evict=True, trusted=(8, 1))
     for slot, node in enumerate("abc"):
         story.holds(node, f"{slot}@8/1", f"{slot}@9/1", ddp=True)
     story.holds("d", "1@8/1", "1@9/1", ddp=True).commits()
-    return story
 
 
-def corruption_of_one_of_two_evicts_nobody() -> Story:
-    story = watched(standbys="c", checkpointing=True)
+def test_corruption_of_one_of_two_evicts_nobody(golden: Golden) -> None:
+    story = golden(watched(standbys="c", checkpointing=True))
     story.finds("a", "silent_corruption", None, "ranks 0 and 1 differ at step 9", attributed=False, trusted=(8, 1))
     story.holds("a", "0@8/1", "0@9/1").holds("b", "1@8/1", "1@9/1").holds("c").commits()
-    return story
 
 
-def corruption_and_nothing_is_trusted() -> Story:
-    story = watched(nodes="abc", checkpointing=True)
+def test_corruption_and_nothing_is_trusted(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", checkpointing=True))
     story.finds("a", "silent_corruption", "b", "its computation differs", evict=True, trusted=(0, 0))
     for slot, node in enumerate("abc"):
         story.holds(node, f"{slot}@8/1")
     story.commits()
-    return story
 
 
-def corruption_and_the_trusted_state_is_gone() -> Story:
-    story = watched(nodes="ab", checkpointing=True)
+def test_corruption_and_the_trusted_state_is_gone(golden: Golden) -> None:
+    story = golden(watched(nodes="ab", checkpointing=True))
     story.finds("a", "silent_corruption", "b", "its computation differs", trusted=(4, 1))
     story.holds("a", "0@4/1", "0@9/1").holds("b", "1@9/1").commits()
     story.forms()
     story.exits("b", -9, step=9)
     story.holds("a", "0@9/1").holds("b", "1@9/1").commits()
-    return story
 
 
-def corruption_in_files_is_not_taken_later() -> Story:
-    story = watched(nodes="ab", checkpointing=True)
+def test_corruption_in_files_is_not_taken_later(golden: Golden) -> None:
+    story = golden(watched(nodes="ab", checkpointing=True))
     story.finds("a", "silent_corruption", "b", "its parameters differ", evict=True, trusted=(8, 1))
     story.holds("a", "0@8/1", "0@9/1", files="0@9/1 1@9/1").holds("b", "1@8/1", "1@9/1").commits()
     story.forms()
     story.exits("b", -9, step=8)
     story.holds("a", "0@8/1", files="0@9/1 1@9/1").holds("b", "1@8/1", files="0@9/1 1@9/1").commits()
-    return story
 
 
-def corruption_from_the_start_and_then_a_crash() -> Story:
-    story = watched(nodes="ab", checkpointing=True)
+def test_corruption_from_the_start_and_then_a_crash(golden: Golden) -> None:
+    story = golden(watched(nodes="ab", checkpointing=True))
     story.finds("a", "silent_corruption", "b", "its computation differs", trusted=(0, 0))
     story.holds("a", files="0@9/1 1@9/1").holds("b", files="0@9/1 1@9/1").commits()
     story.forms()
     story.exits("b", -9, step=2)
     story.holds("a", files="0@9/1 1@9/1").holds("b", files="0@9/1 1@9/1").commits()
-    return story
 
 
-def unhealthy_node_and_no_state_is_left() -> Story:
-    story = watched(standbys="c", checkpointing=True)
+def test_unhealthy_node_and_no_state_is_left(golden: Golden) -> None:
+    story = golden(watched(standbys="c", checkpointing=True))
     story.health("b", "ECC errors").stands("a", problem="rank 0 is not protected")
     story.holds("a", ever=True).holds("b", ever=True).holds("c").waits()
-    return story
 
 
-def unhealthy_node_and_no_state_is_kept() -> Story:
-    story = watched(standbys="c")
+def test_unhealthy_node_and_no_state_is_kept(golden: Golden) -> None:
+    story = golden(watched(standbys="c"))
     story.health("b", "gpu: lost").waits(step=40)
     story.exits("a", -9, step=41).commits(step=41)
-    return story
 
 
-def unhealthy_node_that_has_no_restarts_left() -> Story:
-    story = watched(nodes="abc", standbys="de", node_strikes=1)
+def test_unhealthy_node_that_has_no_restarts_left(golden: Golden) -> None:
+    story = golden(watched(nodes="abc", standbys="de", node_strikes=1))
     story.forms(restarts_left={"b": 0}).health("b", "gpu: lost").exits("b", -9, step=9).commits()
-    return story
-
-
-@pytest.mark.parametrize("story", stories_in(globals()), ids=lambda s: s.__name__)
-def test_detection(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
-    golden(story.__name__, story().transcript())
 
 
 @pytest.mark.parametrize(("trusted", "trust"), [((9, 1), "verified"), (None, "unverified")])

@@ -1,12 +1,9 @@
 """Transcripts of decisions about the resume: the fallbacks, a new job that finds files, rehearsals."""
 
-from collections.abc import Callable
 from typing import Any
 
-import pytest
-
 from lmres.rendezvous.protocol.planner.fallback import DAMAGED, MISMATCH, NO_WAY_BACK, NOT_EXACT
-from tests.golden.story import Story, started, stories_in
+from tests.golden.story import Golden, Story, started
 
 WAY_BACK = (NO_WAY_BACK, "step 7 was reached, but the program does not stand where it stood")
 WIDER = (MISMATCH, "0.weight has the shape (32, 16) in the state and (64, 16) in the program")
@@ -49,223 +46,196 @@ def _from_files(times: int, *exception: str, **more: Any) -> Story:
 # -- the fallbacks ----------------------------------------------------------------------------------------------------
 
 
-def way_back_fails_and_the_program_starts_by_itself() -> Story:
+def test_way_back_fails_and_the_program_starts_by_itself(golden: Golden) -> None:
     story = _fails(_restored().has_own_checkpoint(), 3, *WAY_BACK)
     # What is captured from now on is used again, with all attempts; what was captured before is not.
     story.exits("a", -9, step=4).holds("a", "0@7/1", "0@4/5").holds("b", "1@7/1", "1@4/5").commits()
-    return _fails(story.forms(), 1, *WAY_BACK, step=4, key="4/5")
+    golden(_fails(story.forms(), 1, *WAY_BACK, step=4, key="4/5"))
 
 
-def way_back_fails_and_the_program_would_begin_at_step_0() -> Story:
-    return _fails(_restored().has_own_checkpoint("saved"), 3, *WAY_BACK)
+def test_way_back_fails_and_the_program_would_begin_at_step_0(golden: Golden) -> None:
+    golden(_fails(_restored().has_own_checkpoint("saved"), 3, *WAY_BACK))
 
 
-def failure_after_the_loop_is_tried_again_from_the_last_step() -> Story:
+def test_failure_after_the_loop_is_tried_again_from_the_last_step(golden: Golden) -> None:
     story, failure = _restored(directory="/files"), ("OSError", "the upload has failed")
     _fails(story, 1, *failure, step=40, key="40/2", after_loop=True)
-    return _fails(story, 2, *failure, step=40, key="40/2", after_loop=True, on_way_back=True)
+    golden(_fails(story, 2, *failure, step=40, key="40/2", after_loop=True, on_way_back=True))
 
 
-def way_back_has_failed_twice_and_the_group_shrinks() -> Story:
-    story = _fails(_restored(on_no_standby="shrink"), 2, *WAY_BACK)
-    story.goes("a").holds("b", "0@7/1", "1@7/1").commits()
-    return story
+def test_way_back_has_failed_twice_and_the_group_shrinks(golden: Golden) -> None:
+    golden(_fails(_restored(on_no_standby="shrink"), 2, *WAY_BACK)).goes("a").holds("b", "0@7/1", "1@7/1").commits()
 
 
-def way_back_fails_in_the_code_of_the_program() -> Story:
-    return _fails(_restored(), 3, "AttributeError", "'NoneType' object has no attribute 'data'", on_way_back=True)
+def test_way_back_fails_in_the_code_of_the_program(golden: Golden) -> None:
+    golden(_fails(_restored(), 3, "AttributeError", "'NoneType' object has no attribute 'data'", on_way_back=True))
 
 
-def way_back_is_taken_again_after_a_kill_on_it() -> Story:
-    story = _restored(node_strikes=9)
+def test_way_back_is_taken_again_after_a_kill_on_it(golden: Golden) -> None:
+    story = golden(_restored(node_strikes=9))
     for _ in range(3):
         _held(story.exits("b", -9, step=7, on_way_back=True)).commits()
         story.forms()
-    return story
 
 
-def way_back_fails_and_only_exact_is_allowed() -> Story:
-    return _fails(_restored(exact=True, directory="/files"), 3, *WAY_BACK)
+def test_way_back_fails_and_only_exact_is_allowed(golden: Golden) -> None:
+    golden(_fails(_restored(exact=True, directory="/files"), 3, *WAY_BACK))
 
 
-def way_back_is_not_exact_and_only_exact_is_allowed() -> Story:
-    return _fails(_restored(exact=True), 1, NOT_EXACT, "the order of the data differs")
+def test_way_back_is_not_exact_and_only_exact_is_allowed(golden: Golden) -> None:
+    golden(_fails(_restored(exact=True), 1, NOT_EXACT, "the order of the data differs"))
 
 
-def way_back_meets_another_model() -> Story:
-    return _fails(_restored(), 1, *WIDER)
+def test_way_back_meets_another_model(golden: Golden) -> None:
+    golden(_fails(_restored(), 1, *WIDER))
 
 
-def failure_after_the_state_was_set_aside() -> Story:
-    story = _fails(_restored().has_own_checkpoint(), 1, *WIDER).exits("a", -9, step=2)
+def test_failure_after_the_state_was_set_aside(golden: Golden) -> None:
+    story = golden(_fails(_restored().has_own_checkpoint(), 1, *WIDER).exits("a", -9, step=2))
     story.holds("a", ever=True).holds("b", ever=True).commits()
-    return story
 
 
-def way_back_finds_a_damaged_state() -> Story:
-    story = _restored()
+def test_way_back_finds_a_damaged_state(golden: Golden) -> None:
+    story = golden(_restored())
     story.bans(7, 1).raises("b", DAMAGED, "a digest is wrong", step=7, on_way_back=True)
     story.holds("a", "0@7/1", "0@6/1").holds("b", "1@7/1", "1@6/1").commits()
-    return story
 
 
-def failure_of_the_program_is_seen_without_us_before_the_run_ends() -> Story:
-    return _fails(started(checkpointing=True, directory="/files"), 3, "ValueError", "bad sample")
+def test_failure_of_the_program_is_seen_without_us_before_the_run_ends(golden: Golden) -> None:
+    golden(_fails(started(checkpointing=True, directory="/files"), 3, "ValueError", "bad sample"))
 
 
-def failure_first_seen_after_a_restore_is_not_taken_for_the_program() -> Story:
-    return _fails(_restored().has_own_checkpoint(), 4, "ValueError", "bad sample")
+def test_failure_first_seen_after_a_restore_is_not_taken_for_the_program(golden: Golden) -> None:
+    golden(_fails(_restored().has_own_checkpoint(), 4, "ValueError", "bad sample"))
 
 
-def failure_at_the_end_follows_each_restore() -> Story:
+def test_failure_at_the_end_follows_each_restore(golden: Golden) -> None:
     story, missing = _restored(), ("FileNotFoundError", "best.pt")
     _fails(story, 1, *missing, step=40, key="38/2")
-    return _fails(story, 1, *missing, step=40, key="39/3")
+    golden(_fails(story, 1, *missing, step=40, key="39/3"))
 
 
-def failure_at_the_end_follows_each_restore_of_the_last_step() -> Story:
+def test_failure_at_the_end_follows_each_restore_of_the_last_step(golden: Golden) -> None:
     story, missing = _restored().has_own_checkpoint(), ("FileNotFoundError", "best.pt")
     _fails(story, 1, *missing, step=40, key="40/2")
-    return _fails(story, 2, *missing, step=40, key="40/2", on_way_back=True)
+    golden(_fails(story, 2, *missing, step=40, key="40/2", on_way_back=True))
 
 
-def failure_long_after_a_restore_is_the_programs_own() -> Story:
-    return _fails(_restored(directory="/files"), 3, "ValueError", "bad sample", step=50_003, key="50000/2")
+def test_failure_long_after_a_restore_is_the_programs_own(golden: Golden) -> None:
+    golden(_fails(_restored(directory="/files"), 3, "ValueError", "bad sample", step=50_003, key="50000/2"))
 
 
-def failure_in_the_set_up_never_leads_down() -> Story:
-    return _fails(_restored(), 3, *NO_DATA, **IN_SET_UP)
+def test_failure_in_the_set_up_never_leads_down(golden: Golden) -> None:
+    golden(_fails(_restored(), 3, *NO_DATA, **IN_SET_UP))
 
 
-def failure_of_the_program_and_of_the_way_back_take_turns() -> Story:
+def test_failure_of_the_program_and_of_the_way_back_take_turns(golden: Golden) -> None:
     story = started(checkpointing=True).has_own_checkpoint()
     for origin in (1, 5):
         _fails(story, 1, "ValueError", "bad sample", step=503, key=f"500/{origin}")
         _fails(story, 3, *WAY_BACK, step=500, key=f"500/{origin}", on_way_back=True)
-    return _fails(story, 1, "ValueError", "bad sample", step=503, key="502/9")
+    golden(_fails(story, 1, "ValueError", "bad sample", step=503, key="502/9"))
 
 
-def last_finite_state_is_banned_and_set_aside() -> Story:
-    return _fails(_restored().bans(7, 1), 1, "ValueError", "loss is nan", step=9)
+def test_last_finite_state_is_banned_and_set_aside(golden: Golden) -> None:
+    golden(_fails(_restored().bans(7, 1), 1, "ValueError", "loss is nan", step=9))
 
 
 # -- a new job --------------------------------------------------------------------------------------------------------
 
 
-def new_job_has_another_model() -> Story:
-    return _from_files(1, *WIDER, **IN_SET_UP)
+def test_new_job_has_another_model(golden: Golden) -> None:
+    golden(_from_files(1, *WIDER, **IN_SET_UP))
 
 
-def new_job_fails_in_its_set_up() -> Story:
-    return _from_files(3, *NO_DATA, **IN_SET_UP)
+def test_new_job_fails_in_its_set_up(golden: Golden) -> None:
+    golden(_from_files(3, *NO_DATA, **IN_SET_UP))
 
 
-def new_job_fails_in_the_code_of_the_program_on_its_way_back() -> Story:
-    return _from_files(3, "ValueError", "bad sample", on_way_back=True)
+def test_new_job_fails_in_the_code_of_the_program_on_its_way_back(golden: Golden) -> None:
+    golden(_from_files(3, "ValueError", "bad sample", on_way_back=True))
 
 
-def new_job_fits_only_an_earlier_history() -> Story:
-    story = Story(checkpointing=True, directory="/files", exact=True).joins("a", "b")
+def test_new_job_fits_only_an_earlier_history(golden: Golden) -> None:
+    story = golden(Story(checkpointing=True, directory="/files", exact=True).joins("a", "b"))
     story.holds("a", files="0@100/3^1 1@100/3^1").holds("b", files="0@60/4^4", nodes=1).decides()
-    return story
 
 
-def new_job_follows_two_that_were_killed_in_their_first_writes() -> Story:
-    story = _new_job()
-    story.holds("a", files="0@100/1 0@100/2").holds("b", files="0@100/1 0@100/2").commits()
-    return story
+def test_new_job_follows_two_that_were_killed_in_their_first_writes(golden: Golden) -> None:
+    golden(_new_job()).holds("a", files="0@100/1 0@100/2").holds("b", files="0@100/1 0@100/2").commits()
 
 
-def new_job_finds_no_way_back() -> Story:
-    return _from_files(3, *WAY_BACK)
+def test_new_job_finds_no_way_back(golden: Golden) -> None:
+    golden(_from_files(3, *WAY_BACK))
 
 
-def new_job_fails_in_its_first_step() -> Story:
-    return _from_files(3, "ValueError", "bad sample")
+def test_new_job_fails_in_its_first_step(golden: Golden) -> None:
+    golden(_from_files(3, "ValueError", "bad sample"))
 
 
-def new_job_waits_for_the_directory() -> Story:
-    story = _new_job()
+def test_new_job_waits_for_the_directory(golden: Golden) -> None:
+    story = golden(_new_job())
     story.holds("a", unlisted="no answer for 2 s").waits(holdings_overdue=frozenset("b"))
     story.holds("a", files=FILES).waits(holdings_overdue=frozenset("b"))
     story.holds("b", files=FILES).commits()
-    return story
 
 
-def new_job_gets_no_answer_from_the_directory() -> Story:
-    story = _new_job()
-    story.holds("a", unlisted="no answer").holds("b", unlisted="no answer").decides(state_overdue=True)
-    return story
+def test_new_job_gets_no_answer_from_the_directory(golden: Golden) -> None:
+    golden(_new_job()).holds("a", unlisted="no answer").holds("b", unlisted="no answer").decides(state_overdue=True)
 
 
-def new_job_finds_a_file_from_the_future() -> Story:
-    story = _new_job()
+def test_new_job_finds_a_file_from_the_future(golden: Golden) -> None:
+    story = golden(_new_job())
     story.holds("a", files=FILES, unreadable="rank-000000.json has version 99").holds("b", files=FILES).decides()
-    return story
 
 
-def new_job_finds_only_incomplete_steps() -> Story:
-    story = _new_job()
-    story.holds("a", files="0@100/3 0@200/3").holds("b", files="0@100/3 0@200/3").decides()
-    return story
+def test_new_job_finds_only_incomplete_steps(golden: Golden) -> None:
+    golden(_new_job()).holds("a", files="0@100/3 0@200/3").holds("b", files="0@100/3 0@200/3").decides()
 
 
-def new_job_follows_one_that_was_killed_in_its_first_write() -> Story:
-    story = _new_job()
-    story.holds("a", files="0@100/1").holds("b", files="0@100/1").commits()
-    return story
+def test_new_job_follows_one_that_was_killed_in_its_first_write(golden: Golden) -> None:
+    golden(_new_job()).holds("a", files="0@100/1").holds("b", files="0@100/1").commits()
 
 
-def only_a_node_that_does_not_report_may_have_the_state() -> Story:
-    story = started(checkpointing=True)
+def test_only_a_node_that_does_not_report_may_have_the_state(golden: Golden) -> None:
+    story = golden(started(checkpointing=True))
     story.exits("b", -9, step=7).holds("b").waits(holdings_overdue=frozenset("a"))
     story.commits(holdings_overdue=frozenset("a"), state_overdue=True)
-    return story
 
 
-def a_node_that_does_not_report_may_have_the_rest_of_the_state() -> Story:
-    story = started(checkpointing=True)
+def test_a_node_that_does_not_report_may_have_the_rest_of_the_state(golden: Golden) -> None:
+    story = golden(started(checkpointing=True))
     story.exits("b", -9, step=7).holds("b", "1@7/1").commits(holdings_overdue=frozenset("a"), state_overdue=True)
-    return story
 
 
 # -- rehearsals -------------------------------------------------------------------------------------------------------
 
 
-def rehearsal_by_the_operator() -> Story:
-    story = started(checkpointing=True, standbys="c")
+def test_rehearsal_by_the_operator(golden: Golden) -> None:
+    story = golden(started(checkpointing=True, standbys="c"))
     story.operator_rehearses().waits()
     story.waits(step=6)
     _held(story.stands("a", 7).stands("b", 7)).holds("c").commits(step=7)
     story.forms().waits(step=9)
-    return story
 
 
-def rehearsal_by_the_policy_comes_once() -> Story:
-    story = started(checkpointing=True, rehearse_at_step=7)
+def test_rehearsal_by_the_policy_comes_once(golden: Golden) -> None:
+    story = golden(started(checkpointing=True, rehearse_at_step=7))
     story.waits(step=3)
     story.stands("a", 7).waits(step=3)
     _held(story.stands("b", 7)).commits(step=7)
     _fails(story.forms().has_own_checkpoint(), 3, *WAY_BACK).waits(step=7)
-    return story
 
 
-def rehearsal_by_the_policy_is_past_for_a_new_job() -> Story:
-    story = Story(checkpointing=True, directory="/files", rehearse_at_step=7).joins("a", "b")
+def test_rehearsal_by_the_policy_is_past_for_a_new_job(golden: Golden) -> None:
+    story = golden(Story(checkpointing=True, directory="/files", rehearse_at_step=7).joins("a", "b"))
     story.holds("a", files=FILES).holds("b", files=FILES).commits()
     story.forms().waits(step=101)
-    return story
 
 
-def rehearsal_is_declined() -> Story:
-    story = started(checkpointing=True)
+def test_rehearsal_is_declined(golden: Golden) -> None:
+    story = golden(started(checkpointing=True))
     story.operator_rehearses(1).stands("a", 7).waits(step=7, pause_overdue=True)
     story.waits(step=7)
     _held(story.operator_rehearses(2).stands("b", 7), "6/1").waits(step=7)
     story.operator_rehearses(3).stands("b", reach=8, problem="rank 1: its state is not protected").waits(step=7)
-    return story
-
-
-@pytest.mark.parametrize("story", stories_in(globals()), ids=lambda s: s.__name__)
-def test_ladder(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
-    golden(story.__name__, story().transcript())

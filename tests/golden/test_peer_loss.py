@@ -1,15 +1,12 @@
 """Transcripts of what an observer makes of closed connections: notes, heartbeats, and whom it finds lost when."""
 
-from collections.abc import Callable
-
-import pytest
-
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.records import Gone, Keys, Lease, Member, PeerLoss
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import StoreEntry
+from tests.golden.story import Golden
 from tests.samples import member_of
 
 INTERVAL, TIMEOUT = 500, 5000
@@ -59,10 +56,13 @@ class Watch:
         return self._tell(f"gone: {self._name(node)}")
 
     def beats(self, nodes: str) -> "Watch":
+        self._beat(nodes)
+        return self._tell(f"heartbeats of {' '.join(nodes)}")
+
+    def _beat(self, nodes: str) -> None:
         for node in nodes:
             lease = Lease(incarnation=self._name(node), counter=self.revision)
             self._beats[node] = (node, self._entry(self.keys.lease(node), lease))
-        return self._tell(f"heartbeats of {' '.join(nodes)}")
 
     def notes(self, by: str, node: str, *, back: bool = False, refused: bool = False, incarnation: str = "") -> "Watch":
         self._number += 1
@@ -89,9 +89,7 @@ class Watch:
             self.now_ms = min(end, next_beat, self.now_ms + due)
             if self.now_ms == next_beat:
                 next_beat += INTERVAL
-                for node in beating:
-                    lease = Lease(incarnation=self._name(node), counter=self.revision)
-                    self._beats[node] = (node, self._entry(self.keys.lease(node), lease))
+                self._beat(beating)
             self._look()
             found = self._found()
         words = f" with heartbeats of {' '.join(beating)}" if beating else ""
@@ -115,73 +113,63 @@ class Watch:
         return "; ".join(f"{m.incarnation} is lost: {f.reason}" for m, f in found if f is not None)
 
 
-def parting_of_a_killed_node() -> Watch:
-    return Watch("abc").passes(200).notes("a", "b").notes("c", "b").passes(3000, beating="ac")
+def test_parting_of_a_killed_node(golden: Golden) -> None:
+    golden(Watch("abc").passes(200).notes("a", "b").notes("c", "b").passes(3000, beating="ac"))
 
 
-def parting_is_noted_late_by_the_second() -> Watch:
-    return Watch("abcd").notes("a", "b").passes(1500, beating="acd").notes("c", "b").passes(1000, beating="acd")
+def test_parting_is_noted_late_by_the_second(golden: Golden) -> None:
+    golden(Watch("abcd").notes("a", "b").passes(1500, beating="acd").notes("c", "b").passes(1000, beating="acd"))
 
 
-def parting_of_one_witness_among_many() -> Watch:
-    return Watch("abc").notes("a", "b").passes(4000, beating="ac")
+def test_parting_of_one_witness_among_many(golden: Golden) -> None:
+    golden(Watch("abc").notes("a", "b").passes(4000, beating="ac"))
 
 
-def parting_of_two_that_are_alone() -> Watch:
-    return Watch("ab").notes("a", "b").passes(4000, beating="a")
+def test_parting_of_two_that_are_alone(golden: Golden) -> None:
+    golden(Watch("ab").notes("a", "b").passes(4000, beating="a"))
 
 
-def parting_of_a_node_that_beats() -> Watch:
-    return Watch("abc").notes("a", "b").notes("c", "b").passes(4000, beating="abc")
+def test_parting_of_a_node_that_beats(golden: Golden) -> None:
+    golden(Watch("abc").notes("a", "b").notes("c", "b").passes(4000, beating="abc"))
 
 
-def parting_and_a_heartbeat_and_then_silence() -> Watch:
+def test_parting_and_a_heartbeat_and_then_silence(golden: Golden) -> None:
     """The lease has moved after the notes: they say no more that it has died."""
     watch = Watch("abc").notes("a", "b").notes("c", "b").passes(500, beating="abc")
-    return watch.passes(4000, beating="ac")
+    golden(watch.passes(4000, beating="ac"))
 
 
-def parting_is_taken_back() -> Watch:
+def test_parting_is_taken_back(golden: Golden) -> None:
     watch = Watch("abc").notes("a", "b").notes("c", "b").passes(300)
-    return watch.notes("c", "b", back=True).passes(4000, beating="ac")
+    golden(watch.notes("c", "b", back=True).passes(4000, beating="ac"))
 
 
-def parting_seen_by_one_who_is_lost_itself() -> Watch:
-    return Watch("abcd").notes("c", "b").notes("d", "b").goes("d").passes(4000, beating="ac")
+def test_parting_seen_by_one_who_is_lost_itself(golden: Golden) -> None:
+    golden(Watch("abcd").notes("c", "b").notes("d", "b").goes("d").passes(4000, beating="ac"))
 
 
-def parting_of_an_earlier_incarnation() -> Watch:
+def test_parting_of_an_earlier_incarnation(golden: Golden) -> None:
     watch = Watch("abc").notes("a", "b").notes("c", "b").goes("b").joins("b").beats("b")
-    return watch.passes(2000, beating="ac")
+    golden(watch.passes(2000, beating="ac"))
 
 
-def parting_while_the_observer_could_not_look() -> Watch:
+def test_parting_while_the_observer_could_not_look(golden: Golden) -> None:
     watch = Watch("abc").passes(500, beating="abc").stands_still(20_000).notes("a", "b").notes("c", "b")
-    return watch.passes(3000, beating="ac")
+    golden(watch.passes(3000, beating="ac"))
 
 
-def parting_of_a_node_with_the_leader_of_the_store() -> Watch:
+def test_parting_of_a_node_with_the_leader_of_the_store(golden: Golden) -> None:
     """The store was away too, but the process has certainly ended."""
     watch = Watch("abc").passes(500, beating="abc").stands_still(2_000)
-    return watch.notes("a", "b", refused=True).notes("c", "b", refused=True).passes(3000, beating="ac")
+    golden(watch.notes("a", "b", refused=True).notes("c", "b", refused=True).passes(3000, beating="ac"))
 
 
-def parting_with_one_refusal_while_the_observer_could_not_look() -> Watch:
+def test_parting_with_one_refusal_while_the_observer_could_not_look(golden: Golden) -> None:
     watch = Watch("abc").passes(500, beating="abc").stands_still(2_000)
-    return watch.notes("a", "b", refused=True).notes("c", "b").passes(3000, beating="ac")
+    golden(watch.notes("a", "b", refused=True).notes("c", "b").passes(3000, beating="ac"))
 
 
-def parting_after_the_observer_could_look_again() -> Watch:
+def test_parting_after_the_observer_could_look_again(golden: Golden) -> None:
     """Once it has been heard from again, its silence says something."""
     watch = Watch("abc").passes(500, beating="abc").stands_still(20_000).passes(1000, beating="abc")
-    return watch.notes("a", "b").notes("c", "b").passes(3000, beating="ac")
-
-
-STORIES: tuple[Callable[[], Watch], ...] = tuple(
-    value for name, value in list(globals().items()) if name.startswith("parting_")
-)
-
-
-@pytest.mark.parametrize("story", STORIES, ids=lambda s: s.__name__)
-def test_parting(story: Callable[[], Watch], golden: Callable[[str, str], None]) -> None:
-    golden(story.__name__, "\n".join(story().lines) + "\n")
+    golden(watch.notes("a", "b").notes("c", "b").passes(3000, beating="ac"))

@@ -1,10 +1,6 @@
 """Transcripts of decisions when nodes are told to end: as in ``test_decisions``."""
 
-from collections.abc import Callable
-
-import pytest
-
-from tests.golden.story import Story, started, stories_in
+from tests.golden.story import Golden, Story, started
 
 
 def durable(**settings: object) -> Story:
@@ -12,8 +8,8 @@ def durable(**settings: object) -> Story:
     return started(checkpointing=True, directory="/files", **settings)  # type: ignore[arg-type]
 
 
-def the_whole_job_is_told_to_end() -> Story:
-    story = durable()
+def test_the_whole_job_is_told_to_end(golden: Golden) -> None:
+    story = golden(durable())
     story.told_to_end("a").waits(step=7)
     story.told_to_end("b").waits(step=7)
     story.stands("a", 8).stands("b", reach=7).waits(step=8)
@@ -21,130 +17,107 @@ def the_whole_job_is_told_to_end() -> Story:
     story.holds("a", "0@8/1", "0@7/1").waits(step=8)
     story.holds("b", "1@8/1", "1@7/1").commits(step=8)
     story.has_saved("a").has_saved("b", "No space left on device").last_words()
-    return story
 
 
-def the_whole_job_and_all_is_written() -> Story:
-    story = durable()
+def test_the_whole_job_and_all_is_written(golden: Golden) -> None:
+    story = golden(durable())
     story.told_to_end("a", "b").stands("a", 8).stands("b", 8)
     story.holds("a", "0@8/1", files="0@5/1 1@5/1").holds("b", "1@8/1").commits(step=8)
     story.has_saved("a").last_words()
     story.has_saved("b").last_words()
-    return story
 
 
-def a_smaller_group_and_all_is_written() -> Story:
+def test_a_smaller_group_and_all_is_written(golden: Golden) -> None:
     """The next run can use the files only if it is as small."""
-    story = durable(on_no_standby="shrink")
+    story = golden(durable(on_no_standby="shrink"))
     story.goes("b").holds("a", "0@4/1", "1@4/1").commits(step=4)
     story.forms().told_to_end("a").stands("a", 8).holds("a", "0@8/2", nodes=1).commits(step=8)
     story.has_saved("a").last_words()
-    return story
 
 
-def the_whole_job_and_a_disk_is_full() -> Story:
-    story = durable()
+def test_the_whole_job_and_a_disk_is_full(golden: Golden) -> None:
+    story = golden(durable())
     story.told_to_end("a", "b").stands("a", 8).stands("b", 8)
     story.holds("a", "0@8/1", files="0@5/1 1@5/1").holds("b", "1@8/1").commits(step=8)
     story.has_saved("a").has_saved("b", "No space left on device").last_words()
-    return story
 
 
-def the_whole_job_and_a_rank_does_not_reach_the_pause() -> Story:
-    story = durable()
+def test_the_whole_job_and_a_rank_does_not_reach_the_pause(golden: Golden) -> None:
+    story = golden(durable())
     story.told_to_end("a", "b").stands("a", reach=8).waits(step=7, leaving="pause")
     story.waits(step=7, leaving="tell")
     story.holds("a", "0@8/1", "0@6/1").holds("b", "1@6/1").commits(step=7, leaving="tell")
-    return story
 
 
-def the_whole_job_and_there_is_no_time() -> Story:
-    story = durable()
-    story.told_to_end("a", "b").stands("a", reach=8).commits(step=7, leaving="over")
-    return story
+def test_the_whole_job_and_there_is_no_time(golden: Golden) -> None:
+    golden(durable()).told_to_end("a", "b").stands("a", reach=8).commits(step=7, leaving="over")
 
 
-def the_whole_job_with_its_workers() -> Story:
+def test_the_whole_job_with_its_workers(golden: Golden) -> None:
     """Their exits are evidence, but nothing is recovered any more."""
-    story = durable()
+    story = golden(durable())
     story.told_to_end("a").exits("a", -15, step=7).waits(step=7)
     story.told_to_end("b").exits("b", -15, step=7).waits(step=7)
     story.stands("a", reach=8, problem="rank 0 has ended").holds("a", "0@6/1").holds("b", "1@6/1").commits(step=7)
-    return story
 
 
-def the_whole_job_while_one_node_is_lost() -> Story:
+def test_the_whole_job_while_one_node_is_lost(golden: Golden) -> None:
     """Its rank's image is with another node, which writes it."""
-    story = durable()
+    story = golden(durable())
     story.goes("b").waits()
     story.told_to_end("a").holds("a", "0@6/1", "1@6/1").commits(step=7)
-    return story
 
 
-def the_whole_job_without_a_directory() -> Story:
-    story = started(checkpointing=True)
-    story.told_to_end("a", "b").commits(step=7)
-    return story
+def test_the_whole_job_without_a_directory(golden: Golden) -> None:
+    golden(started(checkpointing=True)).told_to_end("a", "b").commits(step=7)
 
 
-def the_whole_job_and_standbys_are_told_later() -> Story:
-    story = durable(standbys="s")
+def test_the_whole_job_and_standbys_are_told_later(golden: Golden) -> None:
+    story = golden(durable(standbys="s"))
     story.told_to_end("a", "b").waits(step=7)
     story.goes("s", how="left", planned=True).waits(step=7)
-    return story
 
 
-def one_node_and_a_standby_takes_over() -> Story:
-    story = durable(standbys="s")
+def test_one_node_and_a_standby_takes_over(golden: Golden) -> None:
+    story = golden(durable(standbys="s"))
     story.told_to_end("b").waits(step=7)
     story.waits(step=7, leaving="pause")
     story.stands("a", 8).stands("b", 8).holds("a", "0@8/1").holds("b", "1@8/1").holds("s")
     story.commits(step=8, leaving="pause")
-    return story
 
 
-def one_node_and_nobody_takes_over() -> Story:
-    story = durable()
+def test_one_node_and_nobody_takes_over(golden: Golden) -> None:
+    story = golden(durable())
     story.told_to_end("b").waits(step=7, leaving="pause")
     story.stands("a", 8).stands("b", 8).waits(step=8, leaving="pause")
     story.goes("b", how="left", planned=True).waits()
     story.joins("c").holds("a", "0@8/1").holds("c", files="1@8/1").commits()
-    return story
 
 
-def one_node_and_nobody_takes_over_in_time() -> Story:
+def test_one_node_and_nobody_takes_over_in_time(golden: Golden) -> None:
     """The next run continues from the newest state."""
-    story = durable()
+    story = golden(durable())
     story.goes("b").holds("a", "0@8/1", "1@8/1", files="0@5/1 1@5/1").waits(step=8)
     story.commits(step=8, wait_over=True)
     story.has_saved("a").last_words()
-    return story
 
 
-def one_node_is_not_ready_and_nobody_takes_over_in_time() -> Story:
+def test_one_node_is_not_ready_and_nobody_takes_over_in_time(golden: Golden) -> None:
     """It may still become ready, so no vault has been asked yet."""
-    story = durable()
+    story = golden(durable())
     story.exits("a", -9, step=8).holds("a", "0@8/1").holds("b", "1@8/1").commits(step=8)
     story.waits(step=8, late=frozenset("b"))
     story.waits(step=8, late=frozenset("b"), wait_over=True)
     story.holds("a", "0@8/1").holds("b", "1@8/1").commits(step=8, late=frozenset("b"), wait_over=True)
-    return story
 
 
-def one_node_and_the_others_do_not_wait() -> Story:
-    story = durable(on_no_standby="fail")
+def test_one_node_and_the_others_do_not_wait(golden: Golden) -> None:
+    story = golden(durable(on_no_standby="fail"))
     story.told_to_end("b").stands("a", 8).stands("b", 8).holds("a", "0@8/1").holds("b", "1@8/1")
     story.commits(step=8, leaving="pause")
-    return story
 
 
-def the_operator_stops_and_the_state_is_kept() -> Story:
-    story = durable()
+def test_the_operator_stops_and_the_state_is_kept(golden: Golden) -> None:
+    story = golden(durable())
     story.operator_stops().waits(step=7)
     story.stands("a", 8).stands("b", 8).holds("a", "0@8/1").holds("b", "1@8/1").commits(step=8)
-    return story
-
-
-@pytest.mark.parametrize("story", stories_in(globals(), but="durable"), ids=lambda s: s.__name__)
-def test_leaving(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
-    golden(story.__name__, story().transcript())

@@ -2,10 +2,12 @@
 
 from lmres.policy.schema import Quorum
 from tests.golden.replica_story import ReplicaStory
+from tests.golden.story import Golden
 
 
-def test_replicas_fail_leave_and_finish_one_by_one(golden) -> None:
-    story = ReplicaStory(Quorum(), min_nodes=3, max_nodes=5)
+def test_replicas(golden: Golden) -> None:
+    """They fail, leave and finish one by one."""
+    story = golden(ReplicaStory(Quorum(), min_nodes=3, max_nodes=5))
     story.joins(*"abcs").commits()
     story.trains(0, 1, 2).epoch(0, 1, 2).waits()
 
@@ -19,4 +21,3 @@ def test_replicas_fail_leave_and_finish_one_by_one(golden) -> None:
     story.goes("s")
     story.epoch(0).operator("drain", "a").waits()  # the last one that has the state stays
     story.epoch(finished=(0,)).of(0).succeeds("a").decides()
-    golden("replicas", story.transcript())

@@ -1,12 +1,9 @@
 """Transcripts of decisions about another number of ranks: a state that is resharded or refused, a group that grows."""
 
-from collections.abc import Callable
 from typing import Any
 
-import pytest
-
 from lmres.rendezvous.protocol.planner.fallback import REFUSED
-from tests.golden.story import Story, started, stories_in
+from tests.golden.story import Golden, Story, started
 
 ZERO = (REFUSED, "ZeroRedundancyOptimizer splits its state by rank")
 OF_THREE = "0@40/3 1@40/3 2@40/3"
@@ -34,25 +31,22 @@ def _new_job_is_refused(**rules: Any) -> Story:
     return story
 
 
-def resharding_is_refused_to_a_new_job() -> Story:
-    return _new_job_is_refused().last_words()
+def test_resharding_is_refused_to_a_new_job(golden: Golden) -> None:
+    golden(_new_job_is_refused().last_words())
 
 
-def resharding_is_refused_to_a_new_job_that_may_shrink() -> Story:
-    return _new_job_is_refused(on_no_standby="shrink")
+def test_resharding_is_refused_to_a_new_job_that_may_shrink(golden: Golden) -> None:
+    golden(_new_job_is_refused(on_no_standby="shrink"))
 
 
-def resharding_is_refused_after_a_shrink_and_not_tried_again() -> Story:
-    story = _shrunk().has_own_checkpoint("saved")
+def test_resharding_is_refused_after_a_shrink_and_not_tried_again(golden: Golden) -> None:
+    story = golden(_shrunk().has_own_checkpoint("saved"))
     _old(story.raises("b", *ZERO, on_way_back=True)).commits()
     story.forms().goes("b").holds("a", "0@4/3", "1@4/3", nodes=2).commits(step=4)
-    return story
 
 
-def smaller_group_is_stopped_before_its_first_step() -> Story:
-    story = _shrunk(directory="/files")
-    _old(story.operator_stops()).commits(step=7)
-    return story
+def test_smaller_group_is_stopped_before_its_first_step(golden: Golden) -> None:
+    _old(golden(_shrunk(directory="/files")).operator_stops()).commits(step=7)
 
 
 def _seen(step: int = 9, **waited_s: int) -> dict[str, Any]:
@@ -74,8 +68,8 @@ def _grown() -> Story:
     return story.forms()
 
 
-def group_grows_after_a_wait_and_a_pause() -> Story:
-    story = _shrunk().joins("c")
+def test_group_grows_after_a_wait_and_a_pause(golden: Golden) -> None:
+    story = golden(_shrunk().joins("c"))
     story.waits(**_seen(c=59))
     story.waits(**_seen(7, c=60))  # the smaller group has made no step yet
     story.waits(**_seen(c=60))
@@ -83,28 +77,25 @@ def group_grows_after_a_wait_and_a_pause() -> Story:
     story.stands("b", 10).waits(step=10)
     _small(story, "10/2", "c").commits(step=10)
     assert story.forms().joins("e").waits(**_seen(11, e=600)).is_steady
-    return story
 
 
-def hosts_that_return_together_cause_one_growth() -> Story:
-    story = started(nodes="abcd", checkpointing=True, on_no_standby="shrink").goes("c").goes("d")
+def test_hosts_that_return_together_cause_one_growth(golden: Golden) -> None:
+    story = golden(started(nodes="abcd", checkpointing=True, on_no_standby="shrink").goes("c").goes("d"))
     story.holds("a", "0@7/1", "2@7/1").holds("b", "1@7/1", "3@7/1").commits(step=7)
     story.forms().joins("g", "f", "e", "h").health("e", "a GPU is missing").waits(**_seen(g=60, f=2, h=1))
     _small(story.stands("a", 10).stands("b", 10), "10/2", *"efgh").commits(step=10)
-    return story
 
 
-def group_does_not_grow_against_the_rules() -> Story:
-    story = _shrunk().joins("d").operator("drain", "d")
+def test_group_does_not_grow_against_the_rules(golden: Golden) -> None:
+    story = golden(_shrunk().joins("d").operator("drain", "d"))
     assert story.waits(**_seen(d=600)).is_steady
     story.operator("readmit", "d").waits(**_seen(d=600), silent=frozenset("d"))
     assert story.succeeds("a").waits(**_seen(d=600)).is_steady
     assert _shrunk(grow=False).joins("d").waits(**_seen(d=600)).growth is None
-    return story
 
 
-def growth_is_declined_and_tried_later() -> Story:
-    story = _shrunk().joins("d")
+def test_growth_is_declined_and_tried_later(golden: Golden) -> None:
+    story = golden(_shrunk().joins("d"))
     story.waits(**_seen(d=60))
     story.stands("a", 10).waits(step=10, pause_overdue=True)
     story.waits(**_seen(d=119))
@@ -112,38 +103,27 @@ def growth_is_declined_and_tried_later() -> Story:
     story.goes("d").waits(step=10)
     story.joins("e").waits(**_seen(e=60))
     _small(story.stands("b", 10), "9/2", "e").waits(step=10)
-    return story
 
 
-def larger_group_is_refused_and_does_not_grow_again() -> Story:
-    story = _grown()
+def test_larger_group_is_refused_and_does_not_grow_again(golden: Golden) -> None:
+    story = golden(_grown())
     _small(story.raises("d", *ZERO, on_way_back=True), "10/2", "d").commits(step=10)
     assert story.forms().waits(**_seen(12, d=6000)).is_steady
     story.goes("d").goes("b").holds("a", "0@12/4", "1@12/4", nodes=2).commits(step=12)  # fewer ranks may work
-    return story
 
 
-def larger_group_fails_and_its_newcomer_waits_longer() -> Story:
-    story = _grown()
+def test_larger_group_fails_and_its_newcomer_waits_longer(golden: Golden) -> None:
+    story = golden(_grown())
     _small(story.raises("d", "FileNotFoundError", "/data", in_set_up=True), "10/2", "d").commits(step=10)
     story.forms().waits(**_seen(12, d=119))
     story.waits(**_seen(12, d=120))
-    return story
 
 
-def newcomer_is_lost_after_an_hour_and_waits_no_longer() -> Story:
-    story = _grown().goes("d")
+def test_newcomer_is_lost_after_an_hour_and_waits_no_longer(golden: Golden) -> None:
+    story = golden(_grown().goes("d"))
     story.holds("a", "0@50/3", "2@50/3").holds("b", "1@50/3").commits(step=50, generation_ms=3_600_000)
     story.forms().joins("d").waits(**_seen(52, d=60))
-    return story
 
 
-def newcomer_is_lost_before_the_first_step() -> Story:
-    story = _grown()
-    _small(story.goes("d")).commits(step=10)
-    return story
-
-
-@pytest.mark.parametrize("story", stories_in(globals()), ids=lambda s: s.__name__)
-def test_resizing(story: Callable[[], Story], golden: Callable[[str, str], None]) -> None:
-    golden(story.__name__, story().transcript())
+def test_newcomer_is_lost_before_the_first_step(golden: Golden) -> None:
+    _small(golden(_grown()).goes("d")).commits(step=10)

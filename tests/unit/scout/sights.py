@@ -61,17 +61,12 @@ def node(rank: int) -> str:
     return "abcdefghijklmnopqrstuvwxyz"[rank]
 
 
+def report_of(*workers: WorkerObservation, **fields: Any) -> HangReport:
+    """Return the first alarm of node a."""
+    usual = {"generation": 1, "node_id": "a", "incarnation": "i", "number": 1, "alarm": True, "timeout_ms": TIMEOUT_MS}
+    return HangReport(workers=workers, **(usual | fields))
+
+
 def sights(*workers: WorkerObservation) -> list[HangReport]:
     """Put each worker on its own node: rank 0 on a, rank 1 on b."""
-    return [
-        HangReport(
-            generation=1,
-            node_id=node(w.rank),
-            incarnation="i",
-            number=1,
-            alarm=w.quiet_ms >= TIMEOUT_MS,
-            timeout_ms=TIMEOUT_MS,
-            workers=(w,),
-        )
-        for w in workers
-    ]
+    return [report_of(w, node_id=node(w.rank), alarm=w.quiet_ms >= TIMEOUT_MS) for w in workers]
