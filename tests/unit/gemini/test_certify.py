@@ -39,21 +39,16 @@ class Group:
     ) -> None:
         """Capture a step on all ranks. ``differs``: the digests of ranks that differ from the others."""
         self.newest = step
-        for rank, name in enumerate(self.names):
-            digest = (differs or {}).get(rank, f"d{step}")
-            at = Key(step, origin)
-            self.hub.report(
-                VaultReport(
-                    node_id=name,
-                    whole=frozenset({at}),
-                    seen=frozenset({at}),
-                    floor=step,
-                    ranks=(rank,),
-                    prints={at: {rank: StateDigest(layout=layout, digest=digest, finite=finite)}},
-                    replays=((rank, replay[rank]),) if replay is not None and rank in replay else (),
-                    room=room,
-                )
-            )
+        at = Key(step, origin)
+        for rank in range(len(self.names)):
+            said = StateDigest(layout=layout, digest=(differs or {}).get(rank, f"d{step}"), finite=finite)
+            replays = ((rank, replay[rank]),) if replay is not None and rank in replay else ()
+            self.reports(rank, at, floor=step, prints={at: {rank: said}}, replays=replays, room=room)
+
+    def reports(self, rank: int, *whole: Key, **fields: Any) -> None:
+        """Let the vault of one rank report these keys as whole."""
+        held = frozenset(whole)
+        self.hub.report(VaultReport(node_id=self.names[rank], whole=held, seen=held, ranks=(rank,), **fields))
 
     def replayed(
         self,
@@ -64,17 +59,8 @@ class Group:
         state: Mapping[int, str] | None = None,
         **more: Any,
     ) -> None:
-        said = {
-            rank: Replayed(
-                step=step,
-                part=part,
-                parts=PARTS,
-                what=f"part {part}",
-                digest=(differs or {}).get(rank, "same"),
-                **more,
-            )
-            for rank in range(len(self.names))
-        }
+        same = Replayed(step=step, part=part, parts=PARTS, what=f"part {part}", digest="same", **more)
+        said = {rank: replace(same, digest=(differs or {}).get(rank, "same")) for rank in range(len(self.names))}
         self.step(step, state, replay=said)
 
     @property
@@ -90,11 +76,15 @@ class Group:
         return found
 
 
+@pytest.fixture
+def group() -> Group:
+    return Group()
+
+
 # -- state ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_key_whose_replicas_differ_never_becomes_safe() -> None:
-    group = Group()
+def test_a_key_whose_replicas_differ_never_becomes_safe(group: Group) -> None:
     group.step(1)
     group.step(2, {1: "flipped"})
     assert group.safe == key(1) and group.hub.verdict().is_dead(key(2))
@@ -103,14 +93,12 @@ def test_a_key_whose_replicas_differ_never_becomes_safe() -> None:
     assert group.safe == key(1) and group.findings() == [], "the finding is not repeated"
 
 
-def test_a_key_whose_replicas_agree_is_verified() -> None:
-    group = Group()
+def test_a_key_whose_replicas_agree_is_verified(group: Group) -> None:
     group.step(1)
     assert group.hub.verdict().verified == (key(1),)
 
 
-def test_a_state_that_is_not_finite_is_safe_but_not_verified() -> None:
-    group = Group()
+def test_a_state_that_is_not_finite_is_safe_but_not_verified(group: Group) -> None:
     group.step(1)
     group.step(2, finite=False)
     assert group.safe == key(2) and group.hub.verdict().verified == ()
@@ -154,9 +142,7 @@ def test_ranks_equal_in_the_restored_key_are_compared_from_the_first_step_on() -
 def test_ranks_of_another_layout_are_not_compared() -> None:
     group = Group(2)
     group.step(1)
-    group.hub.report(
-        VaultReport(node_id="n0", whole=frozenset({key(2)}), seen=frozenset({key(2)}), floor=2, ranks=(0,))
-    )
+    group.reports(0, key(2), floor=2)
     assert group.findings() == []
 
 
@@ -224,12 +210,9 @@ def test_a_rank_that_is_not_finite_while_its_replicas_are_is_wrong(ranks: int) -
     """The rank has no snapshot, so the key is never whole in its vault."""
     group = Group(ranks)
     group.step(1)
-    for rank, name in enumerate(group.names):
+    for rank in range(ranks):
         said = StateDigest(layout="l", digest=NOT_FINITE if rank == 1 else "d2", finite=rank != 1)
-        whole = frozenset({key(2)}) if rank != 1 else frozenset()
-        group.hub.report(
-            VaultReport(node_id=name, whole=whole, seen=whole, floor=1, ranks=(rank,), prints={key(2): {rank: said}})
-        )
+        group.reports(rank, *[key(2)] * (rank != 1), floor=1, prints={key(2): {rank: said}})
     (finding,) = group.findings()
     assert finding.check == "state" and finding.ranks == (1,) and finding.trusted == key(1)
 
@@ -237,9 +220,8 @@ def test_a_rank_that_is_not_finite_while_its_replicas_are_is_wrong(ranks: int) -
 def test_if_no_rank_is_finite_the_program_causes_it() -> None:
     group = Group(2)
     group.step(1)
-    for rank, name in enumerate(group.names):
-        prints = {key(2): {rank: StateDigest(layout="l", digest=NOT_FINITE, finite=False)}}
-        group.hub.report(VaultReport(node_id=name, floor=1, ranks=(rank,), prints=prints))
+    for rank in range(2):
+        group.reports(rank, floor=1, prints={key(2): {rank: StateDigest(layout="l", digest=NOT_FINITE, finite=False)}})
     assert group.findings() == []
 
 
@@ -251,8 +233,7 @@ def rotation(group: Group, first: int) -> None:
         group.replayed(first + part, part)
 
 
-def test_a_key_is_the_anchor_once_all_parts_have_passed_after_it() -> None:
-    group = Group()
+def test_a_key_is_the_anchor_once_all_parts_have_passed_after_it(group: Group) -> None:
     group.step(1)
     group.replayed(2, 0)
     group.replayed(3, 1)
@@ -267,8 +248,7 @@ def test_a_key_is_the_anchor_once_all_parts_have_passed_after_it() -> None:
     assert group.hub.verdict().reusable(key(2)) and not group.hub.verdict().reusable(key(4))
 
 
-def test_a_wrong_replay_trusts_only_keys_after_which_its_part_passed() -> None:
-    group = Group()
+def test_a_wrong_replay_trusts_only_keys_after_which_its_part_passed(group: Group) -> None:
     for first in (1, 4, 7):
         rotation(group, first)
     anchor = group.hub.verdict().anchor
@@ -300,8 +280,7 @@ def test_a_restored_anchor_is_trusted() -> None:
     assert group.findings()[0].trusted == Key(7, 0)
 
 
-def test_ranks_that_never_agreed_on_a_part_are_not_compared_in_it() -> None:
-    group = Group()
+def test_ranks_that_never_agreed_on_a_part_are_not_compared_in_it(group: Group) -> None:
     for step in (1, 2, 3):
         group.replayed(step, 0, differs={0: f"its own {step}"})
     assert group.findings() == [] and group.certifier.anchor is None
@@ -343,22 +322,11 @@ def test_only_ranks_that_agreed_are_reported_as_covered() -> None:
     assert (told.ranks, told.alone) == ((0, 2), (1, 3))
 
 
-def test_a_rank_with_other_tensors_is_no_replica_any_more() -> None:
-    group = Group()
+def test_a_rank_with_other_tensors_is_no_replica_any_more(group: Group) -> None:
     group.replayed(1, 0)
-    prints = {rank: StateDigest(layout="more" if rank == 0 else "l", digest=f"d{rank == 0}") for rank in range(3)}
-    for rank, name in enumerate(group.names):
-        group.hub.report(
-            VaultReport(
-                node_id=name,
-                whole=frozenset({key(2)}),
-                seen=frozenset({key(2)}),
-                floor=2,
-                ranks=(rank,),
-                prints={key(2): {rank: prints[rank]}},
-                room=True,
-            )
-        )
+    for rank in range(3):
+        said = StateDigest(layout="more" if rank == 0 else "l", digest=f"d{rank == 0}")
+        group.reports(rank, key(2), floor=2, prints={key(2): {rank: said}}, room=True)
     assert group.safe == key(2) and group.findings() == []
     assert [t.alone for t in group.told() if t.reason] == [(0,)]
     group.replayed(3, 0, differs={0: "its own"})
@@ -404,8 +372,7 @@ def test_if_all_ranks_differ_in_a_part_the_program_causes_it() -> None:
     assert group.findings() == [] and group.certifier.unlike == {"part 0"}
 
 
-def test_a_replay_with_two_results_is_reported_and_certifies_nothing() -> None:
-    group = Group()
+def test_a_replay_with_two_results_is_reported_and_certifies_nothing(group: Group) -> None:
     group.replayed(1, 0)
     group.replayed(2, 1, steady=False)
     group.replayed(3, 2)
@@ -414,8 +381,7 @@ def test_a_replay_with_two_results_is_reported_and_certifies_nothing() -> None:
     assert group.hub.verdict().anchor == key(1)
 
 
-def test_a_flipped_parameter_is_not_reported_as_wrong_computing() -> None:
-    group = Group()
+def test_a_flipped_parameter_is_not_reported_as_wrong_computing(group: Group) -> None:
     group.step(1)
     said = {r: Replayed(step=2, part=0, parts=1, what="p", digest="x" if r == 1 else "y") for r in range(3)}
     group.step(2, {1: "flipped"}, replay=said)
@@ -440,8 +406,7 @@ def test_different_kinds_of_machines_are_not_compared() -> None:
     assert group.findings() == [] and group.certifier.anchor is None
 
 
-def test_a_part_that_no_rank_can_compute_counts_as_passed() -> None:
-    group = Group()
+def test_a_part_that_no_rank_can_compute_counts_as_passed(group: Group) -> None:
     for first in (1, 4, 7):
         group.replayed(first, 0)
         group.replayed(first + 1, 1)
@@ -481,8 +446,7 @@ def test_the_hub_does_not_wait_forever_for_a_missing_replay() -> None:
     assert [f.groups for f in group.findings()] == [((0,), (1,))]
 
 
-def test_without_memory_no_older_key_is_kept() -> None:
-    group = Group()
+def test_without_memory_no_older_key_is_kept(group: Group) -> None:
     for first in (1, 4, 7):
         rotation(group, first)
     assert group.hub.verdict().kept
@@ -508,10 +472,8 @@ def test_a_late_hub_learns_the_replicas_from_the_next_key() -> None:
     group.hub.safe = key(4)  # as the vaults report it
     for step in range(1, 5):  # the vault of rank 0 has lost these replays
         said = ((2, Replayed(step=step, part=0, parts=PARTS, what="part 0", digest="same")),)
-        for rank, name in enumerate(group.names):
-            group.hub.report(
-                VaultReport(node_id=name, floor=4, ranks=(rank,), replays=said if rank == 2 else (), room=True)
-            )
+        for rank in range(3):
+            group.reports(rank, floor=4, replays=said if rank == 2 else (), room=True)
     assert group.certifier.coverage == [], "no rank is reported as not covered"
     group.step(5)
     assert group.certifier.coverage == [Covered(check="state", ranks=(0, 1, 2), alone=())]
@@ -540,8 +502,7 @@ def divided(group: Group, step: int, turns: list[int], differs: Mapping[int, str
     group.step(step, {rank: f"shard {rank} at {step}" for rank in said}, replay=said)
 
 
-def test_ranks_with_different_states_are_compared_with_generated_parameters() -> None:
-    group = Group()
+def test_ranks_with_different_states_are_compared_with_generated_parameters(group: Group) -> None:
     for step in range(1, 6):
         divided(group, step, [2, 2, 2])
     verdict = group.hub.verdict()
@@ -559,8 +520,7 @@ def test_a_state_is_certified_only_after_the_longest_turn_of_a_pipeline() -> Non
     assert anchors == [None] * 4 + [key(1)] * 2 and group.hub.verdict().replayed_share == 0.9
 
 
-def test_a_rank_without_an_equal_is_not_covered_and_certifies_nothing() -> None:
-    group = Group()
+def test_a_rank_without_an_equal_is_not_covered_and_certifies_nothing(group: Group) -> None:
     for step in range(1, 12):
         divided(group, step, [2, 2, 3])
     assert group.hub.verdict().anchor is None and group.hub.verdict().replayed_share == 0
@@ -594,8 +554,7 @@ def uneven(group: Group, step: int, *, lacking: Collection[int] = (), wrong: Col
 
 
 @pytest.mark.parametrize("last", ["part", "another part", ""])
-def test_nothing_is_certified_while_a_rank_has_nothing_compared(last: str) -> None:
-    group = Group()
+def test_nothing_is_certified_while_a_rank_has_nothing_compared(group: Group, last: str) -> None:
     for step in range(1, 12):
         one = Replayed(step=step, part=0, parts=1, what="part", digest="")
         group.step(step, replay={0: one, 1: one, 2: replace(one, what=last)})

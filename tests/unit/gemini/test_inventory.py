@@ -13,25 +13,15 @@ from lmres.gemini.protocol.inventory import (
 )
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.store.api import MAX_VALUE_BYTES
+from tests.samples import copy_of
 
 PART = StatePart(digest="0123456789abcdef" * 2, length=10**12)
 
 
 def copy(**changes) -> Copy:
-    values = {
-        "rank": 3,
-        "step": 10**9,
-        "origin": 10**5,
-        "shared": PART,
-        "own": PART,
-        "log": PART,
-        "has": PART_NAMES,
-        "place": "durable",
-        "finite": True,
-        "trust": "unverified",
-        "topology": topology_text(nodes=10**4, local_world_size=16),
-    }
-    return Copy(**{**values, **changes})
+    """Return a copy whose numbers are as long as they get."""
+    place = {"place": "durable", "trust": "unverified", "topology": topology_text(nodes=10**4, local_world_size=16)}
+    return copy_of(**{"rank": 3, "step": 10**9, "origin": 10**5, **place, **dict.fromkeys(PART_NAMES, PART), **changes})
 
 
 def holdings(*copies: Copy, **changes) -> Holdings:
@@ -96,31 +86,22 @@ BASES = {2: Key(5, 1), 3: Key(8, 2), 4: Key(7, 2)}
 """Generation 2 began from step 5 of generation 1. Generations 3 and 4 began from snapshots of generation 2."""
 
 
-def test_a_snapshot_is_in_its_own_history() -> None:
-    assert in_past(Key(5, 1), Key(5, 1), {})
+HISTORIES = {
+    "the snapshot itself": (Key(5, 1), Key(5, 1), {}, True),
+    "an earlier step of the same generation": (Key(4, 1), Key(5, 1), {}, True),
+    "a later step of the same generation": (Key(6, 1), Key(5, 1), {}, False),
+    "where an older generation was left": (Key(5, 1), Key(8, 2), BASES, True),
+    "after an older generation was left": (Key(6, 1), Key(8, 2), BASES, False),
+    "before an older generation was left": (Key(7, 2), Key(9, 3), BASES, True),
+    "two generations back": (Key(5, 1), Key(9, 3), BASES, True),
+    "an abandoned generation": (Key(8, 3), Key(9, 4), BASES, False),
+    "the base of an abandoned generation": (Key(8, 2), Key(9, 4), BASES, False),
+    "an unknown generation": (Key(1, 1), Key(9, 7), BASES, False),
+    "a generation that is its own base": (Key(1, 1), Key(9, 2), {2: Key(5, 2)}, False),
+    "a later generation": (Key(1, 3), Key(9, 2), BASES, False),
+}
 
 
-def test_earlier_steps_of_the_same_generation() -> None:
-    assert in_past(Key(4, 1), Key(5, 1), {})
-    assert not in_past(Key(6, 1), Key(5, 1), {})
-
-
-def test_an_older_generation_counts_up_to_the_step_where_it_was_left() -> None:
-    assert in_past(Key(5, 1), Key(8, 2), BASES)
-    assert not in_past(Key(6, 1), Key(8, 2), BASES)
-    assert in_past(Key(7, 2), Key(9, 3), BASES)
-    assert in_past(Key(5, 1), Key(9, 3), BASES)
-
-
-def test_an_abandoned_generation_is_not_in_the_history() -> None:
-    assert not in_past(Key(8, 3), Key(9, 4), BASES)
-    assert not in_past(Key(8, 2), Key(9, 4), BASES)
-
-
-def test_unknown_generations_are_not_in_the_history() -> None:
-    assert not in_past(Key(1, 1), Key(9, 7), BASES)
-    assert not in_past(Key(1, 1), Key(9, 2), {2: Key(5, 2)})
-
-
-def test_later_generations_are_not_in_the_history() -> None:
-    assert not in_past(Key(1, 3), Key(9, 2), BASES)
+@pytest.mark.parametrize(("key", "newest", "bases", "is_in"), HISTORIES.values(), ids=HISTORIES)
+def test_which_keys_are_in_the_history_of_a_snapshot(key: Key, newest: Key, bases: dict[int, Key], is_in: bool) -> None:
+    assert in_past(key, newest, bases) == is_in

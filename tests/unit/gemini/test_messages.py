@@ -11,25 +11,13 @@ import pytest
 from lmres.errors import RecordError
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Replayed, StateDigest
-from lmres.gemini.protocol.inventory import Copy, Key, StatePart
+from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 from lmres.gemini.wire.channel import MessageReader, pack
+from tests.samples import copy_of
 
-PART = StatePart(digest="0" * 32, length=7)
-COPY = Copy(
-    rank=1,
-    step=5,
-    origin=2,
-    shared=PART,
-    own=PART,
-    log=PART,
-    has=("own", "log"),
-    place="memory",
-    finite=True,
-    trust="unverified",
-    topology="2 ranks as 2 nodes of 1",
-)
+COPY = copy_of(1, 5, origin=2, has=("own", "log"), trust="unverified")
 KEY = Key(5, 2)
 REPORT = VaultReport(
     node_id="b",

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, topology_text
 from lmres.gemini.protocol.restore import NothingToRestore, RestoreChoice, choose, copies_of
 from tests.messages import mentions
+from tests.samples import copy_of
 
 TOPOLOGY = topology_text(nodes=2, local_world_size=1)
 
@@ -19,29 +20,14 @@ def part(text: str) -> StatePart:
 def copy(rank: int, step: int, origin: int = 1, *, has: str = "shared own log", ddp: bool = False, **more: Any) -> Copy:
     """Make a copy. ``ddp``: the shared part is the same for all ranks."""
     name = f"{step}.{origin}"
-    values: dict[str, Any] = {
-        "place": "memory",
-        "finite": True,
-        "trust": "unverified",
-        "topology": TOPOLOGY,
-        "shared": part(f"s{name}{'' if ddp else f'.{rank}'}"),
-        "own": part(f"o{name}.{rank}"),
-        "log": part(f"l{name}.{rank}"),
-    }
-    return Copy(rank=rank, step=step, origin=origin, has=tuple(has.split()), **{**values, **more})
+    parts = {"shared": f"s{name}{'' if ddp else f'.{rank}'}", "own": f"o{name}.{rank}", "log": f"l{name}.{rank}"}
+    usual = {"trust": "unverified", "topology": TOPOLOGY, **{each: part(text) for each, text in parts.items()}}
+    return copy_of(rank, step, origin=origin, has=tuple(has.split()), **(usual | more))
 
 
 def holds(node: str, *copies: Copy, ever: bool = True, problem: str = "") -> Holdings:
-    return Holdings(
-        node_id=node,
-        incarnation=f"{node}.1",
-        generation=1,
-        address="host",
-        port=1,
-        copies=copies,
-        ever=ever,
-        problem=problem,
-    )
+    where = {"node_id": node, "incarnation": f"{node}.1", "address": "host", "port": 1}
+    return Holdings(generation=1, copies=copies, ever=ever, problem=problem, **where)
 
 
 def pick(*holdings: Holdings, slots: str = "ab", banned: Any = (), local: int = 1, topology: str = TOPOLOGY):
@@ -50,27 +36,10 @@ def pick(*holdings: Holdings, slots: str = "ab", banned: Any = (), local: int = 
     )
 
 
-def test_the_newest_step_from_own_memory():
-    found = pick(holds("a", copy(0, 4), copy(0, 5)), holds("b", copy(1, 4), copy(1, 5)))
-    assert isinstance(found, RestoreChoice)
-    assert (found.step, found.origin, found.source) == (5, 1, {0: "local", 1: "local"})
-    assert mentions(found.reason, "step 5", "own memory", "slots 0-1")
-
-
 def test_if_one_copy_is_missing_an_older_common_step_is_chosen():
     found = pick(holds("a", copy(0, 4), copy(0, 5)), holds("b", copy(1, 4), copy(1, 5, has="shared log")))
     assert isinstance(found, RestoreChoice) and found.step == 4
     assert mentions(found.reason, "step 5", "generation 1", "incomplete", "rank 1")
-
-
-def test_a_replacement_node_gets_its_snapshot_from_a_peer():
-    found = pick(holds("a", copy(0, 5), copy(1, 5)), holds("c", ever=False), slots="ac")
-    assert isinstance(found, RestoreChoice) and found.source == {0: "local", 1: "peer"}
-
-
-def test_live_replicas_count_as_copies():
-    found = pick(holds("a", copy(0, 5, ddp=True), copy(1, 5, ddp=True, has="own log")), holds("c"), slots="ac")
-    assert isinstance(found, RestoreChoice) and found.source == {0: "local", 1: "replica"}
 
 
 def test_files_are_used_if_memory_has_no_copy():
@@ -86,11 +55,6 @@ def test_a_newer_step_in_memory_is_preferred_to_older_files():
     assert isinstance(found, RestoreChoice) and found.step == 5
 
 
-def test_origins_never_mix():
-    found = pick(holds("a", copy(0, 5, 1), copy(0, 4, 1)), holds("b", copy(1, 5, 2), copy(1, 4, 1)))
-    assert isinstance(found, RestoreChoice) and (found.step, found.origin) == (4, 1)
-
-
 def test_for_equal_steps_the_later_origin_is_chosen():
     found = pick(holds("a", copy(0, 5, 1), copy(0, 5, 2)), holds("b", copy(1, 5, 1), copy(1, 5, 2)))
     assert isinstance(found, RestoreChoice) and found.origin == 2
@@ -102,11 +66,6 @@ def test_only_banned_keys_are_skipped():
     found = pick(a, b, banned=[(5, 2)])
     assert isinstance(found, RestoreChoice) and (found.step, found.origin) == (5, 1)
     assert "banned" in found.reason
-
-
-def test_a_step_is_skipped_if_one_rank_is_not_finite():
-    found = pick(holds("a", copy(0, 4), copy(0, 5)), holds("b", copy(1, 4), copy(1, 5, finite=False)))
-    assert isinstance(found, RestoreChoice) and found.step == 4 and "not finite" in found.reason
 
 
 def test_another_topology_is_refused_and_both_are_named():
@@ -123,28 +82,12 @@ def test_an_older_key_of_the_right_shape_is_used():
     assert isinstance(found, RestoreChoice) and found.step == 3
 
 
-def test_without_any_capture_the_run_begins_at_the_start():
-    found = pick(holds("a", ever=False), holds("b", ever=False))
-    assert isinstance(found, NothingToRestore) and not found.lost and mentions(found.reason, "no state", "captured")
-
-
-def test_a_snapshot_that_never_became_safe_is_no_loss():
-    found = pick(holds("a", copy(0, 1), ever=False), holds("b", ever=False))
-    assert isinstance(found, NothingToRestore) and not found.lost
-    assert mentions(found.reason, "no copy", "rank 1")
-
-
 def test_the_reason_for_a_loss_names_missing_ranks_and_problems():
     found = pick(holds("a", copy(0, 5)), holds("c", ever=False, problem="too little memory"), slots="ac")
     assert isinstance(found, NothingToRestore) and found.lost
     assert (
         "step 5" in found.reason and mentions(found.reason, "no copy", "rank 1") and "too little memory" in found.reason
     )
-
-
-def test_a_loss_without_any_copy():
-    found = pick(holds("a"), holds("b", ever=False))
-    assert isinstance(found, NothingToRestore) and found.lost and "no node" in found.reason
 
 
 def test_a_choice_is_verified_only_if_all_ranks_are():

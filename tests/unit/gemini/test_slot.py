@@ -24,28 +24,22 @@ def grantable(found: SlotTable, *, safe: Key | None = None, dead: tuple[Key, ...
     return found.grantable(GroupVerdict(safe=safe, dead=dead).reusable)
 
 
-def test_empty_slots_are_granted_first() -> None:
-    assert grantable(table()) == 0
-    assert grantable(table(FIRST)) == 1
-    assert grantable(table(None, FIRST), safe=FIRST) == 0
+GRANTS = {
+    "the first empty slot": ((), {}, 0),
+    "the other empty slot": ((FIRST,), {}, 1),
+    "an empty slot beside the safe key": ((None, FIRST), {"safe": FIRST}, 0),
+    "both snapshots stay while none is safe": ((FIRST, SECOND), {}, None),
+    "both stay while only the older is safe": ((FIRST, SECOND), {"safe": FIRST}, None),
+    "the older once the newer is safe": ((FIRST, SECOND), {"safe": SECOND}, 0),
+    "the older in the other slot": ((SECOND, FIRST), {"safe": SECOND}, 1),
+    "a dead key that is newer than the safe one": ((FIRST, SECOND), {"safe": FIRST, "dead": (SECOND,)}, 1),
+    "the oldest of two reusable ones": ((SECOND, FIRST), {"safe": THIRD}, 1),
+}
 
 
-def test_both_snapshots_stay_until_a_newer_key_is_safe() -> None:
-    assert grantable(table(FIRST, SECOND)) is None
-    assert grantable(table(FIRST, SECOND), safe=FIRST) is None
-
-
-def test_the_older_snapshot_is_reusable_once_the_newer_key_is_safe() -> None:
-    assert grantable(table(FIRST, SECOND), safe=SECOND) == 0
-    assert grantable(table(SECOND, FIRST), safe=SECOND) == 1
-
-
-def test_a_dead_key_is_reusable_even_if_it_is_newer_than_the_safe_one() -> None:
-    assert grantable(table(FIRST, SECOND), safe=FIRST, dead=(SECOND,)) == 1
-
-
-def test_the_oldest_reusable_slot_is_granted_first() -> None:
-    assert grantable(table(SECOND, FIRST), safe=THIRD) == 1
+@pytest.mark.parametrize(("keys", "verdict", "slot"), GRANTS.values(), ids=GRANTS)
+def test_which_slot_is_granted(keys: tuple[Key | None, ...], verdict: dict, slot: int | None) -> None:
+    assert grantable(table(*keys), **verdict) == slot
 
 
 def test_one_grant_at_a_time() -> None:

@@ -11,23 +11,25 @@ from tests.unit.gemini.reports import has, hub, key, keys
 from tests.unit.gemini.vaults import Group
 
 
-def test_the_safe_key_is_the_newest_that_all_vaults_have():
-    group = hub()
+@pytest.fixture
+def group():
+    return hub()
+
+
+def test_the_safe_key_is_the_newest_that_all_vaults_have(group):
     assert group.report(has("a", 1, 2, floor=2)).safe is None
     assert group.report(has("b", 1, floor=1)).safe == key(1)
     assert group.report(has("b", 1, 2, floor=2)).safe == key(2)
 
 
-def test_safe_never_goes_back():
-    group = hub()
+def test_safe_never_goes_back(group):
     group.report(has("a", 2, floor=2))
     group.report(has("b", 2, floor=2))
     group.report(has("a", 1, floor=1))
     assert group.report(has("b", 1, floor=1)).safe == key(2)
 
 
-def test_a_key_that_one_vault_missed_is_dead_for_good():
-    group = hub()
+def test_a_key_that_one_vault_missed_is_dead_for_good(group):
     group.report(has("a", 1, floor=1))
     verdict = group.report(has("b", floor=1))
     assert verdict.is_dead(key(1)) and verdict.reusable(key(1))
@@ -36,16 +38,14 @@ def test_a_key_that_one_vault_missed_is_dead_for_good():
     assert verdict.safe is None and verdict.is_dead(key(1))
 
 
-def test_all_ranks_capture_at_the_longest_requested_interval():
-    group = hub()
+def test_all_ranks_capture_at_the_longest_requested_interval(group):
     assert group.report(has("a", floor=-1)).interval == 0
     assert group.report(has("a", floor=-1, interval=64)).interval == 64
     assert group.report(has("b", floor=-1, interval=128)).interval == 128
     assert group.report(has("b", floor=-1, interval=8)).interval == 64
 
 
-def test_a_key_that_waits_for_its_copies_is_not_dead():
-    group = hub()
+def test_a_key_that_waits_for_its_copies_is_not_dead(group):
     group.report(has("a", 1, floor=1))
     verdict = group.report(VaultReport(node_id="b", seen=keys(1), floor=0))
     assert not verdict.is_dead(key(1))
@@ -124,8 +124,7 @@ def test_one_missed_capture_sets_no_gate():
     assert group.hub.verdict().gate == 0 and group.safes[-1].step == 30
 
 
-def test_dead_keys_do_not_pile_up():
-    group = hub()
+def test_dead_keys_do_not_pile_up(group):
     for step in range(1, 500):
         group.report(has("a", *([step] if step % 2 else []), floor=step))
         verdict = group.report(has("b", *([] if step % 2 else [step]), floor=step))
@@ -180,16 +179,8 @@ class Vaults(RuleBasedStateMachine):
         every=st.sampled_from([None, 1, 3]),
         anchors=st.booleans(),
     )
-    def begin(self, count, ranks, replicated, restored, every, anchors):
-        safe = Key(4, 1) if restored else None
-        self.group = Group.of(
-            count=count,
-            ranks=ranks,
-            replicated=replicated,
-            anchors=anchors,
-            safe=safe,
-            durable_interval=every,
-        )
+    def begin(self, restored, every, **shape):
+        self.group = Group.of(safe=Key(4, 1) if restored else None, durable_interval=every, **shape)
 
     @rule(data=st.data())
     def step(self, data):

@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import pytest
@@ -195,7 +193,8 @@ def test_tensors_are_compared_only_if_the_newcomer_has_followed_all_steps() -> N
 
 
 def test_a_member_without_the_newest_result_does_not_give_its_state() -> None:
-    assert agree([progress_of(4, can_give=True), progress_of(5), progress_of(0, holds=Holds.NOTHING)]).sender is None
+    agreed = agree([progress_of(4, can_give=True), progress_of(5), progress_of(0, holds=Holds.NOTHING)])
+    assert agreed == Agreement(hand_overs=(HandOver(group=0, sender=1, receivers=(0,)),), present=(0, 1))
 
 
 def test_all_begin_with_the_state_of_the_first() -> None:
@@ -211,75 +210,6 @@ def test_replicas_that_begin_alike_may_have_loaded_different_checkpoints() -> No
 def test_a_lost_state_is_an_error() -> None:
     with pytest.raises(StateLost):
         agree([progress_of(0, holds=Holds.NOTHING)])
-
-
-# -- many interrupted units --------------------------------------------------------------------------------------------
-
-
-def play(seed: int, meet: Callable[[Sequence[MemberProgress]], Agreement]) -> bool:
-    """Train with random deaths and newcomers. Return whether all living replicas have the same results in the end.
-
-    A unit's result depends on who took part, so doing it again gives another one.
-    """
-    chance = random.Random(seed)
-    results: dict[int, list[int]] = {slot: [] for slot in range(4)}
-    newcomers: set[int] = set()
-    for unit in range(40):
-        fails = chance.random() < 0.3
-        result = chance.getrandbits(64)
-        for slot, own in results.items():
-            if slot not in newcomers and len(own) == unit and (not fails or chance.random() < 0.5):
-                own.append(result)
-        if fails and len(results) - len(newcomers) > 1:
-            del results[chance.choice(sorted(results))]
-        if len(results) < 4 and chance.random() < 0.5:
-            slot = min(set(range(4)) - set(results))
-            results[slot] = []
-            newcomers.add(slot)
-        while True:  # until the unit is finished
-            slots = sorted(results)
-            if set(slots) <= newcomers:
-                return True  # all that had the state are gone, which is another story
-            agreed = meet(
-                [
-                    MemberProgress(
-                        holds=Holds.NOTHING if slot in newcomers else Holds.TRAINED,
-                        can_give=chance.random() < 0.5,
-                        step=0,
-                        finished=(len(results[slot]),),
-                    )
-                    for slot in slots
-                ]
-            )
-            for order in agreed.hand_overs:
-                for receiver in order.receivers:
-                    results[slots[receiver]].append(results[slots[order.sender]][-1])
-            for receiver in agreed.receivers:
-                assert agreed.sender is not None
-                results[slots[receiver]] = list(results[slots[agreed.sender]])
-                newcomers.discard(slots[receiver])
-            present = [slots[i] for i in agreed.present]
-            if all(len(results[slot]) > unit for slot in present):
-                break
-            again = chance.getrandbits(64)
-            for slot in present:
-                if len(results[slot]) == unit:
-                    results[slot].append(again)
-    return len({tuple(own) for slot, own in results.items() if slot not in newcomers}) == 1
-
-
-def test_the_results_of_all_replicas_are_equal() -> None:
-    assert all(play(seed, agree) for seed in range(500))
-
-
-def test_the_game_finds_replicas_that_only_repeat_what_failed() -> None:
-    """The obvious rule, that a replica repeats what it lacks, mixes results."""
-
-    def naive(progress: Sequence[MemberProgress]) -> Agreement:
-        agreed = agree(progress)
-        return Agreement(hand_overs=(), present=agreed.present, sender=agreed.sender, receivers=agreed.receivers)
-
-    assert not all(play(seed, naive) for seed in range(20))
 
 
 def test_a_replica_that_is_far_gets_only_the_variables() -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart
+from lmres.gemini.protocol.inventory import Holdings, StatePart
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, ExceptionInfo, Plan, Quarantined, Streak, Strike
-from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, WorkerObservation
 from lmres.scout.health.pairs import PairCheck, PairResult
+from tests.samples import config_of, copy_of, member_of
+from tests.unit.scout.sights import group, report_of, worker
 
 CAUSE = Cause(
     failure_class="user_exception",
@@ -58,27 +59,8 @@ RECORDS: tuple[Any, ...] = (
     records.VaultAddress(node_id="a", incarnation="i", address="10.0.0.1", port=29401),
     records.Removed(number=2, generation=7, paths=("ctl/plan/3", "ctl/ready/3/")),
     records.Call(node_id="a", incarnation="i", generation=3, pause=True, target=12, pause_at=12, going=("b",)),
-    records.RunConfig(
-        min_nodes=2,
-        max_nodes=3,
-        local_world_size=1,
-        role="r",
-        heartbeat_interval_ms=500,
-        heartbeat_timeout_ms=5000,
-        policy=None,
-        written_by="a",
-        version="1",
-    ),
-    records.Member(
-        node_id="a",
-        incarnation="a.1",
-        address="::1",
-        host="h",
-        boot_id="b",
-        pid=1,
-        pid_start=2,
-        failure_domain="rack",
-    ),
+    config_of(2, 3),
+    member_of("a", address="::1"),
     records.RegistrationFence(node_id="a", incarnation="a.1"),
     records.Lease(incarnation="a.1", counter=3, step=None),
     records.Gone(node_id="a", incarnation="a.1", how="lost", reason="quiet", by="b"),
@@ -109,56 +91,14 @@ RECORDS: tuple[Any, ...] = (
     records.PeerLoss(node_id="b", incarnation="i", by="a", by_incarnation="j", number=2, back=True),
     records.HostHealth(node_id="a", incarnation="a.1", fit=False, reason="no link"),
     records.Paused(generation=2, node_id="a", incarnation="a.1", reach=8, step=7),
-    HangReport(
-        generation=2,
-        node_id="a",
-        incarnation="a.1",
-        number=1,
-        alarm=True,
-        timeout_ms=3000,
-        workers=(
-            WorkerObservation(
-                rank=0,
-                local_rank=0,
-                pid=7,
-                step=5,
-                phase="backward",
-                phase_ms=3100,
-                quiet_ms=3100,
-                groups=(
-                    GroupObservation(
-                        name="0",
-                        ranks=(0, 1),
-                        entered=4,
-                        left=3,
-                        recent=(OpMark(number=4, op="allreduce", shape="float32[8]", step=5),),
-                    ),
-                ),
-                stack=("train.py:7 main",),
-            ),
-        ),
-    ),
+    report_of(worker(0, group(4, 3, ranks=(0, 1)), stack=("train.py:7 main",))),
     Holdings(
         node_id="a",
         incarnation="a.1",
         generation=2,
         address="::1",
         port=4000,
-        copies=(
-            Copy(
-                rank=0,
-                step=5,
-                origin=2,
-                shared=StatePart(digest="0" * 32, length=7),
-                own=StatePart(digest="1" * 32, length=8),
-                log=StatePart(digest="2" * 32, length=0),
-                has=("shared", "log"),
-                place="memory",
-                finite=True,
-                trust="unverified",
-                topology="1 ranks as 1 nodes of 1",
-            ),
-        ),
+        copies=(copy_of(0, has=("shared", "log"), log=StatePart(digest="2" * 32, length=0), trust="unverified"),),
         ever=True,
     ),
 )

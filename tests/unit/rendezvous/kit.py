@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -139,6 +140,13 @@ def running(engine: StoreEngine, *names: str, standbys: tuple[str, ...] = (), **
         node.starts()
     let(*nodes, ms=500)
     return nodes
+
+
+def finish(engine: StoreEngine, steps: Generator[Txn, TxnResult, Outcome], result: TxnResult) -> None:
+    """Run the rest of a round that was held back before it got this answer."""
+    with suppress(StopIteration):
+        while True:
+            result = engine.apply(steps.send(result))
 
 
 def put(engine: StoreEngine, key: str, record: object) -> None:

@@ -1,7 +1,5 @@
 """Vaults report what they hold before a plan that starts workers. Several agents run their rounds against one store."""
 
-from typing import Any
-
 import pytest
 
 from lmres.gemini.protocol.inventory import Holdings
@@ -48,12 +46,6 @@ def test_a_failure_freezes_every_vault(engine: StoreEngine) -> None:
     assert generation(a) == 1
     let_tell([a, b, c], ms=1500)
     assert generation(a) == 2 and orders.freeze(a.outcome) is None
-
-
-def test_a_report_has_the_current_incarnation(engine: StoreEngine) -> None:
-    a, b = nodes_of(engine, "ab")
-    let_tell([a, b], ms=1500)
-    assert {n: h.incarnation for n, (_, h) in a.agent.view.holdings().items()} == {"a": "a.1", "b": "b.1"}
 
 
 def test_a_node_that_sends_heartbeats_but_no_report_is_skipped(engine: StoreEngine) -> None:
@@ -199,7 +191,8 @@ def test_a_report_made_while_the_group_forms_does_not_count_afterwards(engine: S
     let_tell([a, b], ms=1500)
     assert generation(b) == 1
     b.see(holdings=Holdings(node_id="b", incarnation="b.1", generation=1))
-    put(engine, KEYS.of(Ready, 1, "b"), Ready(generation=1, **_ready(b)))
+    ready = Ready(generation=1, node_id="b", incarnation="b.1", address="addr-b", master_port=29500, restarts_left=3)
+    put(engine, KEYS.of(Ready, 1, "b"), ready)
     steps = b.begin()
     txn = next(steps)
     while not any(isinstance(op, Put) and op.key == KEYS.of(Holdings, "b") for op in txn.success):
@@ -210,23 +203,12 @@ def test_a_report_made_while_the_group_forms_does_not_count_afterwards(engine: S
     assert not engine.apply(txn).succeeded
 
 
-def _ready(node: Node) -> dict[str, Any]:
-    return {
-        "node_id": node.name,
-        "incarnation": node.agent.me.incarnation,
-        "address": node.agent.me.address,
-        "master_port": 29500,
-        "restarts_left": 3,
-    }
-
-
 def said_by(node: Node, asked: Node) -> Holdings:
     """Return the newest report of another node that ``node`` has read."""
     return node.agent.view.holdings()[asked.name][1]
 
 
-def held_before_forming(engine: StoreEngine) -> list[Node]:
-    """Return a group whose nodes reported their holdings for generation 2 before it could form."""
+def test_holdings_from_before_the_group_formed_are_not_repeated_without_need_but_withdrawn(engine: StoreEngine) -> None:
     a, b = keeping(engine, "ab")
     crash(b)
     let_tell([b, a], ms=1500)
@@ -235,23 +217,11 @@ def held_before_forming(engine: StoreEngine) -> list[Node]:
         node.see(holdings=Holdings(node_id=node.name, incarnation="told by the vault", generation=2, port=1))
     let(a, b, a, ms=250)
     assert said_by(a, b).generation == 2 and a.agent.view.formed(2) is None
-    return [a, b]
-
-
-def test_old_holdings_are_repeated_only_if_they_are_needed(engine: StoreEngine) -> None:
-    a, b = held_before_forming(engine)
     for node in (a, b):
         node.returns()
     let(a, b, ms=1000)
     assert a.agent.view.formed(2) is not None and orders.freeze(a.outcome) is None
     assert valid_holdings(a.agent.view, 2) == ()
-
-
-def test_holdings_from_before_the_workers_started_are_withdrawn(engine: StoreEngine) -> None:
-    a, b = held_before_forming(engine)
-    for node in (a, b):
-        node.returns()
-    let(a, b, ms=1000)
     for node in (a, b):
         node.starts()
         node.see(holdings=None)

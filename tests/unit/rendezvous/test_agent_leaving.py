@@ -54,6 +54,14 @@ def holds(*nodes: Node, step: int = 9) -> None:
         node.see(holdings=Holdings(generation=1, copies=(copy,), **where))
 
 
+def pause_and_report(*nodes: Node) -> None:
+    """Let the agents ask, the workers stand at step 9, and the vaults hold it."""
+    for happens in (stands, holds):
+        let(*nodes, ms=500)
+        happens(*nodes)
+    let(*nodes, ms=500)
+
+
 def saves(node: Node, problem: str = "") -> None:
     order = orders.save(outcome(node))
     assert order is not None
@@ -115,11 +123,7 @@ def test_a_job_that_is_told_to_end_writes_the_step_at_which_all_ranks_pause(engi
 def test_no_agent_waits_longer_than_its_own_grace_period(engine: StoreEngine) -> None:
     a, b = running(engine)
     told(a, b)
-    let(a, b, ms=500)
-    stands(a, b)
-    let(a, b, ms=500)
-    holds(a, b)
-    let(a, b, ms=500)
+    pause_and_report(a, b)
     saves(a)
     let(a, b, ms=20_000)
     assert ends(a, b) == [None, None]
@@ -224,11 +228,7 @@ def test_without_a_directory_no_agent_waits(engine: StoreEngine) -> None:
 def test_after_the_operators_stop_there_is_plenty_of_time(engine: StoreEngine) -> None:
     a, b = running(engine)
     put(engine, KEYS.of(StopRequest), StopRequest(reason="enough"))
-    let(a, b, ms=500)
-    stands(a, b)
-    let(a, b, ms=500)
-    holds(a, b)
-    let(a, b, ms=500)
+    pause_and_report(a, b)
     assert head(a).writers == {"0": "a", "1": "b"}
     let(a, b, ms=UNHURRIED_MS - 5_000, step_ms=1_000)
     assert ends(a, b) == [None, None]

@@ -5,11 +5,12 @@ from dataclasses import replace
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS
 from lmres.rendezvous.protocol.records import HostHealth
-from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, WorkerObservation
+from lmres.scout.hangs.report import OpMark
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
 from tests.unit.rendezvous.kit import Node, evidence, generation, let, running
+from tests.unit.scout.sights import group, report_of, worker
 
 WATCH_MS = 1_500
 
@@ -20,28 +21,10 @@ def sees(
     before = node.inputs.get("hang_report")
     mark = OpMark(number=entered, op="allreduce", shape="", step=5)
     waits = phase == "collective"
-    group = GroupObservation(name="0", ranks=(0, 1, 2), entered=entered, left=entered - waits, recent=(mark,))
-    worker = WorkerObservation(
-        rank=rank,
-        local_rank=0,
-        pid=1,
-        step=5,
-        phase=phase,  # type: ignore[arg-type]
-        phase_ms=quiet_ms,
-        quiet_ms=quiet_ms,
-        groups=(group,),
-        timeout_ms=WATCH_MS,
-    )
-    hang_report = HangReport(
-        generation=1,
-        node_id=node.name,
-        incarnation="",
-        number=1 + (before.number if before is not None else 0),
-        alarm=alarm,
-        timeout_ms=WATCH_MS,
-        workers=(worker,),
-    )
-    node.see(hang_report=hang_report)
+    seen = group(entered, entered - waits, ranks=(0, 1, 2), recent=(mark,))
+    doing = worker(rank, seen, phase=phase, phase_ms=quiet_ms, quiet_ms=quiet_ms, timeout_ms=WATCH_MS)
+    number = 1 + (before.number if before is not None else 0)
+    node.see(hang_report=report_of(doing, node_id=node.name, number=number, alarm=alarm, timeout_ms=WATCH_MS))
 
 
 def finds(node: Node, *, reaction: str, weight: str = "primary") -> None:

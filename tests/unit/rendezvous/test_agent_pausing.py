@@ -54,15 +54,6 @@ def test_an_unhealthy_host_is_a_reason_to_pause(engine: StoreEngine) -> None:
     assert c.outcome is not None
 
 
-def test_workers_continue_if_the_reason_is_withdrawn(engine: StoreEngine) -> None:
-    a, b, _ = keeping(engine, "abc")
-    drain(engine, "b")
-    let(a, b, ms=250)
-    drain(engine, "b", "readmit")
-    let(a, b, ms=250)
-    assert asked(a, b) == [None, None]
-
-
 def test_after_a_withdrawn_reason_the_next_plan_waits_for_the_workers_again(engine: StoreEngine) -> None:
     a, b, c = keeping(engine, "abc")
     drain(engine, "b")

@@ -13,7 +13,7 @@ from lmres.store.tcp import wire
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
-from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, evidence, head, let, put, running, stored
+from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, evidence, finish, head, let, put, running, stored
 
 
 def test_two_agents_form_a_group(engine: StoreEngine) -> None:
@@ -75,27 +75,20 @@ def test_only_the_charged_node_pays_even_if_it_missed_a_plan(engine: StoreEngine
     assert not a.round().charged
 
 
-def test_a_silent_node_is_lost_after_the_timeout_and_not_before(engine: StoreEngine) -> None:
+def test_a_silent_node_is_lost_after_the_timeout_and_its_workers_get_no_time_to_save(engine: StoreEngine) -> None:
+    """For example, after the whole host was suspended. A checkpoint of theirs could replace a newer one."""
     a, b, c = running(engine, "a", "b", standbys=("c",))
     let(a, c, ms=TIMEOUT - INTERVAL)
     assert head(a).generation == 1
     let(a, c, ms=2 * INTERVAL)
     assert head(a).generation == 2
     assert head(a).active_map() == {"0": "a", "1": "c"}
-    assert orders.stops(b.round())
+    assert b.round().order(StopWorkers) == StopWorkers(generation=1, at_once=True)
+    assert a.outcome.order(StopWorkers) == StopWorkers(generation=1)
     assert b.outcome.standing == "joining"
     b.returns()
     assert b.round().standing == "standby"
     assert b.agent.me.incarnation == "b.2"
-
-
-def test_workers_that_may_have_been_replaced_get_no_time_to_save(engine: StoreEngine) -> None:
-    """For example, after the whole host was suspended. A checkpoint of theirs could replace a newer one."""
-    a, b, c = running(engine, "a", "b", standbys=("c",))
-    let(a, c, ms=TIMEOUT + 2 * INTERVAL)
-    assert head(a).active_map() == {"0": "a", "1": "c"}
-    assert b.round().order(StopWorkers) == StopWorkers(generation=1, at_once=True)
-    assert a.outcome.order(StopWorkers) == StopWorkers(generation=1)
 
 
 def test_an_agent_can_join_a_large_run_after_many_failures(engine: StoreEngine) -> None:
@@ -143,11 +136,7 @@ def test_a_late_heartbeat_prevents_the_loss(engine: StoreEngine) -> None:
     a.now_ms += TIMEOUT
     result = engine.apply(next(steps))
     b.round()
-    while True:
-        try:
-            result = engine.apply(steps.send(result))
-        except StopIteration:
-            break
+    finish(engine, steps, result)
     assert KEYS.of(Gone, "b") not in stored(engine)
 
 
@@ -434,11 +423,7 @@ def test_a_quarantined_agent_exits_if_the_policy_says_so(engine: StoreEngine) ->
 def test_a_dismissed_agent_ends_even_if_it_missed_the_plan(engine: StoreEngine) -> None:
     a, b, c, d = running(engine, "a", "b", standbys=("c", "d"))
     ready = a.agent.view.by_node(Ready, 1)["a"]
-    put(
-        engine,
-        KEYS.of(Ready, 1, "a"),
-        type(ready)(**{f: getattr(ready, f) for f in ready.__slots__} | {"restarts_left": 0}),
-    )
+    put(engine, KEYS.of(Ready, 1, "a"), replace(ready, restarts_left=0))
     a.see(faults=(evidence(a, generation=1),))
     a.cut(2)
     let(b, c, d, ms=1000)
@@ -449,24 +434,17 @@ def test_a_dismissed_agent_ends_even_if_it_missed_the_plan(engine: StoreEngine) 
     assert a.round().end.exit_code == 1
 
 
-def test_a_node_that_never_gets_ready_is_quarantined(engine: StoreEngine) -> None:
-    a, b, c = running(engine, "a", "b", standbys=("c",))
-    a.see(faults=(evidence(a, generation=1),))
-    let(a, b, c, ms=500)
-    a.returns()
-    let(a, b, c, ms=9_000)  # b's workers can not be stopped
-    assert head(a).generation == 3
-    assert head(a).active_map() == {"0": "a", "1": "c"}
-    assert [q.node_id for q in head(a).quarantined] == ["b"]
-
-
-def test_slot_0_is_quarantined_too_if_it_never_gets_ready(engine: StoreEngine) -> None:
-    a, b, c = running(engine, "a", "b", standbys=("c",))
-    b.see(faults=(evidence(b, generation=1),))
-    let(a, b, c, ms=500)
-    b.returns()
-    let(a, b, c, ms=9_000)
-    assert head(b).active_map() == {"0": "c", "1": "b"}
+@pytest.mark.parametrize(("failed", "stuck", "slots"), [(0, "b", {"0": "a", "1": "c"}), (1, "a", {"0": "c", "1": "b"})])
+def test_a_node_that_never_gets_ready_is_quarantined(engine: StoreEngine, failed: int, stuck: str, slots: dict) -> None:
+    nodes = running(engine, "a", "b", standbys=("c",))
+    node = nodes[failed]
+    node.see(faults=(evidence(node, generation=1),))
+    let(*nodes, ms=500)
+    node.returns()
+    let(*nodes, ms=9_000)  # the other's workers can not be stopped
+    assert head(node).generation == 3
+    assert head(node).active_map() == slots
+    assert [q.node_id for q in head(node).quarantined] == [stuck]
 
 
 def test_an_outage_while_forming_quarantines_no_node(engine: StoreEngine) -> None:
@@ -480,22 +458,16 @@ def test_an_outage_while_forming_quarantines_no_node(engine: StoreEngine) -> Non
     assert head(a).quarantined == ()
 
 
-def test_an_agent_repairs_its_damaged_registration(engine: StoreEngine) -> None:
+@pytest.mark.parametrize("first_try_is_lost", [False, True])
+def test_an_agent_repairs_its_damaged_registration(engine: StoreEngine, first_try_is_lost: bool) -> None:
     a, b = running(engine, "a", "b")
     put(engine, KEYS.of(Member, "a"), "{torn")
+    if first_try_is_lost:
+        a.now_ms += 250
+        a.cut(1)  # it has read what stands there, and can not write
     let(a, b, ms=500)
     assert a.outcome.end is None
     assert head(b).generation == 1
-    assert '"a.1"' in stored(engine)[KEYS.of(Member, "a")]
-
-
-def test_an_agent_repairs_its_registration_even_if_the_first_try_is_lost(engine: StoreEngine) -> None:
-    a, b = running(engine, "a", "b")
-    put(engine, KEYS.of(Member, "a"), "{torn")
-    a.now_ms += 250
-    a.cut(1)  # it has read what stands there, and can not write
-    let(a, b, ms=500)
-    assert a.outcome.end is None
     assert '"a.1"' in stored(engine)[KEYS.of(Member, "a")]
 
 

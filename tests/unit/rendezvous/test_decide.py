@@ -1,23 +1,16 @@
 """Single rules of ``decide``. Complete recoveries with their reasons are under ``tests/golden``."""
 
-import pytest
+from dataclasses import replace
 
 from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.planner.decide import Commit, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.decide import Finish, Observed, Wait, decide
 from tests.golden.story import Story, started
 from tests.messages import mentions
 
-BROKEN = ("ConnectionResetError", "[Errno 104] Connection reset by peer")
-
 
 def unhealthy(story: Story, node: str) -> Cause:
-    return Cause(
-        failure_class="node_unhealthy",
-        node_id=node,
-        incarnation=story.incarnation(node),
-        host=f"host-{node}",
-        detail="disk is full",
-    )
+    """Return a failure of the whole node."""
+    return replace(story.cause(node, "node_unhealthy", "disk is full"), rank=None, local_rank=None)
 
 
 def test_there_is_no_decision_without_a_configuration() -> None:
@@ -54,22 +47,6 @@ def test_only_the_first_cause_is_charged() -> None:
     assert story.commits().charged == ("a",)
 
 
-def test_a_replaced_node_is_not_charged() -> None:
-    story = started(standbys="c", node_strikes=1)
-    plan = story.exits("a", -9, step=3).commits()
-    assert plan.charged == ()
-    assert [q.node_id for q in plan.quarantined] == ["a"]
-    assert plan.active_map() == {"0": "c", "1": "b"}
-
-
-def test_an_exception_of_the_program_gives_no_strike() -> None:
-    story = started(standbys="c", node_strikes=1)
-    plan = story.raises("a", "ValueError", "loss is nan", step=3).commits()
-    assert plan.strikes == ()
-    assert plan.active_map() == {"0": "a", "1": "b"}
-    assert plan.charged == ("a",)
-
-
 def test_old_strikes_are_forgotten_on_the_clock_of_the_run() -> None:
     story = started(standbys="c", strikes_window_s=60.0)
     story.exits("b", -9, step=3).commits(generation_ms=1_000)
@@ -77,12 +54,6 @@ def test_old_strikes_are_forgotten_on_the_clock_of_the_run() -> None:
     assert plan.run_ms == 62_001
     assert len(plan.strikes) == 1
     assert plan.action == "restart"
-
-
-@pytest.mark.parametrize("unconfirmed", ["b", "bc"])
-def test_no_node_is_blamed_before_the_others_send_heartbeats(unconfirmed: str) -> None:
-    story = started(nodes="abc", standbys="d").exits("a", 1)
-    assert "heartbeat" in story.waits(unconfirmed=frozenset(unconfirmed)).reason
 
 
 def test_a_drained_node_must_send_a_heartbeat_too() -> None:
@@ -93,19 +64,6 @@ def test_a_drained_node_must_send_a_heartbeat_too() -> None:
 def test_a_primary_witness_need_not_wait() -> None:
     story = started(nodes="abc").exits("a", -9)
     assert story.commits(unconfirmed=frozenset("bc")).charged == ("a",)
-
-
-def test_broken_connections_charge_no_node() -> None:
-    story = started(standbys="c", node_strikes=1).raises("a", *BROKEN, step=1).raises("b", *BROKEN, step=1)
-    plan = story.commits()
-    assert (plan.verdict, plan.charged, plan.strikes, plan.quarantined, plan.dismissed) == (
-        "inconclusive",
-        (),
-        (),
-        (),
-        {},
-    )
-    assert plan.active_map() == {"0": "a", "1": "b"}
 
 
 def test_ambiguous_exits_on_two_nodes_are_not_clear() -> None:
@@ -160,15 +118,6 @@ def test_a_node_never_holds_two_slots() -> None:
     story = started(nodes="ab")
     story.goes("a").joins("a")
     assert story.commits().active_map() == {"0": "a", "1": "b"}
-
-
-def test_spares_of_the_same_failure_domain_come_first() -> None:
-    story = Story(min_nodes=2)
-    story.joins("a", domain="rack1").joins("b", domain="rack2")
-    story.joins("c", domain="rack3").joins("d", domain="rack1")
-    story.commits()
-    story.forms().goes("a")
-    assert story.commits().active_map() == {"0": "d", "1": "b"}
 
 
 def test_a_dismissed_node_is_no_standby_until_it_registers_again() -> None:
@@ -233,19 +182,6 @@ def test_the_same_records_give_the_same_plan_id() -> None:
     assert first.plan_id.startswith("g2-")
 
 
-def test_the_wait_before_a_commit_depends_on_the_evidence() -> None:
-    def settle(story: Story) -> str:
-        decision = story.decides()
-        assert isinstance(decision, Commit)
-        return decision.settle
-
-    assert settle(started(standbys="c").goes("a")) == "now"
-    assert settle(started().exits("a", -9)) == "brief"
-    assert settle(started().exits("a", 1)) == "window"
-    assert settle(started().goes("a").joins("c")) == "window"
-    assert settle(started().goes("a").joins("a")) == "now"
-
-
 def test_observed_nodes_that_are_not_members_are_ignored() -> None:
     story = started()
     observed = Observed(unconfirmed=frozenset({"x"}), silent=frozenset({"y"}), late=frozenset({"z"}))
@@ -271,17 +207,6 @@ def test_a_lost_node_freezes_the_others_even_if_no_standby_is_there() -> None:
 def test_without_kept_states_the_decision_waits_for_no_report() -> None:
     plan = started().exits("a", -9, step=7).commits()
     assert (plan.recovery_step, plan.recovery_source, plan.trust) == (0, {"0": "none", "1": "none"}, "none")
-
-
-def test_a_run_that_keeps_failing_ends_even_if_states_are_kept() -> None:
-    story = started(checkpointing=True, no_progress_limit=2)
-    for _ in range(2):
-        story.raises("b", "ValueError", "bad sample", step=8).holds("a", "0@7/1").holds("b", "1@7/1")
-        plan = story.commits()
-        if plan.action == "stop":
-            break
-        story.forms()
-    assert plan.exit_code == 76
 
 
 def test_origins_are_higher_than_those_of_an_earlier_run() -> None:

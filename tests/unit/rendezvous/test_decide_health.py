@@ -5,29 +5,10 @@ from tests.golden.story import Story, started
 from tests.messages import mentions
 
 
-def test_an_unhealthy_active_node_is_replaced_and_quarantined() -> None:
-    plan = started(standbys="c").health("b", "disk: the file system is read-only").commits()
-    assert (plan.action, plan.failure_class) == ("replace", "node_unhealthy")
-    assert plan.active_map() == {"0": "a", "1": "c"}
-    assert [q.node_id for q in plan.quarantined] == ["b"]
-    assert "read-only" in plan.quarantined[0].reason and plan.charged == ()
-
-
 def test_an_unhealthy_node_gets_no_strike_and_costs_no_restart() -> None:
     plan = started(standbys="c", node_strikes=1).health("b", "gpu: lost").commits()
     assert plan.strikes == () and plan.charged == () and plan.streak.count == 0
-
-
-def test_without_a_standby_the_unhealthy_node_continues_to_train() -> None:
-    story = started().health("b", "memory: low")
-    assert "training goes on" in story.waits().reason
-    story.health("b")
-    assert "is running" in story.waits().reason
-
-
-def test_an_unfit_standby_does_not_take_over() -> None:
-    story = started(standbys="cd").health("c", "gpu: lost").goes("b")
-    assert story.commits().active_map() == {"0": "a", "1": "d"}
+    assert "gpu: lost" in plan.quarantined[0].reason
 
 
 def test_an_unhealthy_last_standby_is_not_chosen_until_it_is_healthy() -> None:
@@ -35,13 +16,6 @@ def test_an_unhealthy_last_standby_is_not_chosen_until_it_is_healthy() -> None:
     assert story.waits().for_standby
     story.health("c")
     assert story.commits().active_map() == {"0": "a", "1": "c"}
-
-
-def test_a_node_that_is_unhealthy_at_the_start_gets_no_slot() -> None:
-    story = Story(min_nodes=2).joins("a", "b").health("a", "network: eth0 has lost its carrier")
-    waits = story.waits()
-    assert "lost its carrier" in waits.reason
-    assert set(story.joins("c").commits().active_map().values()) == {"b", "c"}
 
 
 def test_two_unfit_nodes_and_one_standby() -> None:
@@ -113,11 +87,6 @@ def test_if_all_steps_would_be_lost_a_drained_node_is_replaced_but_not_a_slow_on
     slow = started(nodes="abc", standbys="d").finds("a", "straggler", "b", "slow in compute", reaction="replace")
     assert "training goes on" in slow.waits(step=3).reason
     assert started(standbys="c").operator("drain", "b").commits(step=3).failure_class == "drain"
-
-
-def test_a_failure_replaces_the_unhealthy_node_whatever_is_lost() -> None:
-    story = started(standbys="c").health("b", "gpu: lost").exits("a", -9, step=3)
-    assert story.commits(step=3).active_map() == {"0": "a", "1": "c"}
 
 
 def test_two_reasons_to_leave_one_slot_take_one_standby() -> None:

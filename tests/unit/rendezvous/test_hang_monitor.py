@@ -27,12 +27,13 @@ from lmres.scout.hangs.report import (
     OpMark,
     Phase,
     RankPace,
-    WorkerObservation,
 )
 from lmres.scout.hangs.timeout import History
 from lmres.store.tcp import wire
 from tests.contract.agent_kit import context
 from tests.samples import member_of, plan_of
+from tests.unit.scout import sights
+from tests.waiting import eventually
 
 T0 = 1_000_000
 MS = 1_000_000
@@ -158,14 +159,17 @@ class Scene:
         return [fields for event, fields in self.events if event == "protection_off"]
 
 
-def test_nothing_is_reported_while_all_workers_make_progress() -> None:
-    scene = Scene()
+@pytest.fixture
+def scene() -> Scene:
+    return Scene()
+
+
+def test_nothing_is_reported_while_all_workers_make_progress(scene: Scene) -> None:
     scene.go(10_000, 0, 1)
     assert scene.hang_monitor.hang_report is None and scene.pokes == 0
 
 
-def test_a_quiet_worker_raises_an_alarm_until_it_moves_again() -> None:
-    scene = Scene()
+def test_a_quiet_worker_raises_an_alarm_until_it_moves_again(scene: Scene) -> None:
     scene.go(1_000, 0, 1)
     scene.go(2_750, 0)
     assert scene.hang_monitor.hang_report is None
@@ -180,15 +184,13 @@ def test_a_quiet_worker_raises_an_alarm_until_it_moves_again() -> None:
     assert scene.pokes == 2
 
 
-def test_an_alarm_is_repeated_after_the_same_time() -> None:
-    scene = Scene()
+def test_an_alarm_is_repeated_after_the_same_time(scene: Scene) -> None:
     scene.go(3_500, 0)
     scene.go(3_000, 0)
     assert (scene.hang_report.alarm, scene.hang_report.number) == (True, 2)
 
 
-def test_a_repeated_request_is_answered_only_after_a_while() -> None:
-    scene = Scene()
+def test_a_repeated_request_is_answered_only_after_a_while(scene: Scene) -> None:
     scene.go(500, 0, 1)
     scene.hang_monitor.look(1)
     scene.hang_monitor.look(2)
@@ -201,8 +203,7 @@ def test_a_repeated_request_is_answered_only_after_a_while() -> None:
     assert scene.hang_report.number == 2
 
 
-def test_the_first_step_gets_more_time() -> None:
-    scene = Scene()
+def test_the_first_step_gets_more_time(scene: Scene) -> None:
     for w in scene.workers:
         w.progress.view = view(1, T0, phase="collective", started=False)
     scene.go(60_000)
@@ -210,8 +211,7 @@ def test_the_first_step_gets_more_time() -> None:
 
 
 @pytest.mark.parametrize("why", ["ended", "excused", "stopping", "unarmed", "older"])
-def test_a_worker_that_is_not_watched_raises_no_alarm(why: str) -> None:
-    scene = Scene()
+def test_a_worker_that_is_not_watched_raises_no_alarm(scene: Scene, why: str) -> None:
     second = scene.workers[1]
     match why:
         case "ended":
@@ -228,8 +228,7 @@ def test_a_worker_that_is_not_watched_raises_no_alarm(why: str) -> None:
     assert scene.hang_monitor.hang_report is None
 
 
-def test_the_report_includes_workers_that_have_ended() -> None:
-    scene = Scene()
+def test_the_report_includes_workers_that_have_ended(scene: Scene) -> None:
     scene.go(500, 0, 1)
     scene.workers[1].status = -6
     scene.hang_monitor.look(1)
@@ -238,8 +237,7 @@ def test_the_report_includes_workers_that_have_ended() -> None:
     assert scene.hang_report.workers[1].step == 7
 
 
-def test_a_broken_page_is_reported_once_and_the_other_rank_stays_watched() -> None:
-    scene = Scene()
+def test_a_broken_page_is_reported_once_and_the_other_rank_stays_watched(scene: Scene) -> None:
     scene.go(500, 0, 1)
     scene.workers[0].progress = Page(None, "the page begins with b'junk'")
     scene.go(4_000)
@@ -250,8 +248,7 @@ def test_a_broken_page_is_reported_once_and_the_other_rank_stays_watched() -> No
     assert "junk" in scene.hang_report.workers[0].blind and not scene.hang_report.workers[1].blind
 
 
-def test_a_program_without_torch_is_reported_once() -> None:
-    scene = Scene()
+def test_a_program_without_torch_is_reported_once(scene: Scene) -> None:
     for worker in scene.workers:
         worker.reported.unwatched = None
     for w in scene.workers:
@@ -262,8 +259,7 @@ def test_a_program_without_torch_is_reported_once() -> None:
     assert [o["rank"] for o in scene.off()] == [0, 1]
 
 
-def test_a_watch_that_failed_in_the_worker_is_reported_once() -> None:
-    scene = Scene()
+def test_a_watch_that_failed_in_the_worker_is_reported_once(scene: Scene) -> None:
     scene.workers[1].reported.unwatched = "ImportError: no module named so"
     scene.go(1_000, 0, 1)
     (off,) = scene.off()
@@ -347,9 +343,8 @@ def test_a_pause_without_an_alarm_is_not_recorded_at_the_end() -> None:
     assert scene.history.longest_ms < 1_000
 
 
-def test_a_program_that_trains_in_another_thread_makes_progress() -> None:
+def test_a_program_that_trains_in_another_thread_makes_progress(scene: Scene) -> None:
     """Its main thread waits, so only the steps show progress."""
-    scene = Scene()
     for n in range(1, 40):
         for w in scene.workers:
             assert w.progress.view is not None
@@ -369,8 +364,7 @@ def test_with_auto_the_watch_begins_after_three_steps() -> None:
     assert scene.hang_report.alarm
 
 
-def test_paces_count_from_the_first_step() -> None:
-    scene = Scene()
+def test_paces_count_from_the_first_step(scene: Scene) -> None:
     scene.go(250, 0, 1)
     page = scene.workers[0].progress
     assert page.view is not None
@@ -388,8 +382,7 @@ def test_paces_count_from_the_first_step() -> None:
     )
 
 
-def test_on_a_gpu_the_pace_is_what_its_events_have_measured() -> None:
-    scene = Scene()
+def test_on_a_gpu_the_pace_is_what_its_events_have_measured(scene: Scene) -> None:
     scene.go(250, 0, 1)
     page = scene.workers[0].progress
     assert page.view is not None
@@ -511,11 +504,7 @@ def test_every_report_fits_into_a_record() -> None:
 
 
 def of_many(count: int, groups: tuple[GroupObservation, ...], stack: tuple[str, ...]) -> HangReport:
-    worker = WorkerObservation(
-        rank=0, local_rank=0, pid=1, step=1, phase="user", phase_ms=0, quiet_ms=0, groups=groups, stack=stack
-    )
-    many = tuple(replace(worker, rank=r) for r in range(count))
-    return HangReport(generation=1, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=1, workers=many)
+    return sights.report_of(*(sights.worker(rank, *groups, stack=stack) for rank in range(count)))
 
 
 def test_an_unknown_phase_does_not_make_the_record_unreadable() -> None:
@@ -527,26 +516,12 @@ def test_an_unknown_phase_does_not_make_the_record_unreadable() -> None:
 def test_a_large_sighting_is_cut() -> None:
     marks = tuple(OpMark(number=n, op="allreduce", shape="float32[1, 2, 3]", step=n) for n in range(1, 17))
     groups = tuple(GroupObservation(name=str(n), ranks=(0, 1), entered=16, left=16, recent=marks) for n in range(16))
-    worker = WorkerObservation(
-        rank=0,
-        local_rank=0,
-        pid=1,
-        step=1,
-        phase="user",
-        phase_ms=0,
-        quiet_ms=0,
-        groups=groups,
-        stack=tuple("x" * 2_000 for _ in range(40)),
-    )
-    many = tuple(replace(worker, rank=r) for r in range(16))
-    made = HangReport(generation=1, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=1, workers=many)
-    cut = hang_monitor._fitting(made)
+    cut = hang_monitor._fitting(of_many(16, groups, ("x" * 2_000,) * 40))
     assert len(hang_monitor.encode(cut)) <= MAX_REPORT_BYTES
     assert all(g.recent[-1].number == 16 for w in cut.workers for g in w.groups)
 
 
-def test_a_failed_thread_is_reported_once_and_replaced_in_the_next_generation() -> None:
-    scene = Scene()
+def test_a_failed_thread_is_reported_once_and_replaced_in_the_next_generation(scene: Scene) -> None:
     broken = scene.workers[0].progress
     broken.look = lambda pid=None: 1 / 0  # type: ignore[method-assign,assignment]
     scene.hang_monitor.start()
@@ -560,21 +535,13 @@ def test_a_failed_thread_is_reported_once_and_replaced_in_the_next_generation() 
     scene.worker_group.generation = 2
     scene.hang_monitor = scene.watch(2)
     scene.hang_monitor.start()
-    assert scene.events[-1][0] == "protection_armed" or _soon(lambda: len(scene.events) == 3)
+    eventually(lambda: scene.events[-1][0] == "protection_armed" or len(scene.events) == 3)
     scene.hang_monitor.close(10)
     assert len(scene.off()) == 1
     assert not any(t.name == "lmres-scout" for t in threading.enumerate())
 
 
-def _soon(condition: Any) -> bool:
-    end = time.monotonic() + 10
-    while not condition() and time.monotonic() < end:
-        time.sleep(0.01)
-    return bool(condition())
-
-
-def test_exit_handlers_have_two_hours() -> None:
-    scene = Scene()
+def test_exit_handlers_have_two_hours(scene: Scene) -> None:
     for worker in scene.workers:
         worker.progress.view = view(2, T0, in_exit_handlers=True)
     scene.go(7_100_000)

@@ -1,5 +1,7 @@
 """The table of leases. The time is only an argument."""
 
+import pytest
+
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.records import Lease
@@ -8,7 +10,8 @@ from lmres.store.api import StoreEntry
 INTERVAL, TIMEOUT = 500, 3000
 
 
-def table() -> LeaseTable:
+@pytest.fixture
+def leases() -> LeaseTable:
     return LeaseTable(interval_ms=INTERVAL, timeout_ms=TIMEOUT)
 
 
@@ -26,38 +29,33 @@ def look(leases: LeaseTable, start_ms: int, end_ms: int, *entries: tuple[str, St
         leases.observe(entries, now_ms)
 
 
-def test_a_lease_that_was_never_seen_is_neither_quiet_nor_expired() -> None:
-    leases = table()
+def test_a_lease_that_was_never_seen_is_neither_quiet_nor_expired(leases: LeaseTable) -> None:
     assert leases.quiet_ms("a", 10**9) == 0
     assert not leases.is_over("a", 10**9)
     assert leases.seen("a").revision == 0
     assert leases.seen("a").heard_ms == 0
 
 
-def test_a_lease_expires_exactly_at_the_timeout() -> None:
-    leases = table()
+def test_a_lease_expires_exactly_at_the_timeout(leases: LeaseTable) -> None:
     look(leases, 0, TIMEOUT, beat("a", 5))
     assert not leases.is_over("a", TIMEOUT - 1)
     assert leases.is_over("a", TIMEOUT)
 
 
-def test_a_node_is_silent_before_its_lease_expires() -> None:
-    leases = table()
+def test_a_node_is_silent_before_its_lease_expires(leases: LeaseTable) -> None:
     look(leases, 0, 2 * INTERVAL, beat("a", 5))
     assert not leases.is_silent("a", 2 * INTERVAL)
     assert leases.is_silent("a", 3 * INTERVAL)
     assert not leases.is_over("a", 3 * INTERVAL)
 
 
-def test_any_new_revision_is_a_heartbeat() -> None:
-    leases = table()
+def test_any_new_revision_is_a_heartbeat(leases: LeaseTable) -> None:
     look(leases, 0, 2500, beat("a", 5, counter=7))
     leases.observe((beat("a", 6, counter=7),), 3000)  # its answer was lost, so it counted the same beat twice
     assert leases.quiet_ms("a", 3000) == 0
 
 
-def test_time_without_reads_does_not_count() -> None:
-    leases = table()
+def test_time_without_reads_does_not_count(leases: LeaseTable) -> None:
     look(leases, 0, 1000, beat("a", 5))
     leases.observe((beat("a", 5),), 61_000)
     assert leases.quiet_ms("a", 61_000) == 1000 + INTERVAL
@@ -65,23 +63,20 @@ def test_time_without_reads_does_not_count() -> None:
     assert leases.attended_ms(61_000) == 1000 + INTERVAL
 
 
-def test_a_small_delay_counts() -> None:
-    leases = table()
+def test_a_small_delay_counts(leases: LeaseTable) -> None:
     leases.observe((beat("a", 5),), 0)
     leases.observe((beat("a", 5),), INTERVAL + INTERVAL // 2)
     assert leases.quiet_ms("a", 750) == 750
     assert leases.attended_ms(750) == 750
 
 
-def test_a_slow_observer_still_finds_dead_agents() -> None:
-    leases = table()
+def test_a_slow_observer_still_finds_dead_agents(leases: LeaseTable) -> None:
     for now_ms in range(0, 30_001, 5_000):
         leases.observe((beat("a", 5),), now_ms)
     assert leases.is_over("a", 30_000)
 
 
-def test_a_node_is_heard_again_after_a_gap() -> None:
-    leases = table()
+def test_a_node_is_heard_again_after_a_gap(leases: LeaseTable) -> None:
     leases.observe((beat("a", 5),), 0)
     assert not leases.heard_since_gap("a"), "it may be an old beat"
     leases.observe((beat("a", 6),), 500)
@@ -93,15 +88,13 @@ def test_a_node_is_heard_again_after_a_gap() -> None:
     assert not leases.heard_since_gap("b")
 
 
-def test_the_time_of_a_heartbeat_is_not_shifted() -> None:
-    leases = table()
+def test_the_time_of_a_heartbeat_is_not_shifted(leases: LeaseTable) -> None:
     leases.observe((beat("a", 5),), 100)
     leases.observe((beat("a", 5),), 60_000)
     assert leases.seen("a").heard_ms == 100
 
 
-def test_a_damaged_lease_is_no_heartbeat_but_can_be_compared() -> None:
-    leases = table()
+def test_a_damaged_lease_is_no_heartbeat_but_can_be_compared(leases: LeaseTable) -> None:
     look(leases, 0, 2500, beat("a", 5, counter=3))
     leases.observe((torn("a", 9),), 3000)
     assert leases.is_over("a", 3000)
@@ -109,15 +102,13 @@ def test_a_damaged_lease_is_no_heartbeat_but_can_be_compared() -> None:
     assert leases.seen("a").lease.counter == 3
 
 
-def test_a_lease_that_is_damaged_when_first_seen_starts_then() -> None:
-    leases = table()
+def test_a_lease_that_is_damaged_when_first_seen_starts_then(leases: LeaseTable) -> None:
     look(leases, 0, TIMEOUT, torn("a", 9))
     assert leases.seen("a").revision == 9
     assert leases.is_over("a", TIMEOUT)
 
 
-def test_the_next_expiry_is_that_of_the_oldest_lease() -> None:
-    leases = table()
+def test_the_next_expiry_is_that_of_the_oldest_lease(leases: LeaseTable) -> None:
     assert leases.next_expiry_ms(["a"], 0) == TIMEOUT
     leases.observe((beat("a", 5), beat("b", 6)), 0)
     leases.observe((beat("a", 5), beat("b", 7)), 500)
@@ -126,8 +117,7 @@ def test_the_next_expiry_is_that_of_the_oldest_lease() -> None:
     assert leases.next_expiry_ms(["a"], 10**6) == 0
 
 
-def test_a_forgotten_lease_starts_again() -> None:
-    leases = table()
+def test_a_forgotten_lease_starts_again(leases: LeaseTable) -> None:
     look(leases, 0, TIMEOUT, beat("a", 5, step=12))
     assert leases.seen("a").lease.step == 12
     leases.forget("a")

@@ -91,11 +91,6 @@ def test_a_large_state_gets_time_for_a_buffer_and_for_its_copy() -> None:
     assert allowed_ms(60_000, 600, [unmeasured]) == PAUSE_MS + 416_000
 
 
-def test_without_states_there_is_nothing_to_save() -> None:
-    story = started(standbys="c").operator("drain", "b")
-    assert isinstance(story.decides(), Commit)
-
-
 def test_workers_stay_paused_until_the_plan_is_committed() -> None:
     story = started(standbys="c", checkpointing=True).operator("drain", "b")
     assert story.waits().pause

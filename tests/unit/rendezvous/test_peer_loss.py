@@ -12,7 +12,7 @@ from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
 from tests.samples import member_of
-from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, let, put, running
+from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, finish, let, put, running
 
 
 def member(name: str, *, port: int = 7000) -> Member:
@@ -134,11 +134,7 @@ def test_a_late_heartbeat_prevents_the_loss(engine: StoreEngine) -> None:
     txn = next(steps)
     result = engine.apply(txn)
     b.round()
-    try:
-        while True:
-            result = engine.apply(steps.send(result))
-    except StopIteration:
-        pass
+    finish(engine, steps, result)
     a.round(after_ms=10)
     assert loss(a, "b") is None
 

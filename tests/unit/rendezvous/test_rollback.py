@@ -23,10 +23,6 @@ def held(story, key="25/1", files=FILES, **more):
     return story.holds("a", f"0@{key}^1", files=files, **more).holds("b", f"1@{key}^1", files=files, **more)
 
 
-def running():
-    return started(checkpointing=True, directory="/files")
-
-
 def rolled_back(story, step=10):
     request = asks(story, step)
     return request, held(story).commits(step=26)
@@ -38,8 +34,12 @@ def recovers(story, level="exact"):
         story.put(story.keys.of_record(record), record)
 
 
-def test_one_plan_restores_the_step_sets_the_newest_aside_and_costs_nothing():
-    story = running()
+@pytest.fixture
+def story():
+    return started(checkpointing=True, directory="/files")
+
+
+def test_one_plan_restores_the_step_sets_the_newest_aside_and_costs_nothing(story):
     request = asks(story, 10)
     wait = story.waits(step=26)
     assert wait.freeze and not wait.pause
@@ -52,8 +52,7 @@ def test_one_plan_restores_the_step_sets_the_newest_aside_and_costs_nothing():
     assert (result.rolled_back, result.step, result.from_step, result.set_aside_step) == (True, 10, 26, 25)
 
 
-def test_no_later_plan_takes_an_abandoned_step():
-    story = running()
+def test_no_later_plan_takes_an_abandoned_step(story):
     rolled_back(story)
     assert held(story.forms().exits("b", -9, step=12), "12/2").commits().recovery_step == 12
     asks(story.forms(), 20, 2)
@@ -67,36 +66,31 @@ def test_no_later_plan_takes_an_abandoned_step():
     ("step", "more", "why"),
     [(15, "", "is not kept"), (15, "0@15/1^1", "not all ranks"), (15, "0@15/0^7 1@15/0^7", "another start")],
 )
-def test_a_step_that_is_not_kept_is_declined_with_those_that_are(step, more, why):
-    story = running()
+def test_a_step_that_is_not_kept_is_declined_with_those_that_are(story, step, more, why):
     request = asks(story, step)
     reason = held(story, files=f"{FILES} {more}").waits().declined.reason
     assert why in reason and "25, 20, 10" in reason
     assert story.waits().is_steady and not result_of(story.view, request, "run").restarted
 
 
-def test_files_that_are_not_read_yet_are_waited_for_but_never_end_the_run():
-    story = running()
+def test_files_that_are_not_read_yet_are_waited_for_but_never_end_the_run(story):
     asks(story, 10)
     held(story, files="", unlisted="no answer")
     assert story.waits(state_overdue=True).for_state
     assert "no answer" in story.waits(files_overdue=True).declined.reason
 
 
-def test_the_last_finite_state_is_taken_again_although_nan_has_followed_it():
-    story = running()
+def test_the_last_finite_state_is_taken_again_although_nan_has_followed_it(story):
     story.put(story.keys.of(Banned, 25, 1), Banned(step=25, origin=1, reason="not finite"))
     _, plan = rolled_back(story, 25)
     assert (plan.recovery_step, plan.set_aside) == (25, None)
 
 
-def test_a_drain_that_waits_for_a_standby_does_not_hold_it_up():
-    story = running().operator("drain", "b")
-    assert rolled_back(story)[1].rollback
+def test_a_drain_that_waits_for_a_standby_does_not_hold_it_up(story):
+    assert rolled_back(story.operator("drain", "b"))[1].rollback
 
 
-def test_a_failure_comes_first():
-    story = running()
+def test_a_failure_comes_first(story):
     request = asks(story, 10)
     plan = held(story.exits("b", -9, step=26)).commits()
     assert (plan.rollback, plan.recovery_step) == (None, 25)
@@ -119,8 +113,7 @@ def test_a_failure_after_a_step_of_as_many_ranks_on_fewer_nodes_does_not_shrink_
     assert (plan.action, len(plan.active), plan.recovery_step) == ("restart", 2, 10)
 
 
-def test_a_withdrawn_request_and_a_program_that_has_ended_restart_nothing():
-    story = running()
+def test_a_withdrawn_request_and_a_program_that_has_ended_restart_nothing(story):
     asks(story, 10)
     story.put(story.keys.of(RollbackDeclined, 1), RollbackDeclined(number=1, reason="too late"))
     assert held(story).waits().is_steady
@@ -129,8 +122,7 @@ def test_a_withdrawn_request_and_a_program_that_has_ended_restart_nothing():
     assert story.waits().declined is not None
 
 
-def test_the_command_fails_if_the_step_turns_out_to_be_damaged():
-    story = running()
+def test_the_command_fails_if_the_step_turns_out_to_be_damaged(story):
     request, _ = rolled_back(story, 20)
     story.put(story.keys.of(Banned, 20, 1), Banned(step=20, origin=1, reason="damaged"))
     story.forms().raises("b", DAMAGED, "another digest").holds("a", files=FILES).holds("b", files=FILES)
@@ -140,8 +132,7 @@ def test_the_command_fails_if_the_step_turns_out_to_be_damaged():
     assert result.restarted and not result.rolled_back
 
 
-def test_the_command_fails_if_the_program_prefers_a_newer_checkpoint_of_its_own():
-    story = running()
+def test_the_command_fails_if_the_program_prefers_a_newer_checkpoint_of_its_own(story):
     request, _ = rolled_back(story)
     recovers(story.forms(), "own_checkpoint")
     result = result_of(story.view, request, "run")
