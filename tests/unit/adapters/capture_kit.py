@@ -237,6 +237,13 @@ def build(name: str, seeded: int) -> Program:
         return PROGRAMS[name]()
 
 
+def after_steps(name: str, steps: int = 1, seeded: int = 1) -> Program:
+    """Return a new program that has made so many steps."""
+    program = build(name, seeded)
+    program.run(steps)
+    return program
+
+
 def to_bytes(state: State, copier: Copier | None = None) -> tuple[bytes, bytes]:
     """Return the own and the shared part of the image."""
     snapshot = collect(state)

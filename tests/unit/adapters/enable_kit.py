@@ -52,11 +52,16 @@ class Program:
         return [self.model.weight.tolist(), self.schedule.state_dict(), torch.get_rng_state().tolist()]
 
 
-def again(place: Path) -> Program:
-    """Start the program again, once its last state is written."""
+def written() -> Session:
+    """Return the session, once its last state is written."""
     assert Session.enabled is not None
     Session.enabled._files.wait()  # type: ignore[attr-defined]
-    Session.enabled.detach()
+    return Session.enabled
+
+
+def again(place: Path) -> Program:
+    """Start the program again, once its last state is written."""
+    written().detach()
     return Program(place)
 
 

@@ -21,8 +21,7 @@ def names(items: tuple) -> list[str]:
 
 
 def test_parameters_and_optimizer_state_are_shared_and_the_rest_is_own() -> None:
-    program = kit.build("adamw-groups", 1)
-    program.run(1)
+    program = kit.after_steps("adamw-groups")
     snapshot = collect(program.state())
     assert names(snapshot.shared)[:3] == ["r0.p.scale", "r0.p.nothing", "r0.p.first.weight"]
     kinds = [name.split(".")[0][0] for name in names(snapshot.shared)]
@@ -108,8 +107,7 @@ def test_a_parameter_without_a_size_is_refused() -> None:
 
 
 def test_an_unsupported_value_raises_an_error_with_its_place() -> None:
-    program = kit.build("sgd-momentum", 1)
-    program.run(1)
+    program = kit.after_steps("sgd-momentum")
     next(iter(program.optimizer.state.values()))["odd"] = {"deep": [object()]}
     with pytest.raises(CaptureError, match=r"optimizer 0.*SGD.*group 0.*odd: deep: 0.*builtins.object"):
         collect(program.state())
@@ -178,8 +176,7 @@ def test_the_programs_torch_modes_and_defaults_do_not_matter() -> None:
             seen.append(func)
             return func(*args, **(kwargs or {}))
 
-    program = kit.build("kept-grads", 3)
-    program.run(1)
+    program = kit.after_steps("kept-grads", seeded=3)
     expected = kit.digest(program.state())
     state = program.state()
     with Functions(), Dispatches():
@@ -218,15 +215,13 @@ class TestReusedItems:
             program.step()
 
     def test_steady_state_is_not_built_again(self) -> None:
-        program, collector = kit.build("adamw-groups", 1), Collector()
-        program.run(1)
+        program, collector = kit.after_steps("adamw-groups"), Collector()
         first = collector.collect(program.state())
         program.step()
         assert collector.collect(program.state()).shared is first.shared
 
     def test_after_changes_of_every_kind(self) -> None:
-        program, collector = kit.build("adamw-groups", 1), Collector()
-        program.run(1)
+        program, collector = kit.after_steps("adamw-groups"), Collector()
         model, optimizer = program.model, program.optimizer
         changes = [
             lambda: setattr(model.first, "weight", nn.Parameter(torch.randn(8, 6))),
@@ -257,8 +252,7 @@ class TestReusedItems:
 
 
 def test_collecting_from_another_thread_is_the_same() -> None:
-    program = kit.build("adamw-groups", 1)
-    program.run(1)
+    program = kit.after_steps("adamw-groups")
     found = []
     thread = threading.Thread(target=lambda: found.append(kit.to_bytes(program.state())))
     thread.start()

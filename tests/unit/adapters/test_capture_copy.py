@@ -57,8 +57,12 @@ def held(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     return go
 
 
-def test_a_copy_runs_in_the_background_and_is_complete(held: threading.Event) -> None:
-    slot = Slot()
+@pytest.fixture
+def slot() -> Slot:
+    return Slot()
+
+
+def test_a_copy_runs_in_the_background_and_is_complete(slot: Slot, held: threading.Event) -> None:
     pending = slot.start()
     assert not pending.done
     slot.model(torch.ones(2, 40)).sum().backward()
@@ -71,8 +75,7 @@ def test_a_copy_runs_in_the_background_and_is_complete(held: threading.Event) ->
     kit.from_bytes(State(roots=(Slot().model,)), (bytes(slot.own), bytes(slot.shared)))
 
 
-def test_a_fleeting_item_of_the_shared_part_is_copied_at_once(held: threading.Event) -> None:
-    slot = Slot()
+def test_a_fleeting_item_of_the_shared_part_is_copied_at_once(slot: Slot, held: threading.Event) -> None:
     snapshot, before = collect(slot.state), slot.first().detach().clone()
     snapshot = replace(snapshot, shared=(replace(snapshot.shared[0], is_fleeting=True), *snapshot.shared[1:]))
     pending = slot.copier.start(snapshot, plan_layout(snapshot), shared=slot.shared, own=slot.own)
@@ -95,8 +98,7 @@ def test_the_own_part_is_copied_at_once(held: threading.Event) -> None:
     assert own.startswith(layout.header[:8])
 
 
-def test_a_change_during_the_copy_tears_it_and_ends_background_copies(held: threading.Event) -> None:
-    slot = Slot()
+def test_a_change_during_the_copy_tears_it_and_ends_background_copies(slot: Slot, held: threading.Event) -> None:
     pending = slot.start()
     with torch.no_grad():
         slot.first().add_(1)
@@ -109,8 +111,7 @@ def test_a_change_during_the_copy_tears_it_and_ends_background_copies(held: thre
 
 
 @pytest.mark.parametrize("earlier", [0, FULL_CHECKS_FIRST - 1])
-def test_an_untracked_change_is_found_in_the_first_copy(held: threading.Event, earlier: int) -> None:
-    slot = Slot()
+def test_an_untracked_change_is_found_in_the_first_copy(slot: Slot, held: threading.Event, earlier: int) -> None:
     held.set()
     for _ in range(earlier):
         assert not slot.start().finish().torn
@@ -120,8 +121,7 @@ def test_an_untracked_change_is_found_in_the_first_copy(held: threading.Event, e
     assert "not track" in pending.finish().torn
 
 
-def test_nan_values_do_not_count_as_changes(held: threading.Event) -> None:
-    slot = Slot()
+def test_nan_values_do_not_count_as_changes(slot: Slot, held: threading.Event) -> None:
     slot.first().data[0, 0] = float("nan")
     held.set()
     copied = slot.start().finish()
@@ -156,22 +156,19 @@ def test_buffers_may_be_infinite() -> None:
     assert Slot(model).start().finish().finite
 
 
-def test_a_slot_that_is_too_small_is_refused() -> None:
-    slot = Slot()
+def test_a_slot_that_is_too_small_is_refused(slot: Slot) -> None:
     slot.shared = slot.shared[:-1]
     with pytest.raises(CaptureError, match="state needs"):
         slot.start()
 
 
-def test_a_read_only_slot_is_refused() -> None:
-    slot = Slot()
+def test_a_read_only_slot_is_refused(slot: Slot) -> None:
     slot.own = slot.own.toreadonly()
     with pytest.raises(CaptureError):
         slot.start()
 
 
-def test_one_copy_at_a_time(held: threading.Event) -> None:
-    slot = Slot()
+def test_one_copy_at_a_time(slot: Slot, held: threading.Event) -> None:
     pending = slot.start()
     with pytest.raises(CaptureError, match="previous copy"):
         slot.start()
@@ -192,8 +189,7 @@ def test_an_error_in_the_thread_is_raised_by_finish(monkeypatch: pytest.MonkeyPa
         pending.finish()
 
 
-def test_finish_can_be_called_twice() -> None:
-    slot = Slot()
+def test_finish_can_be_called_twice(slot: Slot) -> None:
     pending = slot.start()
     assert pending.finish().torn == pending.finish().torn == ""
 
@@ -209,8 +205,7 @@ def test_a_new_copy_can_start_before_the_old_memory_is_released() -> None:
 
 
 @pytest.mark.parametrize("end", [Pending.finish, lambda pending: None], ids=["finished", "given up"])
-def test_memory_can_be_unmapped_after_its_references_are_dropped(end: Callable[[Pending], object]) -> None:
-    slot = Slot()
+def test_memory_can_be_unmapped_after_its_references_are_dropped(slot: Slot, end: Callable[[Pending], object]) -> None:
     descriptor = linux.memfd_create("test")
     os.ftruncate(descriptor, len(slot.shared))
     mapped = mmap.mmap(descriptor, len(slot.shared))
@@ -225,8 +220,7 @@ def test_memory_can_be_unmapped_after_its_references_are_dropped(end: Callable[[
     mapped.close()
 
 
-def test_a_finished_copy_keeps_no_tensor_alive() -> None:
-    slot = Slot()
+def test_a_finished_copy_keeps_no_tensor_alive(slot: Slot) -> None:
     pending = slot.start()
     gone = weakref.ref(slot.model)
     pending.finish()
@@ -236,16 +230,14 @@ def test_a_finished_copy_keeps_no_tensor_alive() -> None:
     assert gone() is None
 
 
-def test_the_number_of_remembered_slots_is_limited() -> None:
-    slot = Slot()
+def test_the_number_of_remembered_slots_is_limited(slot: Slot) -> None:
     for _ in range(3 * under_test.MAX_MEMORIES):
         slot.shared = memoryview(bytearray(len(slot.shared)))
         slot.start().finish()
     assert len(slot.copier._views) <= under_test.MAX_MEMORIES + 1
 
 
-def test_a_replica_that_stores_nothing_has_the_checksum_of_one_that_does() -> None:
-    slot = Slot()
+def test_a_replica_that_stores_nothing_has_the_checksum_of_one_that_does(slot: Slot) -> None:
     snapshot = collect(slot.state)
 
     def start(shared: memoryview) -> Pending:

@@ -59,8 +59,7 @@ def test_any_tensors_are_read_back_bit_for_bit(found: list[torch.Tensor]) -> Non
 
 
 def test_both_parts_are_one_safetensors_file(tmp_path: Any) -> None:
-    program = kit.build("adamw-bf16", 1)
-    program.run(2)
+    program = kit.after_steps("adamw-bf16", 2)
     own, shared = kit.to_bytes(program.state())
     path = tmp_path / "whole.safetensors"
     path.write_bytes(own + shared)
@@ -88,8 +87,7 @@ def test_an_empty_state_has_an_image() -> None:
 
 
 def test_other_values_do_not_move_the_tensors() -> None:
-    program, collector = kit.build("adamw-groups", 1), Collector()
-    program.run(1)
+    program, collector = kit.after_steps("adamw-groups"), Collector()
     first = plan_layout(collector.collect(program.state()))
     program.run(3)
     second = plan_layout(collector.collect(program.state()))
@@ -114,9 +112,7 @@ def test_names_with_any_characters() -> None:
 
 
 def image() -> tuple[bytes, bytes]:
-    program = kit.build("adamw-groups", 1)
-    program.run(1)
-    return kit.to_bytes(program.state())
+    return kit.to_bytes(kit.after_steps("adamw-groups").state())
 
 
 def changed(own: bytes, change: Any) -> bytes:

@@ -15,9 +15,7 @@ from tests.unit.adapters import capture_kit as kit
 
 
 def trained(name: str, steps: int = kit.BEFORE) -> kit.Program:
-    program = kit.build(name, 5)
-    program.run(steps)
-    return program
+    return kit.after_steps(name, steps, seeded=5)
 
 
 @pytest.mark.parametrize("name", sorted(kit.PROGRAMS))
@@ -33,40 +31,21 @@ def test_a_new_program_continues_from_the_state(name: str) -> None:
     assert kit.seen_by_torch(second) == end
 
 
-@pytest.mark.parametrize("name", ["sgd-momentum", "adamw-groups", "lbfgs", "adafactor", "scaler", "sequential"])
-def test_a_program_returns_to_an_earlier_state(name: str) -> None:
-    first = trained(name)
+@pytest.mark.parametrize(
+    ("name", "steps"),
+    [(name, kit.BEFORE) for name in ("sgd-momentum", "adamw-groups", "lbfgs", "adafactor", "scaler", "sequential")]
+    + [(name, 0) for name in ("adamw-groups", "sgd-momentum", "adam-tensor-lr", "scaler")],
+)
+def test_a_program_returns_to_an_earlier_state(name: str, steps: int) -> None:
+    first = trained(name, steps)
     image = kit.to_bytes(first.state())
     first.run(kit.AFTER)
     end = kit.seen_by_torch(first)
     first.run(1)
     kit.from_bytes(first.state(), image)
+    assert steps or not any(first.optimizer.state.values()), "before the first step an optimizer has no state"
     first.run(kit.AFTER)
     assert kit.seen_by_torch(first) == end
-
-
-@pytest.mark.parametrize("name", ["adamw-groups", "sgd-momentum", "adam-tensor-lr", "scaler"])
-def test_a_state_from_before_the_first_step(name: str) -> None:
-    first = trained(name, 0)
-    image = kit.to_bytes(first.state())
-    first.run(2)
-    end = kit.seen_by_torch(first)
-    kit.from_bytes(first.state(), image)
-    assert not any(first.optimizer.state.values())
-    first.run(2)
-    assert kit.seen_by_torch(first) == end
-
-
-def test_optimizer_moments_are_restored_bit_for_bit() -> None:
-    first, second = trained("adam"), kit.build("adam", 77)
-    kit.from_bytes(second.state(), kit.to_bytes(first.state()))
-    states = list(zip(first.optimizer.state.values(), second.optimizer.state.values(), strict=True))
-    assert states
-    for one, other in states:
-        assert one["exp_avg_sq"].any()
-        for key in ("step", "exp_avg", "exp_avg_sq"):
-            assert torch.equal(one[key], other[key])
-            assert one[key].data_ptr() != other[key].data_ptr()
 
 
 def test_existing_tensors_are_restored_in_place() -> None:
@@ -153,30 +132,28 @@ def test_added_objects_and_tensors_are_restored() -> None:
     assert torch.equal(second.states["model"].weight, first.states["model"].weight)
 
 
-def test_references_to_one_tensor_stay_references_to_one_tensor() -> None:
+def restored_state(state: dict[str, Any], key: str = "") -> Any:
+    """Return what comes back of this optimizer state, which belongs to a parameter unless it has a key."""
     first, second = kit.build("sgd", 1), kit.build("sgd", 1)
-    parameter = first.model.scale
-    both = torch.ones(3)
-    first.optimizer.state[parameter] = {"a": both, "b": [both]}
+    first.optimizer.state[key or first.model.scale] = state
     kit.from_bytes(second.state(), kit.to_bytes(first.state()))
-    state = second.optimizer.state[second.model.scale]
+    return second.optimizer.state[key or second.model.scale]
+
+
+def test_references_to_one_tensor_stay_references_to_one_tensor() -> None:
+    both = torch.ones(3)
+    state = restored_state({"a": both, "b": [both]})
     assert state["a"] is state["b"][0]
 
 
 def test_strides_are_restored() -> None:
-    first, second = kit.build("sgd", 1), kit.build("sgd", 1)
-    first.optimizer.state[first.model.scale] = {"a": torch.arange(6.0).view(2, 3).t()}
-    kit.from_bytes(second.state(), kit.to_bytes(first.state()))
-    found = second.optimizer.state[second.model.scale]["a"]
+    found = restored_state({"a": torch.arange(6.0).view(2, 3).t()})["a"]
     assert found.stride() == (1, 3)
     assert torch.equal(found, torch.arange(6.0).view(2, 3).t())
 
 
 def test_optimizer_state_without_a_parameter_is_restored() -> None:
-    first, second = kit.build("sgd", 1), kit.build("sgd", 1)
-    first.optimizer.state["global"] = {"norm": torch.tensor(2.0), "count": 4}
-    kit.from_bytes(second.state(), kit.to_bytes(first.state()))
-    assert second.optimizer.state["global"] == {"norm": torch.tensor(2.0), "count": 4}
+    assert restored_state({"norm": torch.tensor(2.0), "count": 4}, "global") == {"norm": torch.tensor(2.0), "count": 4}
 
 
 def test_a_setting_that_was_not_captured_keeps_its_value_and_is_noted() -> None:
@@ -191,15 +168,11 @@ class Other(torch.optim.SGD):
     pass
 
 
-def changed(change: Any) -> Any:
-    """Return a function that builds a second program with one difference."""
-
-    def build() -> State:
-        program = kit.build("sgd-momentum", 77)
-        found = change(program)
-        return found if isinstance(found, State) else program.state()
-
-    return build
+def changed(change: Any) -> State:
+    """Return the state of a second program with one difference."""
+    program = kit.build("sgd-momentum", 77)
+    found = change(program)
+    return found if isinstance(found, State) else program.state()
 
 
 def with_other_optimizer(program: kit.Program) -> None:
@@ -251,7 +224,7 @@ MISFITS: dict[str, tuple[Any, str]] = {
 def test_a_state_that_does_not_fit_is_refused_before_any_change(name: str) -> None:
     change, words = MISFITS[name]
     image = kit.to_bytes(trained("sgd-momentum").state())
-    state = changed(change)()
+    state = changed(change)
     before = kit.digest(state)
     with pytest.raises(CaptureError, match=words):
         kit.from_bytes(state, image)

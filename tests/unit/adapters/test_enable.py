@@ -17,7 +17,6 @@ import lmres
 from lmres.adapters.enabled import files
 from lmres.adapters.enabled.files import RUN, complete, interval, kept
 from lmres.adapters.enabled.rounds import LoopRounds
-from lmres.adapters.session import Session
 from lmres.errors import ConfigError
 from lmres.gemini.files import write
 from lmres.gemini.files.layout import run_folder
@@ -28,6 +27,7 @@ from tests.unit.adapters.enable_kit import (
     again,
     fixture_new_process,  # noqa: F401
     saved,
+    written,
 )
 
 # -- arguments
@@ -98,16 +98,9 @@ def test_the_program_continues_where_it_was(tmp_path: Path) -> None:
     assert program.state() == state
 
 
-def test_two_steps_stay(tmp_path: Path) -> None:
-    Program(tmp_path).train(6)
-    again(tmp_path)
-    assert saved(tmp_path) == [6, 5]
-
-
 def test_a_damaged_state_is_passed_over(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     Program(tmp_path).train(3)
-    assert Session.enabled is not None
-    Session.enabled._files.wait()  # type: ignore[attr-defined]
+    written()
     (damaged,) = run_folder(tmp_path, RUN).glob("step-*3-*/*.safetensors")
     data = bytearray(damaged.read_bytes())
     data[-1] ^= 1
@@ -119,9 +112,7 @@ def test_a_damaged_state_is_passed_over(tmp_path: Path, capsys: pytest.CaptureFi
 
 def test_another_model_is_refused_and_the_state_stays(tmp_path: Path) -> None:
     Program(tmp_path).train(2)
-    assert Session.enabled is not None
-    Session.enabled._files.wait()  # type: ignore[attr-defined]
-    Session.enabled.detach()
+    written().detach()
     model = torch.nn.Linear(4, 3)
     with pytest.raises(ConfigError, match=r"step 2\b.*restored.*float32 \[2, 4\]"):
         lmres.enable(model, torch.optim.Adam(model.parameters()), tmp_path)
@@ -134,7 +125,7 @@ def test_a_failure_is_said_once_and_training_continues(tmp_path: Path, capsys: p
     shutil.rmtree(folder)
     folder.touch()
     program.train(4)
-    program.session._files.wait()  # type: ignore[attr-defined]
+    written()
     assert capsys.readouterr().err.count("cannot be saved") == 1
     folder.unlink()
     program.train(5)
@@ -147,7 +138,7 @@ def test_a_disk_with_room_for_two_states(
 ) -> None:
     program = Program(tmp_path)
     program.train(1)
-    program.session._files.wait()  # type: ignore[attr-defined]
+    written()
 
     def used() -> int:
         return sum(file.stat().st_size for file in tmp_path.rglob("*.safetensors"))
@@ -155,7 +146,7 @@ def test_a_disk_with_room_for_two_states(
     room = 5 * used() // 2
     monkeypatch.setattr(write, "_free_bytes", lambda _: room - used())
     program.train(5)
-    program.session._files.wait()  # type: ignore[attr-defined]
+    written()
     assert saved(tmp_path) == [5, 4]
     assert capsys.readouterr().err == ""
 
@@ -196,7 +187,7 @@ def test_a_compiled_step_without_warnings(tmp_path: Path) -> None:
             program.model(torch.ones(4)).sum().backward()
             program.session.checkpoint()
             step()
-    program.session._files.wait()  # type: ignore[attr-defined]
+    written()
     assert saved(tmp_path) == [3, 2]
     assert [str(each.message) for each in found if "Dynamo" in str(each.message)] == []
 

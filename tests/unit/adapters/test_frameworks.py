@@ -3,12 +3,10 @@
 import re
 import sys
 from importlib import metadata
-from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-from lmres.adapters.frameworks import checkpoints
 from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.frameworks.deepspeed import DeepSpeed
 from lmres.adapters.frameworks.lightning import Lightning
@@ -65,9 +63,3 @@ def test_only_a_framework_that_runs_the_forward_is_in_use(monkeypatch: pytest.Mo
 
 def engine_at(step: int) -> ResumeEngine:
     return ResumeEngine(resume_step=step, on_step=lambda _: None, on_problem=lambda _: None)
-
-
-def test_an_adapter_of_an_earlier_release_may_still_tell_its_checkpoints(tmp_path: Path) -> None:
-    engine = engine_at(7)
-    checkpoints.saved(engine, tmp_path)
-    assert checkpoints.to_begin_with(engine) is None

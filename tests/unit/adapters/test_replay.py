@@ -103,9 +103,7 @@ def test_a_wrong_gradient_is_found() -> None:
     right, model = Rank(seeded()).train(9), seeded()
     model.last.register_full_backward_hook(lambda module, given, got: (given[0] * 1.01,))
     wrong = Rank(model).train(9)
-    assert {a["what"].split(" ")[0] for a, b in zip(right, wrong, strict=True) if a["digest"] != b["digest"]} == {
-        "last"
-    }
+    assert differing(right, wrong) == {"last"}
 
 
 def test_nothing_is_left_behind() -> None:
@@ -141,11 +139,16 @@ def test_buffers_are_the_same_objects_afterwards() -> None:
     assert {n: v for n, (_, v) in after.items()} == grown
 
 
-class Counts(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.calls = 0
+class Holding(nn.Module):
+    """A module with these attributes. Each subclass uses them in another way."""
 
+    def __init__(self, **attributes: Any) -> None:
+        super().__init__()
+        for name, value in attributes.items():
+            setattr(self, name, value)
+
+
+class Counts(Holding):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.calls += 1
         return x
@@ -173,20 +176,12 @@ class Fails(nn.Module):
         raise RuntimeError("not with made-up inputs")
 
 
-class Draws(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.g = torch.Generator()
-
+class Draws(Holding):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return x + torch.randn(x.shape, generator=self.g)
 
 
-class Takes(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.it = iter(range(1_000_000))
-
+class Takes(Holding):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return x + next(self.it)
 
@@ -203,11 +198,7 @@ class Inherits(Draws):
         return super().forward(x)
 
 
-class Aliases(nn.Module):
-    def __init__(self, stats: Any) -> None:
-        super().__init__()
-        self.stats = stats
-
+class Aliases(Holding):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         d = self.stats
         d[0] = x.detach().sum()
@@ -222,11 +213,7 @@ class Meter:
         self.count += 1
 
 
-class Records(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.meter = Meter()
-
+class Records(Holding):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.meter.record()
         return x
@@ -241,11 +228,7 @@ class Property(Draws):
         return x + self.noise
 
 
-class ElementOf(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.blocks = nn.ModuleList([nn.Linear(4, 4)])
-
+class ElementOf(Holding):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         for i, block in enumerate(self.blocks):
             block.calls = i
@@ -261,11 +244,7 @@ def drawn(module: Any) -> Any:
     return torch.randn(1, generator=module.g)
 
 
-class Writes(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.kept = torch.zeros(4)
-
+class Writes(Holding):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return torch.add(x, 1, out=self.kept)
 
@@ -286,11 +265,7 @@ class Reduces(nn.Module):
         return Sums.apply(x)
 
 
-class Elsewhere(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.others = (nn.BatchNorm1d(4),)
-
+class Elsewhere(Holding):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return self.others[0](x)
 
@@ -302,23 +277,14 @@ class Without(Draws):
 
 
 STATEFUL = [
-    Counts(),
+    Counts(calls=0),
     Keeps(),
-    Draws(),
-    Takes(),
-    Loops(),
-    Inherits(),
-    Aliases({}),
-    Aliases([0]),
-    Aliases(collections.deque([0])),
-    Aliases(np.zeros(1)),
-    Aliases(torch.zeros(1)),
-    Records(),
-    Property(),
-    ElementOf(),
-    HandsOver(),
-    Writes(),
-    Without(),
+    *(kind(g=torch.Generator()) for kind in (Draws, Inherits, Property, HandsOver, Without)),
+    *(kind(it=iter(range(1_000_000))) for kind in (Takes, Loops)),
+    *(Aliases(stats=stats) for stats in ({}, [0], collections.deque([0]), np.zeros(1), torch.zeros(1))),
+    Records(meter=Meter()),
+    ElementOf(blocks=nn.ModuleList([nn.Linear(4, 4)])),
+    Writes(kept=torch.zeros(4)),
 ]
 
 
@@ -331,11 +297,7 @@ def contents(module: nn.Module) -> bytes:
     return written.getvalue()
 
 
-class Clamps(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.scale = nn.Parameter(torch.ones(2))
-
+class Clamps(Holding):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.scale.data.clamp_(max=0.5)
         return x * self.scale
@@ -371,7 +333,8 @@ class Logs(nn.Module):
         return x
 
 
-OUTWARD = [Traces(), Deep(), Elsewhere(), Prints(), Closes(), Logs()]
+OUTWARD = [Traces(), Deep(), Elsewhere(others=(nn.BatchNorm1d(4),)), Prints(), Closes(), Logs()]
+CHANGING = [nn.Embedding(4, 4, max_norm=0.1), Clamps(scale=nn.Parameter(torch.ones(2)))]
 
 
 @dataclass
@@ -467,7 +430,7 @@ def test_what_a_forward_changes_in_its_module_is_changed_in_a_copy(module: nn.Mo
     assert contents(module) == before != contents(copied)
 
 
-@pytest.mark.parametrize("layer", [nn.Embedding(4, 4, max_norm=0.1), Clamps()], ids=lambda m: type(m).__name__)
+@pytest.mark.parametrize("layer", CHANGING, ids=lambda m: type(m).__name__)
 def test_a_forward_that_changes_parameters_is_stopped_before_it_does(layer: nn.Module) -> None:
     before = copy.deepcopy(layer.state_dict())
     copied = copies.copy_of(layer)
@@ -693,17 +656,13 @@ def test_a_module_with_a_cache_in_its_class_is_not_called() -> None:
     assert "Masks.cache (dict)" in copies.problem_of(Masks(2, 2))
 
 
-class Scaled(nn.Module):
-    def __init__(self, rank: int) -> None:
-        super().__init__()
-        self.rank, self._tokens = rank, 1
-
+class Scaled(Holding):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return x / self._tokens
 
 
 def test_ranks_are_not_compared_once_an_integer_has_changed_on_one() -> None:
-    ranks = [Rank(nn.Sequential(seeded(), Scaled(number))) for number in range(2)]
+    ranks = [Rank(nn.Sequential(seeded(), Scaled(rank=number, _tokens=1))) for number in range(2)]
     first, second = ([said["what"] for said in rank.train(12)] for rank in ranks)
     assert first == second
     ranks[1].model[1]._tokens = 7

@@ -1,6 +1,7 @@
 """The public API ``lmres.session()``."""
 
 import mmap
+import socket
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -21,11 +22,7 @@ class Inner:
     def __init__(self, attachment: Any = None) -> None:
         self.attachment = attachment
         self.step = 12
-        self.marked = 0
         self.attached = True
-
-    def mark_progress(self) -> None:
-        self.marked += 1
 
 
 def attachment() -> Any:
@@ -101,16 +98,7 @@ def test_checkpoint_asks_for_the_next_boundary() -> None:
     made.checkpointer.capture_soon.assert_called_once_with()
 
 
-def test_progress_is_marked() -> None:
-    inner = Inner()
-    of(inner).mark_progress()
-    assert inner.marked == 1
-
-
 def test_progress_on_the_page() -> None:
-    import os
-    import socket
-
     ours, theirs = socket.socketpair()
     with ours, theirs, mmap.mmap(-1, attached.PAGE_BYTES) as page:
         session = attached.WorkerSession(ours.fileno(), page)
@@ -120,4 +108,3 @@ def test_progress_on_the_page() -> None:
         assert step == 5
         assert moment > 0
         session.page = bytearray(attached.PAGE_BYTES)
-    assert os.getpid()

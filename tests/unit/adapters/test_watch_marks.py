@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import random
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -38,6 +40,13 @@ def pages() -> Iterator[Pages]:
 def noted(pages: Pages, group: WatchedGroup, count: int = 1, shape: str = "float32[2]") -> None:
     for _ in range(count):
         pages.watch.entered(group, b"allreduce", shape.encode(), counts=True)
+
+
+def spend() -> None:
+    """Compute for a millisecond."""
+    end = time.monotonic_ns() + 1_000_000
+    while time.monotonic_ns() < end:
+        pass
 
 
 # -- both sides --------------------------------------------------------------------------------------------------------
@@ -131,11 +140,6 @@ def test_an_exception_leaves_all_entered_phases(pages: Pages) -> None:
 def test_time_counts_for_the_innermost_kind(pages: Pages) -> None:
     """Waiting inside a write counts as waiting; computing inside a read counts as reading."""
 
-    def spend() -> None:
-        end = time.monotonic_ns() + 1_000_000
-        while time.monotonic_ns() < end:
-            pass
-
     def writes() -> None:
         spend()
         pages.watch.within(COLLECTIVE, spend, (), {})
@@ -152,12 +156,6 @@ def test_time_counts_for_the_innermost_kind(pages: Pages) -> None:
 
 def test_the_end_of_a_backward_is_waiting(pages: Pages) -> None:
     group = WatchedGroup("0", "0-1")
-
-    def spend() -> None:
-        end = time.monotonic_ns() + 1_000_000
-        while time.monotonic_ns() < end:
-            pass
-
     pages.watch.within(BACKWARD, spend, (), {})
     assert pages.view().collective_ns == 0, "no collective in it"
 
@@ -264,8 +262,6 @@ def test_reasons_why_a_page_cannot_be_read(pages: Pages) -> None:
 
 
 def test_a_truncated_page() -> None:
-    import os
-
     reader = ProgressPage()
     os.ftruncate(reader.fd, 100)
     assert reader.look() is None
@@ -275,8 +271,6 @@ def test_a_truncated_page() -> None:
 
 
 def test_garbage_never_raises(pages: Pages) -> None:
-    import random
-
     noted(pages, WatchedGroup("0", "0-1"), 40)
     good = bytes(pages.memory)
     chance = random.Random(5)
