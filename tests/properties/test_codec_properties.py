@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lmres.errors import ExitCode, RecordError
-from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, encode
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan, Streak
 from lmres.rendezvous.protocol.records import PLACES, Call, Lease
@@ -18,41 +17,9 @@ from lmres.scout.hangs.report import WORK_PHASES, DevicePace
 from tests.unit.rendezvous.every_record import RECORDS
 
 KINDS: tuple[type, ...] = tuple(type(r) for r in RECORDS)
-SIMPLE: tuple[type, ...] = (
-    records.RunConfig,
-    records.Member,
-    records.RegistrationFence,
-    records.Lease,
-    records.Gone,
-    records.Hold,
-    records.StopRequest,
-    records.Rehearsal,
-    records.Declined,
-    records.Rollback,
-    records.RollbackDeclined,
-    records.PreemptionNotice,
-    records.Saved,
-    records.Ready,
-    records.GrowthDeclined,
-    records.Growth,
-    records.Formed,
-    records.Done,
-    records.Recovered,
-    records.Finished,
-    records.Banned,
-    records.PeerLoss,
-    records.HostHealth,
-    records.Paused,
-    records.Signalled,
-    records.Delivery,
-    records.OwnCheckpoint,
-    records.VaultAddress,
-    records.Removed,
-    records.Call,
-    Cause,
-    ExceptionInfo,
-    Streak,
-)
+CHECKED = {"Plan", "Epoch", "Holdings"}
+"""Records that refuse some values of their fields' types."""
+SIMPLE: tuple[type, ...] = (*(kind for kind in KINDS if kind.__name__ not in CHECKED), Cause, ExceptionInfo, Streak)
 TEXT = st.text(max_size=30)
 NUMBER = st.integers(-(2**70), 2**70)
 PHASES = st.tuples(*[NUMBER] * len(WORK_PHASES))
@@ -90,6 +57,7 @@ def records(kind: type) -> st.SearchStrategy[Any]:
     return st.builds(kind, **{name: values(hint) for name, hint in typing.get_type_hints(kind).items()})
 
 
+@settings(max_examples=150)
 @given(st.data())
 def test_round_trip(data: st.DataObject) -> None:
     kind = data.draw(st.sampled_from(SIMPLE))

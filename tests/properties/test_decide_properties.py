@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Quarantined, Streak, Strike
+from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined, Streak, Strike
 from lmres.rendezvous.protocol.planner.decide import Commit, Observed, decide
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, valid_holdings
 from lmres.rendezvous.protocol.records import (
@@ -29,6 +29,7 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import StoreEntry
+from tests.samples import config_of, member_of, plan_of
 
 KEYS = Keys(run="p")
 NODES = st.sampled_from("abcde")
@@ -43,32 +44,15 @@ def name(node: str, number: int) -> str:
 @st.composite
 def configs(draw: st.DrawFn) -> tuple[str, Any]:
     low = draw(st.integers(1, 3))
-    return KEYS.of(RunConfig), RunConfig(
-        min_nodes=low,
-        max_nodes=low + draw(st.integers(0, 2)),
-        local_world_size=1,
-        role="r",
-        heartbeat_interval_ms=500,
-        heartbeat_timeout_ms=5000,
-        policy=None,
-        written_by="a",
-        version="1",
-    )
+    return KEYS.of(RunConfig), config_of(low, low + draw(st.integers(0, 2)))
 
 
 @st.composite
 def members(draw: st.DrawFn) -> tuple[str, Any]:
     node = draw(NODES)
-    return KEYS.of(Member, node), Member(
-        node_id=node,
-        incarnation=name(node, draw(INCARNATIONS)),
-        address="::1",
-        host="h",
-        boot_id="boot",
-        pid=1,
-        pid_start=1,
-        failure_domain=draw(st.sampled_from("xy")),
-    )
+    incarnation, domain = name(node, draw(INCARNATIONS)), draw(st.sampled_from("xy"))
+    member = member_of(node, incarnation=incarnation, host="h", boot_id="boot", failure_domain=domain)
+    return KEYS.of(Member, node), member
 
 
 @st.composite
@@ -128,18 +112,12 @@ def evidence(draw: st.DrawFn) -> tuple[str, Any]:
 def plans(draw: st.DrawFn) -> tuple[str, Any]:
     generation = draw(st.integers(1, 3))
     nodes = draw(st.lists(NODES, unique=True, min_size=1, max_size=3))
-    active = tuple(ActiveNode(slot=i, node_id=n, incarnation=name(n, draw(INCARNATIONS))) for i, n in enumerate(nodes))
-    return KEYS.of(Plan, generation), Plan(
-        plan_id="p",
-        generation=generation,
-        from_generation=generation - 1,
+    return KEYS.of(Plan, generation), plan_of(
+        generation,
+        {n: name(n, draw(INCARNATIONS)) for n in nodes},
         action=draw(st.sampled_from(("start", "restart", "replace", "replace", "stop"))),
-        failure_class="none",
-        active=active,
-        standby=(),
         quarantined=tuple(Quarantined(node_id=n, generation=generation, reason="r") for n in draw(SETS)),
         reason="r",
-        recovery_source={},
         dismissed=dict.fromkeys(draw(SETS), "r"),
         strikes=tuple(Strike(node_id=n, at_run_ms=0) for n in draw(SETS)),
         streak=Streak(signature="unknown | several workers, no clear cause | step None", count=draw(st.integers(0, 3))),

@@ -1,5 +1,6 @@
 """Compare the store's engine with a very simple model."""
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -77,12 +78,9 @@ class StoresAgree(RuleBasedStateMachine):
             check_txn(txn)
         except TxnRejected:
             before = self.engine.revision
-            try:
+            with pytest.raises(TxnRejected):
                 self.engine.apply(txn)
-            except TxnRejected:
-                assert self.engine.revision == before
-            else:
-                raise AssertionError("the engine took a transaction that breaks a limit") from None
+            assert self.engine.revision == before
             return
         expected = self.model.apply(txn)
         assert self.engine.apply(txn) == expected
@@ -127,11 +125,8 @@ TestStoresAgree.settings = settings(max_examples=100, stateful_step_count=30, de
 def test_a_full_store_accepts_deletions_and_smaller_values() -> None:
     engine = StoreEngine(max_bytes=100)
     engine.apply(Txn(success=(Put(key="a", value="x" * 90),)))
-    try:
+    with pytest.raises(TxnRejected, match="at most 100"):
         engine.apply(Txn(success=(Put(key="b", value="x" * 20),)))
-        raise AssertionError("the store took more than it may hold")
-    except TxnRejected as error:
-        assert "at most 100" in str(error)
     assert engine.revision == 1
     engine.apply(Txn(success=(Put(key="a", value="x" * 10),)))
     engine.apply(Txn(success=(Put(key="b", value="x" * 20),)))

@@ -20,7 +20,8 @@ from lmres.policy.schema import (
 )
 from lmres.policy.strict_yaml import Section
 from lmres.policy.values import is_nothing
-from lmres.rendezvous.options import KEYS, encode_run_id, parse_endpoint, parse_options
+from lmres.rendezvous.options import KEYS, encode_run_id, parse_endpoint
+from tests.unit.options_kit import options
 
 NAMES = [
     *(f.name for f in fields(Policy)),
@@ -164,18 +165,14 @@ def test_policies_differ_exactly_when_their_digests_do(one: Policy, two: Policy)
 def test_any_launch_options(
     endpoint: str, run_id: str, nodes: tuple[int, int], local_addr: str | None, config: dict[str, object]
 ) -> None:
+    least, most = nodes
     with contextlib.suppress(ConfigError):
-        options = parse_options(
-            endpoint=endpoint,
-            run_id=run_id,
-            min_nodes=nodes[0],
-            max_nodes=nodes[1],
-            local_addr=local_addr,
-            config=config,
+        found = options(
+            config, endpoint=endpoint, run_id=run_id, min_nodes=least, max_nodes=most, local_addr=local_addr
         )
-        assert options.run_key
-        assert options.host
-        assert options.port
+        assert found.run_key
+        assert found.host
+        assert found.port
 
 
 @given(st.text())

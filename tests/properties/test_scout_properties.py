@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from lmres.scout.hangs.localize import Localized, Suspect, localize
 from lmres.scout.hangs.report import PHASES, GroupObservation, HangReport, OpMark, RankPace, WorkerObservation
 from lmres.scout.straggler import FoundStraggler, StragglerJudge
+from tests.unit.scout.sights import group, report_of, worker
 
-TIMEOUT_MS = 3_000
 Ops = tuple[tuple[str, str], ...]
 
 ops = st.lists(
@@ -26,40 +26,15 @@ ops = st.lists(
 def sight_of(rank: int, entered: Ops, size: int, *, waits: bool, **fields: object) -> WorkerObservation:
     recent = tuple(OpMark(number=i + 1, op=op, shape=shape, step=i // 2 + 1) for i, (op, shape) in enumerate(entered))
     count = len(entered)
-    group = GroupObservation(
-        name="0", ranks=tuple(range(size)), entered=count, left=count - 1 if waits else count, recent=recent
-    )
-    made = WorkerObservation(
-        rank=rank,
-        local_rank=0,
-        pid=rank + 1,
-        step=9,
-        phase="collective" if waits else "user",
-        phase_ms=3_100,
-        quiet_ms=3_100,
-        state="S",
-        groups=(group,),
-        timeout_ms=TIMEOUT_MS,
-    )
-    return replace(made, **fields)  # type: ignore[arg-type]
+    seen = group(count, count - waits, ranks=range(size), recent=recent)
+    return worker(rank, seen, step=9, **fields)
 
 
 def hang_reports(workers: list[WorkerObservation], per_node: int = 1) -> list[HangReport]:
     nodes: dict[int, list[WorkerObservation]] = {}
     for w in workers:
         nodes.setdefault(w.rank // per_node, []).append(w)
-    return [
-        HangReport(
-            generation=1,
-            node_id=f"n{n}",
-            incarnation="i",
-            number=1,
-            alarm=True,
-            timeout_ms=TIMEOUT_MS,
-            workers=tuple(on_node),
-        )
-        for n, on_node in sorted(nodes.items())
-    ]
+    return [report_of(*on_node, node_id=f"n{n}") for n, on_node in sorted(nodes.items())]
 
 
 @st.composite

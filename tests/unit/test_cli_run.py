@@ -31,17 +31,15 @@ from lmres.rendezvous.protocol.records import (
     Gone,
     Hold,
     LastOutput,
-    Lease,
     Ready,
     Refused,
     Removed,
     RunConfig,
     StopRequest,
-    VaultSummary,
 )
 from lmres.store.api import Delete, Put, Txn, TxnResult
 from tests.messages import mentions
-from tests.unit.observer.kit import CRASH, EVIL, KEYS, RUN, Run, event, told_by, write_events
+from tests.unit.observer.kit import CRASH, EVIL, KEPT, KEYS, RUN, Run, event, told_by, write_events
 
 Captured = pytest.CaptureFixture[str]
 
@@ -53,6 +51,12 @@ def select(*argv: str, **env: str) -> RunAddress:
     parser = argparse.ArgumentParser()
     add_run_options(parser)
     return select_run(parser.parse_args(argv), env)
+
+
+@pytest.fixture
+def run() -> Run:
+    """Nodes a and b train, and c is a standby."""
+    return Run("a", "b", "c")
 
 
 def test_a_run_is_selected_as_torchrun_does() -> None:
@@ -132,16 +136,8 @@ def test_usage_errors_are_one_json_value_too(capsys: Captured) -> None:
 def test_status_shows_only_the_measured_cost_of_protection_and_why_it_exceeds_the_budget() -> None:
     run = Run("a", "b", policy='{"checkpoint": {"interval_steps": "auto", "overhead_budget": 0.01}}')
     for node, captures, beside in (("a", 0.004, 0.7), ("b", 0.02, 0.1)):
-        keeping = VaultSummary(
-            memory_bytes=1,
-            memory_limit_bytes=2,
-            safe_step=1,
-            copies=2,
-            copies_wanted=2,
-            interval_steps=64,
-            overhead={"steps": 0.001, "captures": captures, "replays": 0.003, "beside": beside},
-        )
-        run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, keeping=keeping))
+        overhead = {"steps": 0.001, "captures": captures, "replays": 0.003, "beside": beside}
+        run.renews(node, keeping=replace(KEPT, safe_step=1, interval_steps=64, overhead=overhead))
     text = " ".join(run.text().split())
     assert mentions(text, "waits 2.3%", "64 steps", "not measured") and text.count("%") == 2
     assert mentions(text, "overhead_budget", "1.0%", "5 s")
@@ -150,29 +146,23 @@ def test_status_shows_only_the_measured_cost_of_protection_and_why_it_exceeds_th
 def test_status_shows_the_worst_lag_of_the_nodes() -> None:
     run = Run("a", "b")
     assert "is safe" not in run.text()
-    kept = VaultSummary(memory_bytes=1, memory_limit_bytes=2, safe_step=1, copies=2, copies_wanted=2)
     for node, after_s, lag_s, steps in (("a", 17.0, 35.0, 8), ("b", 16.0, 36.5, 7)):
-        keeping = replace(kept, safe_after_s=after_s, lag_s=lag_s, lag_steps=steps)
-        run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, step=9, keeping=keeping))
+        keeping = replace(KEPT, safe_step=1, safe_after_s=after_s, lag_s=lag_s, lag_steps=steps)
+        run.renews(node, step=9, keeping=keeping)
     assert mentions(" ".join(run.text().split()), "lag", "36.5 s", "8 steps", "17.00 s")
-    run.put(KEYS.lease("b"), Lease(incarnation="b1", counter=2, step=17, keeping=keeping))  # no newer step is safe
+    run.renews("b", step=17, keeping=keeping)  # no newer step is safe
     assert mentions(" ".join(run.text().split()), "lag", "73.0 s", "16 steps")
 
 
-def test_status_says_what_fits_into_memory() -> None:
-    run = Run("a", "b", "c")
-    fits = VaultSummary(
-        memory_bytes=1, memory_limit_bytes=2, safe_step=1, copies=2, copies_wanted=2, state_bytes=42 << 30, buffers=4
-    )
+def test_status_says_what_fits_into_memory(run: Run) -> None:
+    fits = replace(KEPT, state_bytes=42 << 30, buffers=4)
     tight = replace(fits, buffers=2, lacks="copies", shortage="raise the fraction")
-    for node, keeping in (("a", fits), ("b", tight), ("c", tight)):
-        run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, keeping=keeping))
+    run.renews("a", keeping=fits).renews("b", keeping=tight).renews("c", keeping=tight)
     text = " ".join(run.text().split())
     assert mentions(text, "a: everything fits: 4 x", "42.0 GiB", "b, c: no memory for the copies", "raise the fraction")
 
 
-def test_status_of_a_running_run() -> None:
-    run = Run("a", "b", "c")
+def test_status_of_a_running_run(run: Run) -> None:
     value = run.status({"a": LeaseAge(moved=True, age_s=0.2), "b": LeaseAge(moved=False, age_s=1.25)})
     assert (value.state, value.generation, value.world_size, value.standbys) == ("running", 1, 2, 1)
     assert run.roles() == {"a": "active", "b": "active", "c": "standby"}
@@ -202,12 +192,11 @@ def test_status_says_when_kernels_differ() -> None:
     assert mentions(run.text(), "kernels", "a 6.1.0", "b 6.1.0", "c 5.15.0")
 
 
-def test_status_says_whether_warm_workers_are_ready() -> None:
-    run = Run("a", "b", "c")
+def test_status_says_whether_warm_workers_are_ready(run: Run) -> None:
 
     def told(**ready: int | None) -> str:
         for node, warm in ready.items():
-            run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=2, warm=warm))
+            run.renews(node, warm=warm)
         value = run.status()
         assert {n.node_id: n.warm_workers for n in value.nodes} == ready
         return next((line for line in run.text().splitlines() if "warm" in line), "")
@@ -227,22 +216,19 @@ def test_status_names_agents_that_could_not_join_until_they_have() -> None:
     assert run.status().refused == ()
 
 
-def test_status_shows_only_states_that_are_there() -> None:
-    run = Run("a", "b", "c")
-    nothing = VaultSummary(memory_bytes=0, memory_limit_bytes=2, safe_step=None, copies=2, copies_wanted=2)
+def test_status_shows_only_states_that_are_there(run: Run) -> None:
     for node in "abc":
-        run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=1, keeping=nothing))
+        run.renews(node, keeping=replace(KEPT, memory_bytes=0, safe_step=None))
     run.put(KEYS.of(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason="x", by="c"))
     _, _, states = run.text().partition("STATE IN MEMORY")
     assert "\nb" in states and "\nc" not in states and "2 of 2" not in states
 
 
-def test_status_says_how_to_bring_a_missing_node() -> None:
-    run = Run("a", "b", "c")
+def test_status_says_how_to_bring_a_missing_node(run: Run) -> None:
     run.join("a", join_timeout_s=600)
     run.drain("c")
     assert run.status().advice == ""
-    run.put(KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b1", how="lost", reason="no heartbeat", by="a"))
+    run.loses("b")
     advice = run.status().advice
     assert "same torchrun command" in advice and "lmres readmit c" in advice and "600 s (join_timeout)" in advice
 
@@ -259,7 +245,7 @@ def test_states() -> None:
     assert run.status().state == "running" and "not finished" in run.status().reason
     run.recovered(plan.generation, "a", 2.0)
     assert mentions(run.status().reason, "generation 2", "running") and "not finished" not in run.status().reason
-    run.put(KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b1", how="lost", reason="no heartbeat", by="a"))
+    run.loses("b")
     value = run.status()
     assert value.state == "waiting_for_standby" and "for a standby" in value.reason
     assert value.nodes[-1].role == "gone" and "lost: no heartbeat" in value.nodes[-1].reason
@@ -357,8 +343,7 @@ def test_the_policy_of_another_version() -> None:
 # -- incidents --------------------------------------------------------------------------------------------------------
 
 
-def test_an_incident_from_evidence_to_phases() -> None:
-    run = Run("a", "b", "c")
+def test_an_incident_from_evidence_to_phases(run: Run) -> None:
     assert run.incidents() == []
     error = ExceptionInfo(type_name="torch.DistBackendError", message="closed", last_lines=("Traceback", "  closed"))
     broken = replace(
@@ -405,9 +390,7 @@ def test_an_incident_from_evidence_to_phases() -> None:
 
 def test_a_lost_node_and_a_second_strike() -> None:
     run = Run("a", "b", "c", "d")
-    run.put(
-        KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b1", how="lost", reason="no heartbeat for 5.0 s", by="a")
-    )
+    run.loses("b", "no heartbeat for 5.0 s")
     run.settle()
     run.put(KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b2", how="left", reason="later", by="b"))
     for _ in range(2):
@@ -430,8 +413,7 @@ def test_a_lost_node_and_a_second_strike() -> None:
         incidents.choose(run.incidents(), "9")
 
 
-def test_incidents_from_the_events_of_several_agents(tmp_path: Path, capsys: Captured) -> None:
-    run = Run("a", "b", "c")
+def test_incidents_from_the_events_of_several_agents(run: Run, tmp_path: Path, capsys: Captured) -> None:
     run.fail()
     run.settle()
     phases = {"detect_s": 0.1, "total_s": 3.0, "first_step_s": None}
@@ -491,8 +473,7 @@ def test_no_events_at_all(tmp_path: Path, capsys: Captured) -> None:
 # -- drain and readmit ------------------------------------------------------------------------------------------------
 
 
-def test_drain_of_an_active_node_and_back() -> None:
-    run = Run("a", "b", "c")
+def test_drain_of_an_active_node_and_back(run: Run) -> None:
     held = run.drain("b")
     assert (held.changed, held.replaced_by) == (True, "c") and "now" in held.message
     assert run.roles()["b"] == "active" and not run.drain("b").changed
@@ -515,8 +496,7 @@ def test_drain_without_a_standby_waits_and_can_be_taken_back() -> None:
     assert "keeps slot 1" in held.message and mentions(run.status().reason, "generation 1", "running")
 
 
-def test_drain_of_a_standby_and_of_one_that_is_gone() -> None:
-    run = Run("a", "b", "c")
+def test_drain_of_a_standby_and_of_one_that_is_gone(run: Run) -> None:
     assert "no slot" in run.drain("c").message and run.roles()["c"] == "drained"
     assert run.readmit("c").role == "standby"
     run.put(KEYS.of(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason="x", by="c"))
@@ -534,8 +514,7 @@ def test_drain_before_the_run_starts() -> None:
     assert run.readmit("a").role == "standby"
 
 
-def test_a_node_quarantined_by_strikes_is_readmitted_with_a_clean_record() -> None:
-    run = Run("a", "b", "c")
+def test_a_node_quarantined_by_strikes_is_readmitted_with_a_clean_record(run: Run) -> None:
     for _ in range(2):
         run.fail()
         plan = run.settle()
@@ -550,8 +529,7 @@ def test_a_node_quarantined_by_strikes_is_readmitted_with_a_clean_record() -> No
     assert run.settle().active_map()["1"] == "b", "strikes from before the readmission do not count"
 
 
-def test_a_readmission_is_not_for_a_later_quarantine() -> None:
-    run = Run("a", "b", "c")
+def test_a_readmission_is_not_for_a_later_quarantine(run: Run) -> None:
     run.drain("b")
     run.readmit("b")
     for _ in range(2):
@@ -597,8 +575,7 @@ class Meddler:
     def close(self) -> None: ...
 
 
-def test_a_hold_names_the_newest_plan_even_when_others_write() -> None:
-    run = Run("a", "b", "c")
+def test_a_hold_names_the_newest_plan_even_when_others_write(run: Run) -> None:
     second = replace(run.first_plan(("a", "b"), ("c",)), generation=2, from_generation=1, plan_id="g2")
     meddler = Meddler(
         run,
@@ -610,15 +587,13 @@ def test_a_hold_names_the_newest_plan_even_when_others_write() -> None:
     assert found == Hold(node_id="b", kind="drain", generation=2, reason="x")
 
 
-def test_a_lost_answer_is_read_again() -> None:
-    run = Run("a", "b", "c")
+def test_a_lost_answer_is_read_again(run: Run) -> None:
     meddler = Meddler(run, [], lose=1)
     held = hold_node(Observer(RUN, meddler), "b", "drain", "x")
     assert held.changed and meddler.writes == 1
 
 
-def test_writing_gives_up_after_some_attempts() -> None:
-    run = Run("a", "b", "c")
+def test_writing_gives_up_after_some_attempts(run: Run) -> None:
     others = [(KEYS.of(Hold, "b"), Hold(node_id="b", kind="readmit", generation=1, reason=str(i))) for i in range(99)]
     with pytest.raises(NoSuchRun, match=r"not change.*'demo'"):
         hold_node(Observer(RUN, Meddler(run, list(others))), "b", "drain", "x")
@@ -676,8 +651,7 @@ def test_text_is_cleaned_and_fitted() -> None:
     assert [len(line) for line in table([["x" * 50, "y"]], width=20, shrink=())] == [53]
 
 
-def test_quarantine_and_strikes_are_shown() -> None:
-    run = Run("a", "b", "c")
+def test_quarantine_and_strikes_are_shown(run: Run) -> None:
     plan = replace(
         run.first_plan(("a", "b"), ()),
         generation=2,

@@ -11,10 +11,11 @@ from lmres.cli.main import COMMANDS, build_parser
 from lmres.drill.campaign import Campaign
 from lmres.policy.schema import parse_policy
 from lmres.policy.strict_yaml import read_section
-from lmres.rendezvous.options import parse_options, split_conf
+from lmres.rendezvous.options import split_conf
 from tests import reference
 from tests.pages import PAGES, blocks, commands, page_name
 from tests.repository import ROOT
+from tests.unit.options_kit import options
 
 MOST_WORDS = 25_000
 MOST_README_LINES = 150
@@ -43,17 +44,11 @@ def test_commands_are_accepted(page: Path) -> None:
     in_text = re.findall(r"`lmres ([a-z]+)", page.read_text(encoding="utf-8"))
     assert set(in_text) <= {command.name for command in COMMANDS}
     for words in commands(page, "torchrun"):
-        options = get_args_parser().parse_args(words)
-        if options.rdzv_backend == "lm_resiliency":
-            least, most = parse_min_max_nnodes(options.nnodes)
-            parse_options(
-                endpoint=options.rdzv_endpoint,
-                run_id=options.rdzv_id,
-                min_nodes=least,
-                max_nodes=most,
-                local_addr=options.local_addr,
-                config=split_conf(options.rdzv_conf),
-            )
+        given = get_args_parser().parse_args(words)
+        if given.rdzv_backend == "lm_resiliency":
+            least, most = parse_min_max_nnodes(given.nnodes)
+            where = {"endpoint": given.rdzv_endpoint, "run_id": given.rdzv_id, "local_addr": given.local_addr}
+            options(split_conf(given.rdzv_conf), min_nodes=least, max_nodes=most, **where)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=page_name)

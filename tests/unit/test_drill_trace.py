@@ -44,6 +44,9 @@ def test_a_fault_that_has_not_ended() -> None:
         (f"{HEAD}\nn1,soon,,x,y,z\n", "line 2: start_days: found 'soon'"),
         (f"{HEAD}\nn1,1,2,x,y,z\nn1,nan,,x,y,z\n", "line 3: start_days: found 'nan'"),
         (f"{HEAD}\nn1,3,2,x,y,z\n", "line 2: end_days: found 2; expected: at least start_days, 3"),
+        (f'{HEAD}\nn1,"1,234",,x,y,z\n', "line 2.*thousands"),  # this and the next two could mean two things
+        (f'{HEAD}\nn1,1.5,"2,5",x,y,z\n', "line 2: end_days"),
+        (f"{HEAD}\nn1,1,5,2,5,x,y,z\n", "line 2: found 8 values"),
     ],
 )
 def test_a_wrong_trace_is_refused(text: str, words: str) -> None:
@@ -81,16 +84,3 @@ def test_a_trace_as_spreadsheets_save_it(tmp_path: Path, data: bytes) -> None:
         Outage(node="nä", start_days=1.5, end_days=1200.25, kind="GPU"),
         Outage(node="n2", start_days=2.125, end_days=math.inf, kind="NIC"),
     )
-
-
-@pytest.mark.parametrize(
-    ("rows", "words"),
-    [
-        ('n1,"1,234",,x,y,z', "line 2.*thousands"),
-        ('n1,1.5,"2,5",x,y,z', "line 2: end_days"),
-        ("n1,1,5,2,5,x,y,z", "line 2: found 8 values"),
-    ],
-)
-def test_numbers_that_could_mean_two_things(rows: str, words: str) -> None:
-    with pytest.raises(ConfigError, match=words):
-        parse_trace(f"{HEAD}\n{rows}\n", source="t")

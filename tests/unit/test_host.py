@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import socket
+from typing import Any
 
 import pytest
 
@@ -18,6 +19,12 @@ def never(name: str) -> list[str]:
 
 def no_route(family: socket.AddressFamily) -> None:
     return None
+
+
+def advertised(connected: str, **changes: Any) -> str:
+    """Return the address of a host that has reached ``host-a`` from this one, without a lookup or a default route."""
+    usual = {"local_addr": None, "endpoint_host": "host-a", "local": LOCAL, "lookup": never, "route": no_route}
+    return advertised_address(connected_address=connected, **(usual | changes))
 
 
 def unknown(name: str) -> list[str]:
@@ -97,46 +104,25 @@ def test_an_endpoint_is_local_by_address(addresses: list[str], want: bool) -> No
     ],
 )
 def test_the_advertised_address(endpoint: str, connected: str, want: str) -> None:
-    assert (
-        advertised_address(
-            local_addr=None,
-            endpoint_host=endpoint,
-            connected_address=connected,
-            local=LOCAL,
-            lookup=never,
-            route=no_route,
-        )
-        == want
-    )
+    assert advertised(connected, endpoint_host=endpoint) == want
 
 
-def test_the_default_route_chooses_among_several_interfaces() -> None:
-    def advertised(route: str | None, local: frozenset[str] = LOCAL) -> str:
-        return advertised_address(
-            local_addr=None,
-            endpoint_host="host-a",
-            connected_address="127.0.1.1",
-            local=local,
-            lookup=never,
-            route=lambda family: route,
-        )
-
-    assert advertised("192.168.1.5") == "192.168.1.5"
-    assert advertised("127.0.0.1") == "10.0.0.5"
-    assert advertised("8.8.8.8") == "10.0.0.5"
-    assert advertised(None, frozenset({"127.0.0.1", "169.254.1.1"})) == "169.254.1.1"
-    assert advertised(None, frozenset({"127.0.0.1", "fd00::5"})) == "127.0.1.1"
+@pytest.mark.parametrize(
+    ("route", "local", "want"),
+    [
+        ("192.168.1.5", LOCAL, "192.168.1.5"),
+        ("127.0.0.1", LOCAL, "10.0.0.5"),
+        ("8.8.8.8", LOCAL, "10.0.0.5"),
+        (None, frozenset({"127.0.0.1", "169.254.1.1"}), "169.254.1.1"),
+        (None, frozenset({"127.0.0.1", "fd00::5"}), "127.0.1.1"),
+    ],
+)
+def test_the_default_route_chooses_among_several_interfaces(route: str | None, local: frozenset, want: str) -> None:
+    assert advertised("127.0.1.1", local=local, route=lambda family: route) == want
 
 
 def chosen(local_addr: str, lookup: host.Lookup) -> str:
-    return advertised_address(
-        local_addr=local_addr,
-        endpoint_host="host-a",
-        connected_address="10.0.0.5",
-        local=LOCAL,
-        lookup=lookup,
-        route=no_route,
-    )
+    return advertised("10.0.0.5", local_addr=local_addr, lookup=lookup)
 
 
 def test_local_addr_wins() -> None:

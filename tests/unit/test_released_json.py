@@ -9,8 +9,8 @@ from lmres.cli import incidents, status
 from lmres.cli.main import main
 from lmres.observer.incidents import WorkerActivity
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Quarantined
-from lmres.rendezvous.protocol.records import Evidence, Lease, Refused, VaultSummary
-from tests.unit.observer.kit import CRASH, KEYS, Run, event, told_by, write_events
+from lmres.rendezvous.protocol.records import Refused
+from tests.unit.observer.kit import CRASH, KEPT, KEYS, Run, event, told_by, write_events
 
 STATUS = {
     "": "run_id endpoint store_type state reason generation plan world_size min_nodes max_nodes "
@@ -63,20 +63,8 @@ def run(monkeypatch):
     run.fail(replace(CRASH, exception=ExceptionInfo(type_name="ValueError", message="no")))
     run.settle()
     run.recovered(2, "a", 3.0)
-    kept = VaultSummary(memory_bytes=1, memory_limit_bytes=2, safe_step=12, copies=1, copies_wanted=1)
-    run.put(KEYS.lease("a"), Lease(incarnation="a1", counter=2, step=12, keeping=kept))
-    slow = Evidence(
-        generation=2,
-        reporter="b",
-        incarnation="b1",
-        weight="primary",
-        cause=CRASH,
-        boot_id="",
-        at_ms=1,
-        reaction="report",
-    )
-    for record in (slow, Refused(node_id="d", host="h", reason="another policy")):
-        run.put(KEYS.of_record(record), record)
+    run.renews("a", step=12, keeping=KEPT).fail(reaction="report")
+    run.write(Refused(node_id="d", host="h", reason="another policy"))
     run.raw(KEYS.lease("c"), "damaged")
     for command in (status, incidents):
         monkeypatch.setattr(command, "Observer", lambda _: run.observer)

@@ -1,85 +1,40 @@
 """How long a store process lives, rule by rule."""
 
+import pytest
+
 from lmres.store.tcp.lifetime import Lifetime
 
-
-def lifetime() -> Lifetime:
-    return Lifetime(linger_ms=5_000, first_agent_ms=60_000, settle_ms=100)
-
-
-def test_the_server_waits_a_limited_time_for_the_first_agent() -> None:
-    life = lifetime()
-    life.passed(59_999)
-    assert not life.over
-    life.passed(1)
-    assert life.over
-
-
-def test_a_connected_agent_keeps_the_server_alive() -> None:
-    life = lifetime()
-    life.joined("a")
-    life.passed(10**9)
-    assert not life.over
-
-
-def test_the_server_ends_shortly_after_the_last_bye() -> None:
-    life = lifetime()
-    life.joined("a")
-    life.said_bye("a")
-    life.passed(10**9)
-    assert not life.over, "the connection is still there"
-    life.left("a")
-    assert not life.over
-    life.passed(100)
-    assert life.over
+LONG = 10**9
+# What happens, in order: a call with the name of an agent, milliseconds that pass, or whether the server has ended.
+RULES = {
+    "a limited wait for the first agent": [59_999, "lives", 1, "over"],
+    "a connected agent keeps it alive": ["joined a", LONG, "lives"],
+    "it ends shortly after the last bye": ["joined a", "said_bye a", LONG, "lives", "left a", "lives", 100, "over"],
+    "an agent that left without a bye is expected back": [
+        *("joined a", "left a", 4_999, "lives"),
+        *("joined a", LONG, "lives"),
+        *("left a", 5_000, "over"),
+    ],
+    "it waits for an expected agent after the bye of another": [
+        *("joined a", "joined b", "left a", "said_bye b", "left b"),
+        *(4_999, "lives", 1, "over"),
+    ],
+    "an agent is present until its last connection closes": [
+        *("joined a", "joined a", "said_bye a", "left a", LONG, "lives"),
+        *("left a", 100, "over"),
+    ],
+    "a new hello cancels a bye": ["joined a", "said_bye a", "joined a", "left a", "left a", 4_999, "lives"],
+}
 
 
-def test_an_agent_that_left_without_a_bye_is_expected_back() -> None:
-    life = lifetime()
-    life.joined("a")
-    life.left("a")
-    life.passed(4_999)
-    assert not life.over
-    life.joined("a")
-    life.passed(10**9)
-    assert not life.over
-    life.left("a")
-    life.passed(5_000)
-    assert life.over
-
-
-def test_the_server_waits_for_an_expected_agent_after_the_bye_of_another() -> None:
-    life = lifetime()
-    life.joined("a")
-    life.joined("b")
-    life.left("a")
-    life.said_bye("b")
-    life.left("b")
-    life.passed(4_999)
-    assert not life.over
-    life.passed(1)
-    assert life.over
-
-
-def test_an_agent_is_present_until_its_last_connection_closes() -> None:
-    life = lifetime()
-    life.joined("a")
-    life.joined("a")
-    life.said_bye("a")
-    life.left("a")
-    life.passed(10**9)
-    assert not life.over
-    life.left("a")
-    life.passed(100)
-    assert life.over
-
-
-def test_a_new_hello_cancels_a_bye() -> None:
-    life = lifetime()
-    life.joined("a")
-    life.said_bye("a")
-    life.joined("a")
-    life.left("a")
-    life.left("a")
-    life.passed(4_999)
-    assert not life.over
+@pytest.mark.parametrize("story", RULES.values(), ids=RULES)
+def test_how_long_the_server_lives(story: list[str | int]) -> None:
+    life = Lifetime(linger_ms=5_000, first_agent_ms=60_000, settle_ms=100)
+    for at, item in enumerate(story):
+        if isinstance(item, int):
+            life.passed(item)
+        elif item in ("lives", "over"):
+            assert life.over == (item == "over"), f"after {story[:at]}"
+        else:
+            call, agent = item.split()
+            getattr(life, call)(agent)

@@ -39,6 +39,7 @@ from lmres.rendezvous.protocol.records import (
     Recovered,
     RunConfig,
     Stepped,
+    VaultSummary,
 )
 from lmres.store.api import Put, Txn
 from tests.memory_store import MemoryStore
@@ -61,6 +62,7 @@ CRASH = Cause(
     step=12,
 )
 STEP = 88
+KEPT = VaultSummary(memory_bytes=1, memory_limit_bytes=2, safe_step=10, copies=2, copies_wanted=2)
 
 
 class Run:
@@ -83,6 +85,19 @@ class Run:
     def raw(self, key: str, text: str) -> None:
         self.store.transact(Txn(success=(Put(key=key, value=text),)), timeout_ms=1)
 
+    def write(self, record: object) -> Any:
+        """Put a record under its own key. Return the run."""
+        self.put(KEYS.of_record(record), record)
+        return self
+
+    def renews(self, node: str, **lease: Any) -> Any:
+        """Write a heartbeat of the node. Return the run."""
+        self.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=2, **lease))
+        return self
+
+    def loses(self, node: str, reason: str = "no heartbeat") -> Any:
+        return self.write(Gone(node_id=node, incarnation=f"{node}1", how="lost", reason=reason, by="x"))
+
     def join(self, node: str, incarnation: str = "", host: str = "", **more: Any) -> None:
         member = member_of(
             node,
@@ -104,7 +119,9 @@ class Run:
     def form(self, generation: int) -> None:
         self.put(KEYS.of(Formed, generation), Formed(generation=generation, master_address="x", master_port=1))
 
-    def fail(self, cause: Cause = CRASH, weight: Any = "primary", reporter: str = "b", at_ms: int = 1000) -> None:
+    def fail(
+        self, cause: Cause = CRASH, weight: Any = "primary", reporter: str = "b", at_ms: int = 1000, **more: Any
+    ) -> None:
         head = self.observer.read().view.head()
         assert head is not None
         evidence = Evidence(
@@ -116,6 +133,7 @@ class Run:
             boot_id="boot",
             at_ms=at_ms,
             number=at_ms,
+            **more,
         )
         self.put(KEYS.of(Evidence, head.generation, reporter, at_ms), evidence)
 
@@ -130,10 +148,8 @@ class Run:
 
     def recovered(self, generation: int, node: str, total_s: float) -> None:
         phases = {"detect_s": 0.1, "decide_s": 0.2, "first_step_s": 1.0, "restore_s": None, "total_s": total_s}
-        self.put(
-            KEYS.of(Recovered, generation, node),
-            Recovered(generation=generation, node_id=node, cause="x", phases=phases),
-        )
+        record = Recovered(generation=generation, node_id=node, cause="x", phases=phases)
+        self.put(KEYS.of_record(record), record)
 
     def status(self, beats: dict[str, LeaseAge] | None = None) -> RunStatus:
         value = status_of(self.observer.read(), beats or {})
@@ -192,9 +208,6 @@ class Protected(Run):
 
     def __init__(self):
         super().__init__("a", "b", policy="{}")
-
-    def write(self, record):
-        self.put(KEYS.of_record(record), record)
 
     def restarts(self, step=10):
         head = self.observer.read().view.head()
@@ -271,11 +284,7 @@ class Replicas(Run):
         return self.members(*groups)
 
     def beats(self, node, step, **more):
-        self.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=2, step=step, **more))
-        return self
-
-    def loses(self, node):
-        return self.write(Gone(node_id=node, incarnation=f"{node}1", how="lost", reason="no heartbeat", by="x"))
+        return self.renews(node, step=step, **more)
 
     def crashes(self, group):
         generation, (node, *_) = self.nodes(group)

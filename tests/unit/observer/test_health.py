@@ -10,19 +10,14 @@ from lmres.observer.live import live_view, without_answer
 from lmres.observer.status import LeaseAge
 from lmres.rendezvous.protocol.records import (
     Done,
-    Gone,
     HostHealth,
-    Lease,
     Ready,
     Recovered,
     Refused,
     Unprotected,
     Unsought,
-    VaultSummary,
 )
-from tests.unit.observer.kit import KEYS, Replicas, Run
-
-KEPT = VaultSummary(memory_bytes=1, memory_limit_bytes=2, safe_step=10, copies=2, copies_wanted=2)
+from tests.unit.observer.kit import KEPT, Replicas, Run
 
 
 class Healthy(Run):
@@ -32,17 +27,8 @@ class Healthy(Run):
 
     def keeps(self, nodes, **changes):
         for node in nodes:
-            self.put(
-                KEYS.lease(node), Lease(incarnation=f"{node}1", counter=2, step=12, keeping=replace(KEPT, **changes))
-            )
+            self.renews(node, step=12, keeping=replace(KEPT, **changes))
         return self
-
-    def write(self, record):
-        self.put(KEYS.of_record(record), record)
-        return self
-
-    def loses(self, node):
-        return self.write(Gone(node_id=node, incarnation=f"{node}1", how="lost", reason="no heartbeat", by="a"))
 
     def restarts(self, level=None):
         first = self.observer.read().view.head()

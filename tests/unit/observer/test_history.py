@@ -10,9 +10,9 @@ from lmres.cli.status import render_status
 from lmres.observer.incidents import incidents_of_run
 from lmres.observer.live import live_view
 from lmres.observer.status import status_of
-from lmres.rendezvous.protocol.records import Gone, Lease, Recovered
+from lmres.rendezvous.protocol.records import Recovered
 from lmres.rendezvous.protocol.trail import MAX_POINTS, extended
-from tests.unit.observer.kit import CRASH, KEYS, RUN, STEP, Replicas, Run
+from tests.unit.observer.kit import CRASH, RUN, STEP, Replicas, Run
 
 NOON = time.mktime((2026, 3, 4, 12, 0, 0, 0, 0, -1))
 CHART = """
@@ -38,8 +38,7 @@ class Timed(Run):
     def beats(self, at_s, step, *trail, nodes="ab"):
         points = tuple((NOON + t, s) for t, s in trail)
         for node in nodes:
-            lease = Lease(incarnation=f"{node}1", counter=2, step=step, clock_s=NOON + at_s)
-            self.put(KEYS.lease(node), replace(lease, trail=points if node == "a" else ()))
+            self.renews(node, step=step, clock_s=NOON + at_s, trail=points if node == "a" else ())
         return self
 
     def restarts(self, at_s, made, restored):
@@ -53,8 +52,7 @@ class Timed(Run):
     def reports(self, lost, **phases):
         number = self.observer.read().view.generation
         record = Recovered(generation=number, node_id="a", cause="x", phases=phases, level="exact", steps_lost=lost)
-        self.put(KEYS.of_record(record), record)
-        return self
+        return self.write(record)
 
     def points(self):
         return [(t - NOON, step) for t, step in self.status().history.points]
@@ -97,7 +95,7 @@ def test_an_attempt_without_a_step_costs_the_time_until_the_next():
 
 def test_the_wait_for_a_standby_counts_from_the_last_step():
     run = Timed().beats(61, 500, nodes="b").beats(660, 500, (10, 1), (60, 500), nodes="a")
-    run.put(KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b1", how="lost", reason="no heartbeat", by="a"))
+    run.loses("b")
     assert run.costs() == [(60, "10 min so far")] and run.points()[-2:] == [(60, 500), (660, 500)]
 
 

@@ -9,16 +9,12 @@ from lmres.observer.client import RunAddress
 from lmres.observer.live import live_view
 from lmres.observer.status import total_losses
 from lmres.policy.schema import parse_policy
-from lmres.rendezvous.protocol.records import Lease, VaultSummary
-from tests.unit.observer.kit import KEYS, Protected
+from tests.unit.observer.kit import KEPT, Protected
 
 
 def beats(run, step, safe):
-    kept = VaultSummary(
-        memory_bytes=1, memory_limit_bytes=2, safe_step=safe, verified_step=safe, copies=2, copies_wanted=2
-    )
     for node in "ab":
-        run.put(KEYS.lease(node), Lease(incarnation=f"{node}1", counter=2, step=step, keeping=kept))
+        run.renews(node, step=step, keeping=replace(KEPT, safe_step=safe, verified_step=safe))
     return run
 
 

@@ -32,24 +32,6 @@ def test_faults_of_the_hardware(line: str) -> None:
     assert reading.found
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
-        PROGRAM,
-        CORRECTED,
-        "mce: [Hardware Error]: Machine check events logged",
-        "EDAC MC: Ver: 3.0.0",
-        "mce: CPU0: Thermal monitoring enabled (TM1)",
-        "EDAC i10nm: 0 UE so far",
-        "systemd[1]: Started memory accounting",
-        "\x00\ud800",
-    ],
-)
-def test_lines_that_are_no_fault_of_the_host(line: str) -> None:
-    reading = judge_lines([line], ALL).reading
-    assert (reading.status, reading.warning) == ("fit", "")
-
-
 def test_a_pending_row_remap_is_only_a_warning() -> None:
     reading = judge_lines([REMAP], ALL).reading
     assert reading.status == "fit" and "Xid 63" in reading.warning
@@ -75,7 +57,7 @@ def test_pids_that_the_kernel_killed() -> None:
 XID = "NVRM: Xid (PCI:0000:9b:00): "
 SXID = "nvidia-nvswitch1: SXid (PCI:0000:06:00.0): "
 ACTION = XID + "154, GPU recovery action changed from "
-GPU_LINES = {
+LINES = {
     "fault": [
         XID + "109, pid=1797828, name=pt_main_thread, Ch 00000008, errorString CTX SWITCH TIMEOUT, Info 0x58005",
         XID + "119, pid=2024380, name=nvidia-smi, Timeout after 6s of waiting for RPC response from GPU4 GSP!",
@@ -93,6 +75,14 @@ GPU_LINES = {
     ],
     "harmless": [
         XID + "13, pid='<unknown>', name=<unknown>, Graphics SM Global Exception on (GPC 8, TPC 5, SM 1): Multiple",
+        PROGRAM,
+        CORRECTED,
+        "mce: [Hardware Error]: Machine check events logged",
+        "EDAC MC: Ver: 3.0.0",
+        "mce: CPU0: Thermal monitoring enabled (TM1)",
+        "EDAC i10nm: 0 UE so far",
+        "systemd[1]: Started memory accounting",
+        "\x00\ud800",
         XID + "43, pid=2924364, name=pt_main_thread, Ch 00000008",
         XID + "45, pid=2924364, name=pt_main_thread, Ch 00000010",
         ACTION + "0x1 (GPU Reset Required) to 0x0 (None)",
@@ -101,7 +91,7 @@ GPU_LINES = {
 }
 
 
-@pytest.mark.parametrize(("kind", "line"), [(kind, line) for kind, lines in GPU_LINES.items() for line in lines])
-def test_messages_about_gpus_and_switches(kind: str, line: str) -> None:
+@pytest.mark.parametrize(("kind", "line"), [(kind, line) for kind, lines in LINES.items() for line in lines])
+def test_which_lines_are_a_fault_a_warning_or_harmless(kind: str, line: str) -> None:
     reading = judge_lines([line], ALL).reading
-    assert (reading.status == "unfit", bool(reading.warning)) == (kind == "fault", kind == "warning")
+    assert (reading.status, bool(reading.warning)) == ("unfit" if kind == "fault" else "fit", kind == "warning")

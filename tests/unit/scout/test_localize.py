@@ -7,8 +7,8 @@ from types import FrameType
 import pytest
 
 from lmres.scout.hangs.localize import Localized, localize
-from lmres.scout.hangs.report import HangReport, OpMark, Phase, WorkerObservation
-from tests.unit.scout.sights import TIMEOUT_MS, group, marks, sights, worker
+from lmres.scout.hangs.report import OpMark, Phase, WorkerObservation
+from tests.unit.scout.sights import TIMEOUT_MS, group, marks, node, report_of, sights, worker
 
 ALL = (0, 1, 2, 3)
 
@@ -25,6 +25,19 @@ def named(found: Localized) -> list[tuple[str, int]]:
     return [(s.node_id, s.rank) for s in found.suspects]
 
 
+def among_waiting(*others: WorkerObservation) -> list[WorkerObservation]:
+    """Return all four ranks. Those that are not given wait in operation 10."""
+    given = {each.rank: each for each in others}
+    return [given.get(rank, waiting(rank)) for rank in ALL]
+
+
+def check(workers: list[WorkerObservation], verdict: str, ranks: list[int], words: list[str]) -> None:
+    """The hang has this verdict and these suspects, and its detail has these words."""
+    found = localize(sights(*workers))
+    assert (found.failure_class, found.verdict, named(found)) == ("hang", verdict, [(node(r), r) for r in ranks])
+    assert all(each in found.detail for each in words), found.detail
+
+
 # -- stopped ----------------------------------------------------------------------------------------------------------
 
 
@@ -37,20 +50,16 @@ def test_a_stopped_rank_that_is_behind_is_named_with_the_missing_operation() -> 
     )
 
 
-def test_two_stopped_ranks_are_both_named() -> None:
-    found = localize(sights(waiting(0), late(1, state="T"), late(2, state="t"), waiting(3)))
-    assert named(found) == [("b", 1), ("c", 2)]
-    assert "SIGSTOP" in found.detail and "debugger" in found.detail
+STOPPED = {
+    "two are both named": ([late(1, state="T"), late(2, state="t")], [1, 2], ["SIGSTOP", "debugger"]),
+    "it is named if no rank is behind": ([waiting(2, state="T")], [2], []),
+    "one that waits is not named if another is behind": ([waiting(1, state="T"), late(2)], [2], []),
+}
 
 
-def test_a_stopped_rank_is_named_if_no_rank_is_behind() -> None:
-    found = localize(sights(waiting(0), waiting(1), waiting(2, state="T"), waiting(3)))
-    assert (found.verdict, named(found)) == ("attributed", [("c", 2)])
-
-
-def test_a_stopped_rank_that_waits_is_not_named_if_another_is_behind() -> None:
-    found = localize(sights(waiting(0), waiting(1, state="T"), late(2), waiting(3)))
-    assert named(found) == [("c", 2)]
+@pytest.mark.parametrize(("others", "ranks", "words"), STOPPED.values(), ids=STOPPED)
+def test_stopped_ranks(others: list[WorkerObservation], ranks: list[int], words: list[str]) -> None:
+    check(among_waiting(*others), "attributed", ranks, words)
 
 
 def test_a_stopped_rank_is_named_instead_of_a_rank_that_passes_the_delay_on() -> None:
@@ -143,8 +152,7 @@ def uneven(rank: int, **fields: object) -> WorkerObservation:
 def test_wait_for_comes_before_uneven_steps() -> None:
     """Rank 3 joined with fewer inputs; rank 2 is in its loader."""
     behind = worker(2, group(5, ranks=ALL, recent=uneven(2).groups[0].recent[:5]), phase="loader")
-    found = localize(sights(uneven(0), uneven(1), behind, uneven(3)))
-    assert (found.failure_class, found.verdict, named(found)) == ("hang", "attributed", [("c", 2)])
+    check([uneven(0), uneven(1), behind, uneven(3)], "attributed", [2], [])
 
 
 def test_uneven_steps_alone_or_with_progress_are_no_failure() -> None:
@@ -191,14 +199,12 @@ def test_uneven_lists_and_sends_are_no_desync() -> None:
         )
         return worker(rank, group(2, 1, ranks=ALL, recent=recent))
 
-    found = localize(sights(*map(one, ALL)))
-    assert (found.failure_class, found.verdict, found.suspects) == ("hang", "inconclusive", ())
+    check([*map(one, ALL)], "inconclusive", [], [])
 
 
 def test_rings_that_do_not_overlap_are_not_compared() -> None:
-    found = localize(sights(waiting(0, 60), waiting(1, 60), late(2, 20), waiting(3, 60)))
-    assert (found.failure_class, named(found)) == ("hang", [("c", 2)])
-    assert "has not entered operation number 21 of the default group" in found.detail
+    workers = [waiting(0, 60), waiting(1, 60), late(2, 20), waiting(3, 60)]
+    check(workers, "attributed", [2], ["has not entered operation number 21 of the default group"])
 
 
 # -- wait-for ---------------------------------------------------------------------------------------------------------
@@ -218,9 +224,7 @@ def test_rings_that_do_not_overlap_are_not_compared() -> None:
 )
 def test_the_activity_of_the_missing_rank_is_the_cause(phase: Phase, words: str) -> None:
     stack = ("train.py:90 main", "train.py:41 slow", "/v/site-packages/torch/utils/data/dataloader.py:700 __next__")
-    found = localize(sights(waiting(0), waiting(1), late(2, phase=phase, stack=stack), waiting(3)))
-    assert (found.verdict, named(found)) == ("attributed", [("c", 2)])
-    assert words in found.detail, found.detail
+    check(among_waiting(late(2, phase=phase, stack=stack)), "attributed", [2], [words])
 
 
 @pytest.mark.parametrize("folder", ["/src", "/v/site-packages"])
@@ -231,21 +235,23 @@ def test_our_own_files_are_not_the_programs_code(folder: str) -> None:
     assert "call of lmres, at /home/me/lmres/train.py:41" in found.detail and "own code" not in found.detail
 
 
+BEHIND = {
+    "it spins": ([late(2, state="R")], "attributed", [2], ["using the processor"]),
+    "its program has ended": ([late(2, state="Z")], "attributed", [2], ["rank 2 on c has ended"]),
+    "an unknown phase": ([late(2, phase="dreaming")], "attributed", [2], ["is in the program's own code"]),
+    "it waits for something unknown": ([late(2, phase="collective")], "inconclusive", [2], []),
+    "another does not wait": ([late(2, phase="collective"), late(3, phase="loader")], "attributed", [3], []),
+}
+
+
+@pytest.mark.parametrize(("others", "verdict", "ranks", "words"), BEHIND.values(), ids=BEHIND)
+def test_a_rank_that_is_behind(others: list[WorkerObservation], verdict: str, ranks: list[int], words: list) -> None:
+    check(among_waiting(*others), verdict, ranks, words)
+
+
 def test_a_rank_that_never_used_the_group_is_behind() -> None:
-    found = localize(sights(waiting(0, 1), waiting(1, 1), worker(2, phase="start", step=0), waiting(3, 1)))
-    assert named(found) == [("c", 2)]
-    assert "has not entered allreduce number 1 (float32[8])" in found.detail
-
-
-def test_a_spinning_rank_uses_the_processor() -> None:
-    found = localize(sights(waiting(0), waiting(1), late(2, state="R"), waiting(3)))
-    assert "using the processor" in found.detail
-
-
-def test_a_rank_whose_program_has_ended() -> None:
-    found = localize(sights(waiting(0), waiting(1), late(2, state="Z"), waiting(3)))
-    assert (found.verdict, named(found)) == ("attributed", [("c", 2)])
-    assert "rank 2 on c has ended" in found.detail
+    workers = [waiting(0, 1), waiting(1, 1), worker(2, phase="start", step=0), waiting(3, 1)]
+    check(workers, "attributed", [2], ["has not entered allreduce number 1 (float32[8])"])
 
 
 def test_a_rank_that_waits_in_another_group_passes_the_delay_on() -> None:
@@ -253,47 +259,32 @@ def test_a_rank_that_waits_in_another_group_passes_the_delay_on() -> None:
     inner = {"name": "7", "ranks": (2, 3)}
     third = worker(2, group(9, ranks=ALL), group(4, 3, **inner))
     fourth = worker(3, group(9, ranks=ALL), group(3, **inner), phase="loader")
-    found = localize(sights(waiting(0), waiting(1), third, fourth))
-    assert (found.verdict, named(found)) == ("attributed", [("d", 3)])
+    check(among_waiting(third, fourth), "attributed", [3], [])
 
 
 def test_a_cycle_is_inconclusive_and_named() -> None:
     """Rank 0 waits for 1 in one group, rank 1 for 0 in another."""
     one, two = {"name": "1", "ranks": (0, 1)}, {"name": "2", "ranks": (0, 1)}
-    found = localize(
-        sights(worker(0, group(5, 4, **one), group(2, **two)), worker(1, group(4, **one), group(3, 2, **two)))
-    )
-    assert (found.verdict, named(found)) == ("inconclusive", [("a", 0), ("b", 1)])
-    assert "rank 0 on a, which waits for rank 1 on b, which waits for rank 0 on a" in found.detail
+    both = [worker(0, group(5, 4, **one), group(2, **two)), worker(1, group(4, **one), group(3, 2, **two))]
+    check(both, "inconclusive", [0, 1], ["rank 0 on a, which waits for rank 1 on b, which waits for rank 0 on a"])
 
 
 def test_a_stuck_group_blocks_another_group() -> None:
     inner = {"name": "7", "ranks": (2, 3)}
     both = [worker(r, group(9, ranks=ALL), group(4, 3, **inner)) for r in (2, 3)]
-    found = localize(sights(waiting(0), waiting(1), *both))
-    assert (found.verdict, found.suspects) == ("inconclusive", ())
-    assert "group 7 (ranks 2, 3)" in found.detail and "the network or the backend" in found.detail
+    check(among_waiting(*both), "inconclusive", [], ["group 7 (ranks 2, 3)", "the network or the backend"])
 
 
 def test_backward_with_gradients_on_their_way_is_no_excuse() -> None:
     """Rank 2 hangs in backward after its first bucket; the others have started both buckets."""
     third = worker(2, group(9, 8, ranks=ALL), phase="backward")
-    found = localize(sights(*(waiting(r, phase="backward") for r in (0, 1, 3)), third))
-    assert (found.verdict, named(found)) == ("attributed", [("c", 2)])
-    assert "rank 2 on c is in the backward pass" in found.detail
+    others = (waiting(r, phase="backward") for r in (0, 1, 3))
+    check([*others, third], "attributed", [2], ["rank 2 on c is in the backward pass"])
 
 
 def test_on_an_accelerator_the_others_seem_to_compute() -> None:
     """Operations count as completed when they are queued, and the program waits for the device elsewhere."""
-    found = localize(sights(*(late(r, 10) for r in (0, 1, 3)), late(2, 7, phase="loader")))
-    assert (found.verdict, named(found)) == ("attributed", [("c", 2)])
-
-
-def test_a_rank_behind_that_waits_for_something_unknown_is_inconclusive() -> None:
-    found = localize(sights(waiting(0), waiting(1), late(2, phase="collective"), waiting(3)))
-    assert (found.verdict, named(found)) == ("inconclusive", [("c", 2)])
-    both = localize(sights(waiting(0), waiting(1), late(2, phase="collective"), late(3, phase="loader")))
-    assert (both.verdict, named(both)) == ("attributed", [("d", 3)])
+    check([*(late(r, 10) for r in (0, 1, 3)), late(2, 7, phase="loader")], "attributed", [2], [])
 
 
 # -- excuses ----------------------------------------------------------------------------------------------------------
@@ -386,15 +377,12 @@ def test_ranks_of_a_silent_node_are_suspects_only_without_other_suspects() -> No
 
 
 def test_the_only_rank_of_a_run_is_at_fault() -> None:
-    found = localize(sights(worker(0, phase="loader")))
-    assert (found.verdict, named(found)) == ("attributed", [("a", 0)])
-    assert "waits for its data loader" in found.detail
+    check([worker(0, phase="loader")], "attributed", [0], ["waits for its data loader"])
     assert "SIGSTOP" in localize(sights(worker(0, state="T"))).detail
 
 
 def test_one_quiet_rank_among_ranks_with_progress_is_at_fault() -> None:
-    found = localize(sights(*(worker(r, quiet_ms=5) for r in (0, 1, 3)), worker(2, phase="loader")))
-    assert (found.verdict, named(found)) == ("attributed", [("c", 2)])
+    check([*(worker(r, quiet_ms=5) for r in (0, 1, 3)), worker(2, phase="loader")], "attributed", [2], [])
 
 
 @pytest.mark.parametrize("phase", ["start", "user", "collective", "end"])
@@ -419,14 +407,10 @@ def test_a_rank_that_polls_while_the_others_train_is_not_at_fault() -> None:
 def test_a_rank_in_its_own_code_is_at_fault_if_others_wait_for_it() -> None:
     """The others wait in receives, and are just within their own timeout."""
     others = (worker(r, group(4, ranks=ALL), phase="collective", quiet_ms=2_900) for r in (0, 1, 3))
-    found = localize(sights(*others, worker(2, group(4, ranks=ALL))))
-    assert (found.verdict, named(found)) == ("attributed", [("c", 2)])
+    check([*others, worker(2, group(4, ranks=ALL))], "attributed", [2], [])
 
 
 def test_an_unknown_phase_counts_as_own_code() -> None:
-    found = localize(sights(waiting(0), waiting(1), late(2, phase="dreaming"), waiting(3)))
-    assert (found.verdict, named(found)) == ("attributed", [("c", 2)])
-    assert "is in the program's own code" in found.detail
     assert "own code" in localize(sights(*(worker(r, phase="dreaming") for r in ALL))).detail
 
 
@@ -435,25 +419,19 @@ def test_an_unknown_phase_counts_as_own_code() -> None:
     [("loader", "all wait for their data loader"), ("checkpoint_io", "all read or write a checkpoint")],
 )
 def test_all_in_the_same_phase_name_it(phase: Phase, words: str) -> None:
-    found = localize(sights(*(worker(r, phase=phase) for r in ALL)))
-    assert (found.verdict, found.suspects) == ("inconclusive", ())
-    assert f"ranks 0-3 {words}" in found.detail
+    check([worker(r, phase=phase) for r in ALL], "inconclusive", [], [f"ranks 0-3 {words}"])
 
 
 def test_different_phases_without_a_collective_name_no_rank() -> None:
-    found = localize(sights(worker(0, phase="loader"), worker(1, phase="forward")))
-    assert (found.verdict, found.suspects) == ("inconclusive", ())
-    assert "rank 0 on a" in found.detail and "rank 1 on b" in found.detail
+    check([worker(0, phase="loader"), worker(1, phase="forward")], "inconclusive", [], ["rank 0 on a", "rank 1 on b"])
 
 
 def test_a_collective_without_records_is_only_a_hint() -> None:
-    found = localize(sights(*(worker(r, phase="collective") for r in (0, 1, 3)), worker(2, phase="loader")))
-    assert (found.verdict, named(found)) == ("inconclusive", [("c", 2)])
+    check([*(worker(r, phase="collective") for r in (0, 1, 3)), worker(2, phase="loader")], "inconclusive", [2], [])
 
 
 def test_no_sightings() -> None:
-    found = localize([])
-    assert (found.failure_class, found.verdict, found.suspects) == ("hang", "inconclusive", ())
+    check([], "inconclusive", [], [])
 
 
 def test_the_detail_has_a_limit() -> None:
@@ -550,9 +528,7 @@ def calls_per_rank(size: int) -> float:
         )
         for rank in range(size)
     ]
-    made = HangReport(
-        generation=1, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=TIMEOUT_MS, workers=tuple(workers)
-    )
+    made = report_of(*workers)
     calls = 0
 
     def count(_frame: FrameType, event: str, _arg: object) -> None:

@@ -75,38 +75,35 @@ def test_a_rank_that_computes_twice_as_long_is_reported_after_three_windows() ->
     assert run.go(10, slow_in(2, busy=2)) == [], "once"
 
 
-def test_a_slow_loader_counts_as_input() -> None:
-    (found,) = four().go(3, slow_in(1, data=12))
-    assert (found.node_id, found.rank, found.cause) == ("b", 1, "input")
+NOT_REPORTED: dict[str, Costs] = {
+    "only two slow windows in a row": lambda r, w: slow_in(2, busy=2)(r, w) if w % 3 else usual(r, w),
+    "all ranks become slow": lambda r, w: usual(r, w) if w < 3 else (4 * BUSY_US, 3 * INPUT_US),
+    "a slow majority": lambda r, _w: (BUSY_US * (1 if r == 0 else 3), INPUT_US),
+    "a small absolute difference": lambda r, _w: (4_000 if r == 2 else 1_000, 0),
+    "a difference below the factor": slow_in(2, busy=1.4),
+}
 
 
-def test_two_slow_windows_are_not_enough() -> None:
-    run = four()
-    assert run.go(12, lambda r, w: slow_in(2, busy=2)(r, w) if w % 3 else usual(r, w)) == []
+@pytest.mark.parametrize("costs", NOT_REPORTED.values(), ids=NOT_REPORTED)
+def test_what_is_not_reported(costs: Costs) -> None:
+    assert four().go(13, costs) == []
 
 
-def test_a_slowdown_of_all_ranks_is_not_reported() -> None:
-    run = four()
-    run.go(3)
-    assert run.go(10, lambda _r, _w: (4 * BUSY_US, 3 * INPUT_US)) == []
-
-
-def test_a_slow_majority_is_not_reported() -> None:
-    assert four().go(10, lambda r, _w: (BUSY_US * (1 if r == 0 else 3), INPUT_US)) == []
-
-
-def test_a_small_absolute_difference_is_not_reported() -> None:
-    assert four().go(10, lambda r, _w: (4_000 if r == 2 else 1_000, 0)) == []
+def test_a_larger_absolute_difference_is_reported() -> None:
     assert len(four().go(10, lambda r, _w: (7_000 if r == 2 else 1_000, 0))) == 1
 
 
-def test_a_difference_below_the_factor_is_not_reported() -> None:
-    assert four().go(10, slow_in(2, busy=1.4)) == []
+NAMED = {
+    "a slow loader": ({"a": (0,), "b": (1,), "c": (2,), "d": (3,)}, slow_in(1, data=12), ("b", 1, "input")),
+    "one of two ranks": ({"a": (0,), "b": (1,)}, slow_in(0, busy=2), ("a", 0, "compute")),
+    "one rank of a node": ({"a": (0, 1), "b": (2, 3)}, slow_in(3, busy=2), ("b", 3, "compute")),
+}
 
 
-def test_two_ranks_can_be_compared() -> None:
-    (found,) = Run({"a": (0,), "b": (1,)}).go(3, slow_in(0, busy=2))
-    assert found.rank == 0
+@pytest.mark.parametrize(("nodes", "costs", "named"), NAMED.values(), ids=NAMED)
+def test_a_slow_rank_is_named(nodes: dict[str, tuple[int, ...]], costs: Costs, named: tuple[str, int, str]) -> None:
+    (found,) = Run(nodes).go(3, costs)
+    assert (found.node_id, found.rank, found.cause) == named
 
 
 def test_one_rank_has_no_peers() -> None:
@@ -121,29 +118,17 @@ def test_if_all_ranks_of_a_node_are_slow_the_node_is_named() -> None:
     assert run.go(10, lambda r, _w: (BUSY_US * (2 if r in (2, 3) else 1), INPUT_US)) == []
 
 
-def test_a_node_is_reported_once_if_its_ranks_become_slow_one_by_one() -> None:
-    def costs(rank: int, window: int) -> tuple[int, int]:
-        return (2 * BUSY_US if rank == 0 or (rank == 1 and window >= 1) else BUSY_US), INPUT_US
+@pytest.mark.parametrize(("slow_windows", "more", "rank"), [(range(1, 9), 3, None), ([2], 1, 0)], ids=["node", "rank"])
+def test_a_slow_rank_is_named_only_when_its_neighbour_is_slow_too_or_fast_again(slow_windows, more, rank) -> None:
+    """If the ranks of a node become slow one by one, the node is reported once."""
+
+    def costs(r: int, window: int) -> tuple[int, int]:
+        return (2 * BUSY_US if r == 0 or (r == 1 and window in slow_windows) else BUSY_US), INPUT_US
 
     run = Run({"a": (0, 1), "b": (2, 3)})
     assert run.go(3, costs) == []
-    (found,) = run.go(3, costs)
-    assert (found.node_id, found.rank) == ("a", None)
-
-
-def test_a_rank_is_named_once_another_rank_of_its_node_is_fast_again() -> None:
-    def costs(rank: int, window: int) -> tuple[int, int]:
-        return (2 * BUSY_US if rank == 0 or (rank == 1 and window == 2) else BUSY_US), INPUT_US
-
-    run = Run({"a": (0, 1), "b": (2, 3)})
-    assert run.go(3, costs) == []
-    (found,) = run.go(1, costs)
-    assert (found.node_id, found.rank) == ("a", 0)
-
-
-def test_one_slow_rank_of_a_node_is_named_itself() -> None:
-    (found,) = Run({"a": (0, 1), "b": (2, 3)}).go(3, slow_in(3, busy=2))
-    assert (found.node_id, found.rank) == ("b", 3)
+    (found,) = run.go(more, costs)
+    assert (found.node_id, found.rank) == ("a", rank)
 
 
 def test_a_rank_is_reported_again_only_after_it_was_fast_and_a_minute() -> None:

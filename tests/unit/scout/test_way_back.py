@@ -5,8 +5,9 @@ from typing import Any
 import pytest
 
 from lmres.scout.hangs.localize import localize
-from lmres.scout.hangs.report import NOT_ARMED, HangReport, Phase, WorkerObservation
+from lmres.scout.hangs.report import NOT_ARMED, Phase, WorkerObservation
 from lmres.scout.hangs.timeout import History, timeout_ms, way_back_ms
+from tests.unit.scout.sights import report_of
 
 QUICK = History(longest_ms=100, set_up_ms=5_000, first_step_ms=1_000, has_stepped=True)
 
@@ -43,10 +44,7 @@ def is_excused(*workers: dict[str, Any], auto: bool = True) -> bool:
         WorkerObservation(rank=rank, local_rank=rank, pid=1, step=9, phase_ms=0, **fields)
         for rank, fields in enumerate(workers)
     )
-    report = HangReport(
-        generation=2, node_id="a", incarnation="i", number=1, alarm=True, timeout_ms=60_000, workers=sights, auto=auto
-    )
-    return localize([report]).excused
+    return localize([report_of(*sights, generation=2, timeout_ms=60_000, auto=auto)]).excused
 
 
 def test_all_ranks_may_wait_for_a_batch_for_ten_minutes() -> None:
