@@ -162,14 +162,16 @@ EFFECTS = [
     *own("effects", "rounds.py"),
     *own("effects", "best_at_the_head.py", save=11),
     *own("effects", "first_effects.py", server="http"),
+    *own("effects", "clears.py", needs_files=True),
     *own("effects", "pending_save.py", varies=["*/.metadata"], needs_files=True),
     *own("effects", "sweep.py", needs_files=True),
     *own("effects", "bucket.py", "file, buffer", server="s3"),
 ]
 
 BUILT = [
-    *own("built", "once.py", """hooks, hooks epochs, registers, registers epochs, prunes, parametrizes epochs,
-        recomputes, casts, clips epochs""", edge=24),
+    *own("built", "once.py", """hooks, hooks epochs, prunes, parametrizes epochs, recomputes, casts, clips epochs,
+        projects""", edge=24),
+    *own("built", "once.py", "registers, registers epochs", edge=24, expected="bitwise"),  # too few steps for a proof
     *own("built", "once.py", "wraps epochs", ranks=2, edge=24),
     *own("built", "sources.py", "reader, process, queue, future, epochs"),
     *own("built", "sources.py", "process saves", save=20),

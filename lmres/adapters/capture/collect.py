@@ -149,14 +149,14 @@ class _Items:
             self.notes[name] = note
         return name
 
-    def value(self, prefix: str, value: object, path: Path) -> Any:
+    def value(self, prefix: str, value: object, path: Path, *, with_objects: bool = False) -> Any:
         """Return a value as JSON. Its tensors become items with names that begin with the prefix."""
         depth = len(path)
 
         def put(tensor: torch.Tensor, found: Path) -> str:
             return self.put(".".join([prefix, *(str(part) for part in found[depth:])]), tensor, spelled(found))
 
-        return encode(value, path, put)
+        return encode(value, path, put, with_objects=with_objects)
 
 
 def _describe(tensor: torch.Tensor, part: torch.Tensor, stride: tuple[int, ...]) -> dict[str, Any]:
@@ -377,7 +377,9 @@ class _Changing:
         result = []
         for group, position, tensor in self._fixed.changing[index]:
             path = (_name_of(index, optimizer), f"group {group}", f"state of parameter {position}")
-            value = self._shared.value(f"o{index}.g{group}.{position}", optimizer.state[tensor], path)
+            value = self._shared.value(
+                f"o{index}.g{group}.{position}", optimizer.state[tensor], path, with_objects=True
+            )
             result.append([group, position, value])
         return result
 

@@ -39,6 +39,7 @@ from lmres.errors import CaptureError
 
 __all__ = ["Loaded", "Misfit", "apply", "read"]
 
+IN_PART = "the state is restored only in part"
 MAX_DIFFERENCES = 4
 OUT_OF_MEMORY = (MemoryError, torch.OutOfMemoryError)
 _WRAPPERS = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\.")
@@ -85,7 +86,7 @@ def apply(
                 act()
         except Exception as problem:
             pass_on(problem)
-            text = f"the state is restored only in part: {type(problem).__name__}: {problem}"
+            text = f"{IN_PART}: {type(problem).__name__}: {problem}"
             if left_out is None or isinstance(problem, OUT_OF_MEMORY):
                 raise CaptureError(text) from problem
             left_out.append(text)

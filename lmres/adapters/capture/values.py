@@ -12,6 +12,7 @@ floats exact). Everything else is an object with one key, which names its kind:
 | ``bytes``, ``bytearray``, ``buffer`` (a ``BytesIO``) | hexadecimal digits |
 | ``dtype``, ``device`` | its name |
 | ``numpy`` | type, shape or null (a scalar), hexadecimal digits |
+| ``object`` | module and name of a plain class, then the attributes. Only in an optimizer's state, as GaLore has them |
 | ``tensor`` | the name of the item that has the bytes |
 
 A value of any other type raises an error that says where it was found.
@@ -19,6 +20,7 @@ A value of any other type raises an error that says where it was found.
 
 from __future__ import annotations
 
+import functools
 import io
 import math
 import sys
@@ -48,7 +50,7 @@ def spelled(path: Path) -> str:
     return ": ".join(str(part) for part in path)
 
 
-def encode(value: Any, path: Path, put: Put, depth: int = 0) -> Any:
+def encode(value: Any, path: Path, put: Put, depth: int = 0, *, with_objects: bool = False) -> Any:
     """Return a value as JSON. ``put`` stores a tensor and returns the name of its item."""
     kind: Any = type(value)
     if kind in _AS_IS:
@@ -59,10 +61,11 @@ def encode(value: Any, path: Path, put: Put, depth: int = 0) -> Any:
         return value if math.isfinite(value) else {"float": repr(value)}
     if depth >= MAX_DEPTH:
         raise CaptureError(f"{spelled(path)} is nested deeper than {MAX_DEPTH} levels, or contains itself")
+    inner = functools.partial(encode, put=put, depth=depth + 1, with_objects=with_objects)
     if isinstance(value, (list, tuple, set, frozenset, deque)):
         # The elements of a set have no order of their own.
         parts: Iterable[Any] = sorted(value, key=repr) if isinstance(value, (set, frozenset)) else value
-        encoded = [encode(part, (*path, index), put, depth + 1) for index, part in enumerate(parts)]
+        encoded = [inner(part, (*path, index)) for index, part in enumerate(parts)]
         if kind is list:
             return encoded
         if isinstance(value, deque):
@@ -71,11 +74,9 @@ def encode(value: Any, path: Path, put: Put, depth: int = 0) -> Any:
             return {_SEQUENCES[kind]: encoded}
     if kind in _MAPPINGS:
         items: dict[Any, Any] = value
-        pairs = [
-            [encode(key, (*path, "key"), put, depth + 1), encode(part, (*path, key), put, depth + 1)]
-            for key, part in items.items()
-        ]
-        return {_MAPPINGS[kind]: pairs}
+        return {
+            _MAPPINGS[kind]: [[inner(key, (*path, "key")), inner(part, (*path, key))] for key, part in items.items()]
+        }
     if kind in (bytes, bytearray):
         return {"bytes" if kind is bytes else "bytearray": value.hex()}
     if kind is io.BytesIO:
@@ -84,7 +85,16 @@ def encode(value: Any, path: Path, put: Put, depth: int = 0) -> Any:
         return {"dtype": str(value).removeprefix("torch.")}
     if isinstance(value, torch.device):
         return {"device": str(value)}
+    if with_objects and _plain_class(kind.__module__, kind.__qualname__) is kind:
+        return {"object": [kind.__module__, kind.__qualname__, inner(vars(value), path)]}
     return _encode_numpy(value, path)
+
+
+def _plain_class(module: str, name: str) -> Any:
+    """Return an imported class whose objects are nothing but their attributes, so that making one runs no code."""
+    kind = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    is_plain = type(kind) is type and kind.__new__ is object.__new__ and kind.__dictoffset__
+    return kind if is_plain and not any(hasattr(kind, each) for each in ("__slots__", "__del__")) else None
 
 
 def _encode_numpy(value: Any, path: Path) -> Any:
@@ -131,6 +141,11 @@ def decode(value: Any, get: Get, into: object = None) -> Any:
             return DTYPES[body] if body in DTYPES else getattr(torch, body)
         case "device":
             return torch.device(body)
+        case "object":
+            if (made := _plain_class(*body[:2])) is None:
+                raise CaptureError(f"the state has a {body[1]} of the module {body[0]}, which is not imported")
+            vars(made := object.__new__(made)).update(decode(body[2], get, getattr(into, "__dict__", None)))
+            return made
         case "numpy":
             return _decode_numpy(body)
     raise CaptureError(f"'{kind}' is not a kind of value in this format")

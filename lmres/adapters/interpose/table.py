@@ -178,10 +178,10 @@ REPLAY_WARNINGS = Patch(
 # -- after a failure ---------------------------------------------------------------------------------------------------
 
 FENCE = Patch(
-    "builtins.open io.open",
+    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir",
     when="in a restarted worker, until its state is restored",
     purpose="keep the files that the loop has written",
-    reason="an audit hook can refuse a file, but not give another",
+    reason="an audit hook can refuse a call, but not give another file, or skip it",
 )
 LATE_READS = Patch(
     "torch.distributed.checkpoint.filesystem.FileSystemReader.read_data",

@@ -192,7 +192,7 @@ def _built(found: Walk, batches: Sequence[Any]) -> Iterator[Any]:
     memory = functools.partial(filter, lambda each: type(each) is torch.Tensor and each.layout is torch.strided)
     of_data, taken = {each.untyped_storage().data_ptr() for each in memory(batches)}, set(map(id, batches))
     for node, each in zip(found.graph, found.objects, strict=True):
-        if node.first is not None or id(each) in taken:
+        if node.first is not None or id(each) in taken or (node.kind is Kind.TENSOR and node.items):  # a view
             continue
         if node.kind is Kind.OBJECT:
             yield each

@@ -137,6 +137,10 @@ class Fence:
     def is_guarding(self) -> bool:
         return self._is_up and not self._engine.inside
 
+    @property
+    def is_in_set_up(self) -> bool:
+        return self._is_auditing and not (self._is_up or self._is_free)
+
     def guards(self, frame: FrameType) -> bool:
         """Return whether a refusal ends only a call of this frame, and not the frame itself. In a round that holds for
         the callbacks of libraries too, or one rank would leave out the rest of its step."""
@@ -267,7 +271,7 @@ class Fence:
         )
         if not writes or self._is_free or len(args) > 5 or kwargs.get("opener"):
             return self._open(file, mode, *args, **kwargs)
-        if self._is_kept(file) and (self._is_up or "w" in mode):
+        if self._is_kept(file) and (self._is_up or "w" in mode or "x" in mode):
             caller = sys._getframe(1)
             is_mapped = module_of(caller).startswith("numpy") and caller.f_code.co_name == "__new__"
             kwargs["opener"] = (

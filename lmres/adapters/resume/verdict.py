@@ -28,6 +28,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from lmres.adapters.capture.fingerprint import Late
+from lmres.adapters.capture.restore import IN_PART
 from lmres.adapters.resume import ranks
 from lmres.adapters.resume.evidence import STEPS, SUBJECTS, Evidence, Losses, Moved, Number, Subject, as_loss, awaited
 from lmres.adapters.resume.lessons import READS_AGAIN
@@ -46,6 +47,8 @@ PROOF = "how the resume was proved"
 UNREPEATABLE = "the program does not repeat itself"
 """Keys of ``learned``."""
 NO_ROUND = "the first round has not run again, so what it does once may be missing"
+_NO_EXCUSES = (NO_ROUND, IN_PART)
+"""An ordinary checkpoint would have neither, so they explain no other step."""
 _WAYS_OUT = "Set workers.resume: auto to continue all the same, or env and start the loop at LMRES_RESUME_STEP"
 
 
@@ -224,7 +227,7 @@ class Verdict:
         unseen = [each for each in self.unseen if each not in harmless]
         is_explained = (
             self.excuses
-            or (set(unseen) - {NO_ROUND} and not self.can_read_again)
+            or (any(not each.startswith(_NO_EXCUSES) for each in unseen) and not self.can_read_again)
             or self.is_alone
             or UNREPEATABLE in learned
         )

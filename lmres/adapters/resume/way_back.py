@@ -23,7 +23,7 @@ from types import FrameType
 from typing import Any
 
 from lmres.adapters.capture import rng
-from lmres.adapters.capture.restore import OUT_OF_MEMORY
+from lmres.adapters.capture.restore import IN_PART, OUT_OF_MEMORY
 from lmres.adapters.resume import old_formats, own_checkpoint, ranks, resizing, restore, tuning
 from lmres.adapters.resume.building import Builder
 from lmres.adapters.resume.captured import Captured
@@ -35,7 +35,7 @@ from lmres.adapters.resume.fence import Fence
 from lmres.adapters.resume.lessons import READS_AGAIN, SKIPS_ROUNDS
 from lmres.adapters.resume.loaders.passes import pass_of
 from lmres.adapters.resume.old_formats import OldWriter
-from lmres.adapters.resume.outputs import places, repeats
+from lmres.adapters.resume.outputs import clearing, places, repeats
 from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.route import Route, Site
@@ -108,6 +108,7 @@ class WayBack:
         if self._resharding is not None and captured.has_graph:
             self._other = resizing.OldRank(captured, contents, self._resharding, verdict)
         self._fence = Fence(engine, lambda path: places.is_of_loop(engine, path))
+        clearing.spare(engine, lambda: self._fence.is_in_set_up)
         with self._part("the notes of the state"):
             self._recall()
         is_sought = not settings.direct and not self.starts_by_itself and bool(captured.route.running)
@@ -474,7 +475,9 @@ class WayBack:
                 write = functools.partial(writer.write, frame, arguments, moves=not self.starts_by_itself)
                 written = dict(engine.guarded(write) if self._settings.direct and captured.has_graph else write())
                 engine.loops.recall(captured.route.ended, written[LEFT])
-        found = self._put(written, verdict.differences, searches=True)
+        found = self._put(written, left_out := [], searches=True)
+        for each in left_out:  # if a load has failed, the variables may have brought the same values
+            (verdict.unseen if each.startswith(IN_PART) else verdict.differences).append(each)
         with rng.kept_rng():
             with self._part("the program's variables"):
                 if writer is not None and captured.has_graph:

@@ -6,7 +6,7 @@ import array
 import enum
 import mmap
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -106,6 +106,23 @@ class Tensors:
             base = next((e for e in alike if e.data_ptr() == tensor.data_ptr() and e.numel() >= tensor.numel()), None)
         return base if base is not None and base.dtype == tensor.dtype and not tensor.is_conj() else None
 
+    def join_views(self, parts: Mapping[int, Any]) -> None:
+        """Let a tensor that the loop has made stay a view of another such one. ``parts``: of all objects, by id."""
+        made = [
+            (node, each, _storage(each))
+            for node, each in self._stored
+            if node.first is None and node.kind is Kind.TENSOR and type(each) is torch.Tensor and not each.requires_grad
+        ]
+        if len({storage for _, _, storage in made}) == len(made):
+            return
+        bases = {storage: each for _, each, storage in reversed(made) if _is_whole(each)}
+        for node, each, storage in made:
+            base = bases.get(storage, each)
+            if base is not each and base.dtype == each.dtype and each.numel() and not each.is_conj():
+                node.data[:2] = int(Holds.VIEW), [list(each.stride()), each.storage_offset()]
+                node.items = [parts[id(base)]]
+        self._stored = [pair for pair in self._stored if pair[0].data[0] == Holds.STORED]
+
     def describe_array(self, node: Node, value: Any) -> None:
         is_numpy = not isinstance(value, (bytearray, array.array))
         if is_numpy and (value.dtype.hasobject or value.dtype.names or _is_mapped(value)):
@@ -173,6 +190,10 @@ def _has_values(tensor: Any) -> bool:
 def _storage(tensor: Any) -> int:
     is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
     return int(tensor.untyped_storage().data_ptr()) if is_dense else -id(tensor)
+
+
+def _is_whole(tensor: Any) -> bool:
+    return tensor.is_contiguous() and tensor.nbytes == tensor.untyped_storage().nbytes() > 0 and not tensor.is_conj()
 
 
 def _is_mapped(value: Any) -> bool:

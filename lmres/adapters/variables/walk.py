@@ -112,6 +112,7 @@ def walk(
                 node.items, node.keys = parts_of(node.items), node.keys and parts_of(node.keys)
             graph.append(node)
         _show_ids(graph, objects, parts)
+        tensors.join_views(parts)
         stored, rows = tensors.stored()
     if is_first:
         baseline.graph = graph

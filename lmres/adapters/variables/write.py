@@ -470,7 +470,8 @@ class Writer:
         if described.holds == Holds.CONSTANT or (described.holds == Holds.VIEW and is_old):
             return live
         if described.holds == Holds.VIEW:
-            made = self._tensors.view(node, self._place(node.items[0], MISSING))
+            base = self._rules.in_place.get(id(getattr(live, "_base", None)), MISSING)
+            made = self._tensors.view(node, self._place(node.items[0], base))
             if (
                 self._rules.is_at_forward
                 and made is not MISSING

@@ -60,10 +60,10 @@ class TensorWriter:
         return _as_described(made.to(_device(described, None)), described)
 
     def view(self, node: Node, base: Any) -> Any:
+        if not isinstance(base, torch.Tensor):
+            return MISSING
         described = Described(*node.data)
-        return (
-            base.detach().as_strided(described.shape, *described.where) if isinstance(base, torch.Tensor) else MISSING
-        )
+        return (base.detach() if base.requires_grad else base).as_strided(described.shape, *described.where)
 
     def stored(self, index: int, node: Node, live: Any, *, in_place: bool, keeps_shape: bool, rebinds: bool) -> Any:
         """Return a tensor with the stored values: ``live`` if it may be changed ``in_place``. ``keeps_shape``: its

@@ -31,7 +31,7 @@ from lmres.adapters.resume.engine import Arguments
 from lmres.adapters.resume.fence import Fence
 from lmres.adapters.resume.loaders.passes import pass_of
 from lmres.adapters.resume.other_rank import OtherRank
-from lmres.adapters.resume.outputs import places, repeats
+from lmres.adapters.resume.outputs import clearing, places, repeats
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.registry import KINDS
 from lmres.adapters.resume.route import Route, Site
@@ -95,6 +95,7 @@ class Newcomer:
         self._of_own: tuple[ProgramWriter, EarlierLife] | None = None
         self._unchanged = Unchanged()
         self._fence = Fence(engine, functools.partial(places.is_of_loop, engine))
+        clearing.spare(engine, lambda: self._fence.is_in_set_up)
         engine.aim_at(received.step if received is not None else stored.step if stored is not None else 1)
         if self._own is not None:
             notes, now = self._own.notes, dividing_time()

@@ -2,7 +2,8 @@
 
 ``hooks``: it gives a library's hooks back after its first step, as Megatron-LM does. ``registers``: a layer enters a
 library's list at its first forward, as those of Transformer Engine do. ``wraps``: it unfreezes a layer and wraps the
-model in DDP again. The others let torch change the model after step 20. With ``epochs`` a function makes each epoch.
+model in DDP again. ``projects``: the optimizer's state has objects. The others let torch change the model after step
+20. With ``epochs`` a function makes each epoch.
 """
 
 import sys
@@ -15,14 +16,15 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parametrizations, prune
 
 sys.path.append(str(Path(__file__).parent / "site-packages"))
-from one_time_work import ScaledLinear, WorkingCopies, scaling
+from one_time_work import ProjectedSGD, ScaledLinear, WorkingCopies, scaling
 
 kind = sys.argv[1]
 torch.manual_seed(0)
 net = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Tanh(), ScaledLinear(8, 1, is_scaled=kind == "registers"))
 net.to(DEVICE)
 model = WorkingCopies(net) if kind == "hooks" else net
-optimizer = torch.optim.AdamW(model.masters if kind == "hooks" else net.parameters(), 0.01)
+trained = model.masters if kind == "hooks" else net.parameters()
+optimizer = (ProjectedSGD if kind == "projects" else torch.optim.AdamW)(trained, 0.01)
 if kind == "wraps":
     torch.distributed.init_process_group("gloo" if DEVICE == "cpu" else "nccl")
     net[0].requires_grad_(False)

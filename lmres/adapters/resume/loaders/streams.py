@@ -31,8 +31,8 @@ def state_of(fetcher: Any) -> list[Any] | None:
 
 
 def origin_of(dataset: Any) -> dict[str, Any] | None:
-    """Return the state at which the present pass has begun, if the stream is of Mosaic's kind: its state is an epoch and
-    the samples that all ranks have taken, and it keeps both in shared memory."""
+    """Return the state at which the present pass has begun, if the stream is of Mosaic's kind: its state is an epoch
+    and the samples that all ranks have taken, and it keeps both in shared memory."""
     code = getattr(getattr(type(dataset), "state_dict", None), "__code__", None)
     is_told = code is not None and code.co_varnames[1 : code.co_argcount] == ("num_samples", "from_beginning")
     return dataset.state_dict(0, False) if is_told else None

@@ -40,6 +40,7 @@ SET_UPS = "times of the later set-ups"
 ENVIRONMENT = "paths in the environment"
 FOLDERS = "folders that the loop has made"
 """Keys of ``learned``."""
+LOGS = (".log", ".txt", ".csv", ".jsonl")
 MAX_SET_UPS = 16
 MAX_FILES = 32
 MIN_NAME = 4
@@ -191,9 +192,7 @@ def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Any, Path, 
         target, is_folder = new / name, stat.S_ISDIR(then.st_mode)
         is_numbered = re.search(r"\d", str(name)) and "tfevents" not in source.name
         if not os.path.lexists(target):
-            is_lost = (
-                is_numbered and engine.is_lost(str(source)) and source.suffix not in (".log", ".txt", ".csv", ".jsonl")
-            )
+            is_lost = is_numbered and engine.is_lost(str(source)) and source.suffix not in LOGS
             if then.st_mtime >= began and not (is_lost or is_input):
                 yield copying.copy_folder if is_folder else copying.copy_file, source, target
         elif stat.S_ISREG(then.st_mode) and target.is_file() and is_of_loop(engine, source):
