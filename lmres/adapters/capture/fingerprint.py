@@ -1,8 +1,7 @@
 """Compute a quick number from the values of a program's parameters.
 
-It shows whether a repeated step gives the same result, and which step a loaded checkpoint belongs to. It
-hashes a few elements at fixed positions of a few
-parameters, which nearly every optimizer step changes. It is not a digest, and proves nothing.
+It shows whether a repeated step gives the same result, and which step a loaded checkpoint belongs to. It hashes a few
+elements at fixed positions of a few parameters, which nearly every optimizer step changes. It is not a digest.
 """
 
 from __future__ import annotations
@@ -35,8 +34,9 @@ def fingerprint(roots: Iterable[torch.nn.Module]) -> int:
 class Sample:
     """The elements that are hashed. They are chosen once, and then read together each time."""
 
-    def __init__(self, roots: Iterable[torch.nn.Module], *, with_buffers: bool = False) -> None:
-        """Choose the elements. Raises CaptureError for parameters that cannot be captured."""
+    def __init__(self, roots: Iterable[torch.nn.Module], *, beside: Sequence[torch.Tensor] | None = None) -> None:
+        """Choose the elements: of the parameters, and with ``beside`` also of the buffers and of these tensors. Raises
+        CaptureError for parameters that cannot be captured."""
         roots = tuple(roots)
         with quiet():
             shards = sharded_parameters(roots)
@@ -45,8 +45,9 @@ class Sample:
                 (m._parameters, *pair) for m in modules for pair in m._parameters.items() if pair[1] is not None
             ]
             buffers = [(m._buffers, *pair) for m in modules for pair in m._buffers.items() if _is_sampled(pair[1])]
-            buffers = buffers if with_buffers else []
-            self._places = [each for kind in (parameters, buffers) for each in _spread(kind)]
+            others = [({0: each}, 0, each) for each in beside or () if _is_sampled(each)]
+            kinds: Any = (parameters,) if beside is None else (parameters, buffers, others)
+            self._places = [each for kind in kinds for each in spread(kind)]
             parts = [core(first_part(shards.get(id(t), t), "a parameter")) for _, _, t in self._places]
             self._sources = [_sample_of(part) for part in parts]
             self._memory = [part.data_ptr() for part in parts]
@@ -89,7 +90,7 @@ class Late:
     def __init__(self, gathered: Sequence[torch.Tensor], seed: int, spans: Sequence[slice]) -> None:
         self._here = [part.clone() for part in gathered if not part.is_cuda]
         self._arriving = [Arriving(part) for part in gathered if part.is_cuda]
-        self._seed, self._spans = seed, spans
+        self.seed, self._spans = seed, spans
 
     @property
     def is_there(self) -> bool:
@@ -97,7 +98,7 @@ class Late:
 
     def number(self) -> int:
         """Wait for the elements and return the number."""
-        return _number(self._gathered(), self._seed)
+        return _number(self._gathered(), self.seed)
 
     def pieces(self) -> list[bytes]:
         """Wait for the elements and return those of each tensor."""
@@ -109,7 +110,7 @@ class Late:
             return functools.reduce(torch.bitwise_or, parts)
 
 
-def _spread(places: list[Any]) -> list[Any]:
+def spread(places: list[Any]) -> list[Any]:
     return places[:: max(1, -(-len(places) // MAX_TENSORS))]
 
 

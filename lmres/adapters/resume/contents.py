@@ -23,7 +23,7 @@ import torch
 
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.copy_cuda import wait_for_streams
-from lmres.adapters.capture.fingerprint import Late, Sample
+from lmres.adapters.capture.fingerprint import Late, Sample, spread
 from lmres.adapters.capture.state import State
 from lmres.adapters.replay import machine
 from lmres.adapters.resume import generators, process, tuning
@@ -40,6 +40,7 @@ from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.nodes import BESIDE, Kind
 from lmres.adapters.variables.scopes import is_program, scopes
+from lmres.adapters.variables.tensors import Holds
 from lmres.adapters.variables.walk import Walk, walk
 from lmres.errors import CaptureError
 
@@ -60,6 +61,7 @@ LIFE_VARIABLES = (
     "LMRES_RESTART_CONTEXT",
     "LM_RESILIENCY_GENERATION",
 )
+UPDATED_BYTES = 1 << 20
 
 
 class ProgramContents:
@@ -84,6 +86,8 @@ class ProgramContents:
         self._first_settings: dict[str, Any] = {}
         self._coming_folders: list[str] = []
         self._hidden_labels: list[str] = []
+        self._updated: list[torch.Tensor] = []
+        self._stored_before: Mapping[int, torch.Tensor] = {}
         self._samples: dict[bool, tuple[weakref.ref[Any], Sample]] = {}
 
     def begin(self, frame: FrameType) -> Walk:
@@ -170,6 +174,7 @@ class ProgramContents:
             "is_in_loop": is_in_loop,
             "changes": self.structure.changes(found, route, graph, self._first_graph),
             "taken": taken,
+            "updated": self.note_updated(found),
             "set_up": self.set_up,
             "learned": engine.learned,
             "lost_times": engine.lost_times,
@@ -215,6 +220,23 @@ class ProgramContents:
             )
             self.hidden = ", ".join(itertools.islice(named, 3))
 
+    def note_updated(self, found: Walk, chosen: Sequence[int] | None = None) -> Sequence[int]:
+        """Choose some small tensors on a device that the loop updates in place, such as the scales of FP8, for the
+        fingerprint. Return their nodes. ``chosen``: those of a restored state."""
+        stored = {
+            at: each
+            for at, (node, each) in enumerate(zip(found.graph, found.objects, strict=True))
+            if node.kind is Kind.TENSOR and node.data[0] == Holds.STORED and type(each) is torch.Tensor
+            if each.is_cuda and not each.requires_grad and each.untyped_storage().nbytes() <= UPDATED_BYTES
+        }
+        if chosen is None:
+            chosen = spread([at for at, each in stored.items() if id(each) in self._stored_before])
+        updated = [stored[at] for at in chosen if at in stored]
+        if list(map(id, updated)) != list(map(id, self._updated)):
+            self._samples.pop(True, None)
+        self._updated, self._stored_before = updated, weakref.WeakValueDictionary({id(t): t for t in stored.values()})
+        return chosen
+
     def fingerprint(self, *, with_buffers: bool = False) -> int | Late:
         """Return the fingerprint of the parameters, or a ``Late`` one from a device. 0 if they have none."""
         root, sample = self._engine.objects.roots.in_use(), self._samples.get(with_buffers)
@@ -222,7 +244,8 @@ class ProgramContents:
             return 0
         if sample is None or sample[0]() is not root or not sample[1].holds():
             try:
-                sample = self._samples[with_buffers] = weakref.ref(root), Sample((root,), with_buffers=with_buffers)
+                made = Sample((root,), beside=self._updated if with_buffers else None)
+                sample = self._samples[with_buffers] = weakref.ref(root), made
             except CaptureError:
                 return 0
         return sample[1].read()

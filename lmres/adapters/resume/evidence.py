@@ -1,9 +1,10 @@
 """Keep hashes of the steps after each capture, so that the process that repeats them can show that it is exact.
 
 For ``STEPS`` steps after a capture, the arguments of the step's first forward are hashed, and a sample of the
-parameters and buffers after it. On a device the loss is kept too, and which of these tensors have changed. All that
-lies at the end of the rank's log in its vault, which outlives the worker. It is no part of a state, and does not leave
-the host. No step waits for a device: its samples are hashed when they have arrived.
+parameters and buffers after it. On a device the loss is kept too, and which of these tensors have changed, and which
+of the variables that the loop updates in place. All that lies at the end of the rank's log in its vault, which outlives
+the worker. It is no part of a state, and does not leave the host. No step waits for a device: its samples are hashed
+when they have arrived.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ _SUBJECTS: tuple[Subject, ...] = (*SUBJECTS, "saved")
 _ENTRY = struct.Struct("<QQQ")
 _ENTRIES = 1024
 _ANY_PROCESS = 1
+_MARK_BITS = 16
 
 
 class LateBatch:
@@ -79,7 +81,7 @@ def as_loss(number: int) -> float:
 
 
 class Moved:
-    """Has a bit for each tensor that differs between two samples. The lowest bit is always set."""
+    """Has a bit for each tensor that differs between two samples, above a mark of the tensors that were chosen."""
 
     def __init__(self, before: Late, after: Late) -> None:
         self._before, self._after = before, after
@@ -90,7 +92,13 @@ class Moved:
 
     def number(self) -> int:
         pairs = zip(self._before.pieces(), self._after.pieces(), strict=False)
-        return sum((a != b) << at for at, (a, b) in enumerate(pairs, 1)) | 1
+        bits = sum((a != b) << at for at, (a, b) in enumerate(pairs, _MARK_BITS))
+        return (bits | self._after.seed % (1 << _MARK_BITS) | 1) * (self._before.seed == self._after.seed)
+
+
+def standing(then: int, now: int) -> int:
+    """Return the bits of the tensors that have changed in one ``Moved`` and not in the other."""
+    return then & ~now if (then ^ now) % (1 << _MARK_BITS) == 0 else 0
 
 
 Number = int | Late | LateBatch | Losses | Moved

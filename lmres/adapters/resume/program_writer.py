@@ -327,9 +327,11 @@ class ProgramWriter:
             now = self._contents.walk(self._roots(frame, arguments))
         graphs = captured.graph, captured.first, now.graph
         found = list(compare.differences(*graphs, is_own_module, self._rules.own, self._writer.lost, verdict.unseen))
+        updated = captured.notes.get("updated", ())
+        twins = compare.pairs(captured.graph, now.graph) if self._taken or updated else {}
+        self._contents.note_updated(now, [twins[at] for at in updated if at in twins])
         if moves and arguments is None:
             placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]
-            twins = compare.pairs(captured.graph, now.graph) if placed else {}
             verdict.faults += [
                 f"{self._name(each)} is not at its place" for each in self._taken if each.node not in placed
             ]

@@ -30,7 +30,18 @@ from typing import Any, NamedTuple
 from lmres.adapters.capture.fingerprint import Late
 from lmres.adapters.capture.restore import IN_PART
 from lmres.adapters.resume import ranks
-from lmres.adapters.resume.evidence import STEPS, SUBJECTS, Evidence, Losses, Moved, Number, Subject, as_loss, awaited
+from lmres.adapters.resume.evidence import (
+    STEPS,
+    SUBJECTS,
+    Evidence,
+    Losses,
+    Moved,
+    Number,
+    Subject,
+    as_loss,
+    awaited,
+    standing,
+)
 from lmres.adapters.resume.lessons import READS_AGAIN
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.runtime.reporter import Reporter
@@ -183,7 +194,7 @@ class Verdict:
             return seen._replace(equal=is_equal, weights=is_equal)
         if not isinstance(found["weights"], Late):
             return self._deviates(seen, step, "gave other parameters than before the restart", now["weights"])
-        self._standing += [then["moved"] & ~now["moved"]] * bool(now["moved"])
+        self._standing += [standing(then["moved"], now["moved"])] * bool(now["moved"])
         if len(self._standing) >= PROOF_STEPS and self._standing[-1] & self._standing[-2]:
             return self._deviates(seen, step, "has left tensors as they were that changed before the restart", 0)
         if now["losses"] and not self._is_near(loss := as_loss(now["losses"]), before := as_loss(then["losses"])):
