@@ -10,10 +10,13 @@ POLICY = "checkpoint: {interval_steps: 5}\nrecovery: {rehearse_at_step: 10}\n"
 
 
 @pytest.mark.parametrize(
-    ("kind", "attempts", "level"), [("stream", 2, "exact"), ("chance", 2, "state"), ("hidden", 3, None)]
+    ("kind", "attempts", "level"),
+    [("stream", 2, "exact"), ("chance", 2, "state"), ("hidden", 3, None), ("refuses", 2, "exact")],
 )
 def test_a_failed_proof_takes_the_next_way(tmp_path: Path, kind: str, attempts: int, level: str | None) -> None:
-    with running(tmp_path, "deviates.py", kind, nnodes="1:1", max_restarts=0, policy=POLICY) as run:
+    with running(
+        tmp_path, "deviates.py", kind, nnodes="1:1", max_restarts=int(kind == "refuses"), policy=POLICY
+    ) as run:
         (node,) = run.cluster.form("a")
         assert (node.wait_exit() == 0) == bool(level) == bool(ends(run.folder)), node.log
         starts = [each["resume_step"] for each in node.events("generation_started")]

@@ -183,6 +183,12 @@ FENCE = Patch(
     purpose="keep the files that the loop has written",
     reason="an audit hook can refuse a call, but not give another file, or skip it",
 )
+HIDING = Patch(
+    "os.stat os.listdir os.scandir os.mkdir",
+    when="after a restarted worker has failed in its set-up, until its state is restored",
+    purpose="let the set-up run without the checkpoints that the loop has written",
+    reason="moving them away would endanger them",
+)
 LATE_READS = Patch(
     "torch.distributed.checkpoint.filesystem.FileSystemReader.read_data",
     when="in a restarted worker, until its state is restored",

@@ -191,6 +191,7 @@ class Fence:
         if self._is_up:
             sys.setprofile(None)
         self._is_up, self._is_auditing, self._is_of_loop = False, False, lambda _: False
+        patches.remove(table.HIDING)
         patches.remove(table.FENCE)
         self.end_round(waits=False)
         for database, was_in_transaction in self._databases.items():

@@ -53,6 +53,8 @@ class ResumeSettings:
     job_began_s: float = 0.0
     failures: int = 0
     is_managed: bool = False
+    has_set_up_failed: bool = False
+    """The program has raised in the set-up of the last attempt."""
     is_rehearsal: bool = False
     """The earlier process has gone on beyond ``resume_step`` only to leave steps that can be compared."""
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -32,10 +33,10 @@ from lmres.adapters.resume.contents import FIRST_GRAPH, GRAPH, LEFT, ProgramCont
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.lessons import READS_AGAIN, SKIPS_ROUNDS
+from lmres.adapters.resume.lessons import HIDES, READS_AGAIN, SKIPS_ROUNDS
 from lmres.adapters.resume.loaders.passes import pass_of
 from lmres.adapters.resume.old_formats import OldWriter
-from lmres.adapters.resume.outputs import clearing, places, repeats
+from lmres.adapters.resume.outputs import clearing, hiding, places, repeats
 from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.route import Route, Site
@@ -111,6 +112,7 @@ class WayBack:
         clearing.spare(engine, lambda: self._fence.is_in_set_up)
         with self._part("the notes of the state"):
             self._recall()
+        self._hide_checkpoints()
         is_sought = not settings.direct and not self.starts_by_itself and bool(captured.route.running)
         route = captured.route if is_sought or captured.route.exit else Route((), ())  # no forward may follow an exit
         self._unread = UnreadTensors(lambda: self._seeker.sees_calls, self._failing)
@@ -140,6 +142,17 @@ class WayBack:
         if not self._shares_state:  # else it would draw another rank's numbers
             self._contents.initial_rng = self._captured.initial_rng
             rng.set_rng(rng.unpack(self._contents.initial_rng))
+
+    def _hide_checkpoints(self) -> None:
+        """Do so once after the set-up has failed. If that has helped in two resumes, it was no chance."""
+        learned, lessons, has_failed = self._engine.learned, self._evidence.lessons, self._settings.has_set_up_failed
+        is_due = not lessons.before.get("has_hidden") if has_failed else learned.get(HIDES, 0) >= 2
+        if is_due and not self.starts_by_itself:
+            lessons.keep(has_hidden=True)
+            learned[HIDES] = learned.get(HIDES, 0) + 1
+            hiding.Hiding(self._engine, lambda: self._fence.is_in_set_up)
+            if has_failed and os.environ.get("RANK", "0") == "0":
+                say("lmres: the set-up has failed, so it now runs without the checkpoints that the loop has written")
 
     @contextlib.contextmanager
     def _part(self, what: str, *, is_needed: bool = False) -> Iterator[None]:

@@ -226,6 +226,7 @@ class VaultController:
             direct=plan.fallback.direct,
             distrusts_log=(traits_of(plan.failure_class).voids_state and not plan.rehearsal)
             or plan.repeats_abandoned_steps,
+            has_set_up_failed=plan.cause is not None and plan.cause.in_set_up and plan.cause.exception is not None,
             is_rehearsal=bool(plan.rehearsal),
             is_new_job=plan.is_new_job,
             is_finished=bool(plan.is_finished),

@@ -193,7 +193,7 @@ def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Any, Path, 
         is_numbered = re.search(r"\d", str(name)) and "tfevents" not in source.name
         if not os.path.lexists(target):
             is_lost = is_numbered and engine.is_lost(str(source)) and source.suffix not in LOGS
-            if then.st_mtime >= began and not (is_lost or is_input):
+            if then.st_mtime >= began and not (is_lost or is_input or source.name.endswith("lock")):
                 yield copying.copy_folder if is_folder else copying.copy_file, source, target
         elif stat.S_ISREG(then.st_mode) and target.is_file() and is_of_loop(engine, source):
             is_of_set_up = target.stat().st_mtime >= engine.lost_times[-1][1]

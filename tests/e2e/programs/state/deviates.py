@@ -1,7 +1,7 @@
-"""``deviates.py stream|hidden|chance``: a program whose first resume does not repeat the lost steps.
+"""``deviates.py stream|hidden|chance|refuses``: a program whose first resume fails.
 
 ``stream``: the state of its stream leaves out a batch. ``hidden``: a count in a module of Python scales its loss.
-``chance``: it draws from the system's entropy.
+``chance``: it draws from the system's entropy. ``refuses``: it does not start beside its own checkpoints.
 """
 
 import os
@@ -31,6 +31,7 @@ class Stream(torch.utils.data.IterableDataset):
         self.first = state["first"]
 
 
+os.makedirs(saved := os.path.join(os.environ["FINAL_DIR"], "saved"), exist_ok=kind != "refuses")
 torch.manual_seed(0)
 model = net()
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
@@ -40,5 +41,7 @@ for step, x in zip(range(1, 21), torch.utils.data.DataLoader(Stream(), batch_siz
     optimizer.zero_grad()
     (model(x) - scale).square().mean().backward()
     optimizer.step()
+    if step == 3:
+        torch.save(model.state_dict(), f"{saved}/{step}.pt")
     pace(step)
 finish(model, optimizer, step)

@@ -1,0 +1,92 @@
+"""Let a set-up run as it first did, without the checkpoints that the loop has written since.
+
+Some programs cannot load their own checkpoints, and others refuse to start beside them. The snapshot needs neither.
+Only looking for such a file fails; a program that knows its name can still open it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import os
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.resume.outputs import places
+from lmres.adapters.spi.engine import Memory
+
+_CHECKPOINTS = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp")
+
+
+class _Entries(contextlib.nullcontext[Any]):
+    """Stands for the result of ``os.scandir``."""
+
+    def __init__(self, entries: list[Any]) -> None:
+        super().__init__(self)
+        self._entries = iter(entries)
+        self.close = entries.clear
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._entries)
+
+
+class Hiding:
+    """Hides those files, and folders that have one and nothing from outside the loop, until the fence is taken down."""
+
+    def __init__(self, engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
+        self._engine, self._is_in_set_up = engine, is_in_set_up
+        self._made, self._thread = {Path.cwd(), *Path.cwd().parents}, threading.local()
+        for name, call in (("stat", self._stat), ("listdir", self._listdir), ("scandir", self._scandir)):
+            self._patch(name, call)
+        self._patch("mkdir", self._mkdir)
+
+    def _patch(self, name: str, call: Callable[..., Any]) -> None:
+        original = getattr(os, name)
+
+        @functools.wraps(original)
+        def patched(path: Any = ".", *args: Any, **kwargs: Any) -> Any:
+            given = functools.partial(original, path, *args, **kwargs)
+            is_named = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None
+            if not is_named or vars(self._thread) or not self._is_in_set_up():
+                return given()
+            self._thread.is_looking = True
+            try:
+                return call(Path(path).absolute(), given)
+            finally:
+                del self._thread.is_looking
+
+        patches.put(table.HIDING, os, name, patched)
+
+    def _is_hidden(self, path: Path) -> bool:
+        if path in self._made or not places.is_of_loop(self._engine, path):
+            return False
+        has_checkpoint = path.suffix in _CHECKPOINTS
+        for each in path.rglob("*") if path.is_dir() else ():
+            if not places.is_of_loop(self._engine, each):
+                return False
+            has_checkpoint |= each.suffix in _CHECKPOINTS
+        return has_checkpoint
+
+    def _stat(self, path: Path, given: Callable[[], Any]) -> Any:
+        if self._is_hidden(path):
+            raise FileNotFoundError(errno.ENOENT, "lmres hides the checkpoints from this set-up", str(path))
+        return given()
+
+    def _listdir(self, path: Path, given: Callable[[], Any]) -> list[str]:
+        return [each for each in given() if not self._is_hidden(path / each)]
+
+    def _scandir(self, path: Path, given: Callable[[], Any]) -> _Entries:
+        return _Entries([each for each in given() if not self._is_hidden(path / each.name)])
+
+    def _mkdir(self, path: Path, given: Callable[[], Any]) -> None:
+        if self._is_hidden(path):
+            self._made.update((path, *path.parents))
+        else:
+            given()
