@@ -26,6 +26,7 @@ class PauseCoordinator:
         self.paused: Paused | None = None
         """The record for the other agents; None while the workers are not asked to stop."""
         self.requested_step: int | None = None
+        self._beyond = 0
         self._appointed: int | None = None
         """The requested step, if it was requested ahead."""
         self._generation = 0
@@ -51,7 +52,7 @@ class PauseCoordinator:
             if is_known or generation != self._generation:
                 return
             appointed = self._appointed
-            self.requested_step, self._appointed = step, step if ahead else None
+            self.requested_step, self._appointed, self._beyond = step, step if ahead else None, beyond
             workers = self._monitor.workers(self._generation)
             for worker in workers:
                 worker.progress.pause(step or 0, beyond)
@@ -64,6 +65,11 @@ class PauseCoordinator:
                 is_there = appointed is not None and appointed <= done <= appointed + beyond
                 self.paused = self._record((is_there and appointed) or max(done, self._restored_step, 1) + 1)
         self._update()
+
+    def tell(self, worker: WorkerProcess) -> None:
+        """Give the present request to a worker that has just started."""
+        if self.requested_step is not None:
+            worker.progress.pause(self.requested_step, self._beyond)
 
     def _record(self, reach: int) -> Paused:
         me = self._context.me

@@ -388,8 +388,7 @@ class WorkerGroup:
 
     def _started(self, worker: WorkerProcess) -> None:
         self._context.guardian.register(worker.pid)
-        if self._pause_coordinator.requested_step is not None:
-            worker.progress.pause(self._pause_coordinator.requested_step)
+        self._pause_coordinator.tell(worker)
         if self._stopping:
             self.stop()  # a newer plan arrived while torch was starting this generation
         if worker.entrance is not None and (self.is_wrapped or not is_from_torchrun(worker.args)):
