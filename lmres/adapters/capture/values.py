@@ -92,8 +92,9 @@ def encode(value: Any, path: Path, put: Put, depth: int = 0, *, with_objects: bo
 
 def _plain_class(module: str, name: str) -> Any:
     """Return an imported class whose objects are nothing but their attributes, so that making one runs no code."""
-    kind = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-    is_plain = type(kind) is type and kind.__new__ is object.__new__ and kind.__dictoffset__
+    is_allowed = module.partition(".")[0] not in (*sys.stdlib_module_names, "torch", "lmres")
+    kind: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name) if is_allowed else None
+    is_plain = getattr(kind, "__new__", None) is object.__new__ and type(kind) is type and kind.__dictoffset__
     return kind if is_plain and not any(hasattr(kind, each) for each in ("__slots__", "__del__")) else None
 
 

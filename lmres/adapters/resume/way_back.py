@@ -488,7 +488,8 @@ class WayBack:
                 write = functools.partial(writer.write, frame, arguments, moves=not self.starts_by_itself)
                 written = dict(engine.guarded(write) if self._settings.direct and captured.has_graph else write())
                 engine.loops.recall(captured.route.ended, written[LEFT])
-        found = self._put(written, left_out := [], searches=True)
+        left_out: list[str] = []
+        found = self._put(written, left_out, searches=True)
         for each in left_out:  # if a load has failed, the variables may have brought the same values
             (verdict.unseen if each.startswith(IN_PART) else verdict.differences).append(each)
         with rng.kept_rng():

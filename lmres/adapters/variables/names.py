@@ -36,6 +36,7 @@ LEFT_OUT = {
     *("fsspec", "s3fs", "gcsfs", "adlfs", "boto3", "botocore", "s3transfer", "aiobotocore", "google", "azure"),
     *("requests", "urllib3", "httpx", "httpcore", "aiohttp", "grpc", "zmq", "redis", "sqlalchemy", "huggingface_hub"),
     *("filelock", "ray", "submitit", "pycocotools", "_pytest", "coverage"),
+    *("streaming.base.dataset", "streaming.base.shared"),
 }
 """Packages whose objects are not walked. They hold connections, files and threads of one process, or only report. An
 adapter may add modules of its framework."""

@@ -15,6 +15,7 @@ _WITHOUT_STATE = frozenset(
         *("logging", "warnings", "threading", "_thread", "_io", "time", "os", "pathlib", "argparse", "signal"),
         *("csv", "_csv", "json", "datetime", "inspect", "abc", "tempfile", "unittest"),
         *("tensor", "tokenizers", "tiktoken", "sentencepiece", "regex", "jinja2", "triton", "fsspec", "filelock"),
+        "streaming",  # its loader's pass has its place
         *("deepspeed", "megatron", "lightning", "pytorch_lightning"),  # their adapters have left these parts out
     }
 )
