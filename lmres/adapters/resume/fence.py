@@ -331,9 +331,10 @@ class Fence:
         raise Refused(what) if threading.get_ident() == self._main else RuntimeError(f"lmres has refused {what}")
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if not self._is_auditing or self._is_free or threading.get_ident() in self._threads:
+        if not self._is_auditing or self._is_free:
             return
-        if not self._is_up:  # nothing is refused in the set-up, so the new file gets the old one's bytes
+        # Nothing is refused in the set-up and its threads, so a new file gets the bytes of the one that it replaces.
+        if not self._is_up or threading.get_ident() in self._threads:
             if event == "os.rename" and self._replaces_kept_file(*arguments):
                 shutil.copy2(arguments[1], arguments[0])
         elif event == "open":
