@@ -38,7 +38,7 @@ class _Entries(contextlib.nullcontext[Any]):
 
 
 class Hiding:
-    """Hides those files, and folders that have one and nothing from outside the loop, until the fence is taken down."""
+    """Hides those files until the fence is taken down, and the folders that have one and only files of the loop."""
 
     def __init__(self, engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
         self._engine, self._is_in_set_up = engine, is_in_set_up
@@ -75,7 +75,7 @@ class Hiding:
         return has_checkpoint
 
     def _stat(self, path: Path, given: Callable[[], Any]) -> Any:
-        if self._is_hidden(path):
+        if self._is_hidden(path) or (path not in self._made and self._is_hidden(path.parent)):  # as ``latest`` is
             raise FileNotFoundError(errno.ENOENT, "lmres hides the checkpoints from this set-up", str(path))
         return given()
 
@@ -86,7 +86,7 @@ class Hiding:
         return _Entries([each for each in given() if not self._is_hidden(path / each.name)])
 
     def _mkdir(self, path: Path, given: Callable[[], Any]) -> None:
-        if self._is_hidden(path):
+        if self._is_hidden(path) or (self._is_hidden(path.parent) and path.is_dir()):
             self._made.update((path, *path.parents))
         else:
             given()
