@@ -178,13 +178,13 @@ REPLAY_WARNINGS = Patch(
 # -- after a failure ---------------------------------------------------------------------------------------------------
 
 FENCE = Patch(
-    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir",
+    "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace",
     when="in a restarted worker, until its state is restored",
     purpose="keep the files that the loop has written",
     reason="an audit hook can refuse a call, but not give another file, or skip it",
 )
 HIDING = Patch(
-    "os.stat os.listdir os.scandir os.mkdir",
+    "os.stat os.lstat os.listdir os.scandir os.mkdir",
     when="after a restarted worker has failed in its set-up, until its state is restored",
     purpose="let the set-up run without the checkpoints that the loop has written",
     reason="moving them away would endanger them",

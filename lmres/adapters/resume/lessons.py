@@ -7,7 +7,6 @@ from typing import Any
 
 LESSONS_BYTES = 1024
 READS_AGAIN, SKIPS_ROUNDS = "a resume reads the data again", "a resume runs no round"
-HIDES = "resumes that have hidden the program's checkpoints"
 """Keys of ``learned``: the lessons that a resume has taken. They are stored with the state."""
 
 
@@ -15,7 +14,7 @@ class Lessons:
     """``before``: what the earlier processes have left. These keys are used:
 
     - ``in_round``: it has ended in a round that it ran for the resume.
-    - ``has_hidden``: its set-up has not seen the program's checkpoints.
+    - ``hides``: its set-up has not seen the program's checkpoints. False: it has failed all the same.
     - ``other_structure``: its rounds have given another structure.
     - ``other_data``: a data loader that it had set to its place has failed, or has given another batch.
     - ``result``: the step that it could not repeat, and what it has computed there.

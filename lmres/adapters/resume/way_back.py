@@ -33,7 +33,7 @@ from lmres.adapters.resume.contents import FIRST_GRAPH, GRAPH, LEFT, ProgramCont
 from lmres.adapters.resume.engine import Arguments, ResumeEngine
 from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.lessons import HIDES, READS_AGAIN, SKIPS_ROUNDS
+from lmres.adapters.resume.lessons import READS_AGAIN, SKIPS_ROUNDS
 from lmres.adapters.resume.loaders.passes import pass_of
 from lmres.adapters.resume.old_formats import OldWriter
 from lmres.adapters.resume.outputs import clearing, hiding, places, repeats
@@ -144,14 +144,14 @@ class WayBack:
             rng.set_rng(rng.unpack(self._contents.initial_rng))
 
     def _hide_checkpoints(self) -> None:
-        """Do so once after the set-up has failed. If that has helped in two resumes, it was no chance."""
-        learned, lessons, has_failed = self._engine.learned, self._evidence.lessons, self._settings.has_set_up_failed
-        is_due = not lessons.before.get("has_hidden") if has_failed else learned.get(HIDES, 0) >= 2
-        if is_due and not self.starts_by_itself:
-            lessons.keep(has_hidden=True)
-            learned[HIDES] = learned.get(HIDES, 0) + 1
+        """Do so after the set-up has failed, until the resume has worked or the set-up has failed without them too."""
+        lessons = self._evidence.lessons
+        hides = lessons.before.get("hides")
+        if self._settings.has_set_up_failed:
+            lessons.keep(hides=(hides := hides is None))
+        if hides and not self.starts_by_itself:
             hiding.Hiding(self._engine, lambda: self._fence.is_in_set_up)
-            if has_failed and os.environ.get("RANK", "0") == "0":
+            if os.environ.get("RANK", "0") == "0":
                 say("lmres: the set-up has failed, so it now runs without the checkpoints that the loop has written")
 
     @contextlib.contextmanager

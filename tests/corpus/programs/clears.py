@@ -2,17 +2,18 @@
 
 import os
 import shutil
+from pathlib import Path
 
 import torch
 from fault import after_step, result
 
 if os.path.exists("out"):
     shutil.rmtree("out")
-os.makedirs("out/saved")
+Path("out/saved").mkdir(parents=True)
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 4)
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
-with open("out/log.txt", "x", buffering=1) as log:
+with open("out/log1.tsv", "x", buffering=1) as log:
     for step in range(1, 41):
         optimizer.zero_grad()
         model(torch.randn(8, 4)).pow(2).mean().backward()

@@ -10,16 +10,18 @@ import contextlib
 import errno
 import functools
 import os
-import threading
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose import table
 from lmres.adapters.resume.outputs import places
+from lmres.adapters.resume.outputs.clearing import patch_os
 from lmres.adapters.spi.engine import Memory
+from lmres.adapters.variables.scopes import module_of
 
-_CHECKPOINTS = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp")
+_CHECKPOINTS = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
 
 
 class _Entries(contextlib.nullcontext[Any]):
@@ -42,27 +44,18 @@ class Hiding:
 
     def __init__(self, engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
         self._engine, self._is_in_set_up = engine, is_in_set_up
-        self._made, self._thread = {Path.cwd(), *Path.cwd().parents}, threading.local()
-        for name, call in (("stat", self._stat), ("listdir", self._listdir), ("scandir", self._scandir)):
-            self._patch(name, call)
-        self._patch("mkdir", self._mkdir)
+        self._made = {Path.cwd(), *Path.cwd().parents}
+        calls: Any = {"listdir": self._listdir, "scandir": self._scandir, "mkdir": self._mkdir}
+        for name in ("stat", "lstat", *calls):
+            patch_os(table.HIDING, name, functools.partial(self._patched, calls.get(name, self._stat)))
 
-    def _patch(self, name: str, call: Callable[..., Any]) -> None:
-        original = getattr(os, name)
-
-        @functools.wraps(original)
-        def patched(path: Any = ".", *args: Any, **kwargs: Any) -> Any:
-            given = functools.partial(original, path, *args, **kwargs)
-            is_named = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None
-            if not is_named or vars(self._thread) or not self._is_in_set_up():
-                return given()
-            self._thread.is_looking = True
-            try:
-                return call(Path(path).absolute(), given)
-            finally:
-                del self._thread.is_looking
-
-        patches.put(table.HIDING, os, name, patched)
+    def _patched(self, call: Callable[..., Any], original: Any, path: Any = ".", *args: Any, **kwargs: Any) -> Any:
+        given, caller = functools.partial(original, path, *args, **kwargs), sys._getframe(1)
+        while caller.f_back is not None and module_of(caller).partition(".")[0] in sys.stdlib_module_names:
+            caller = caller.f_back
+        is_named = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None
+        is_ours = module_of(caller).startswith("lmres.")
+        return call(Path(path).absolute(), given) if is_named and not is_ours and self._is_in_set_up() else given()
 
     def _is_hidden(self, path: Path) -> bool:
         if path in self._made or not places.is_of_loop(self._engine, path):

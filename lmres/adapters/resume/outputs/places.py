@@ -40,7 +40,7 @@ SET_UPS = "times of the later set-ups"
 ENVIRONMENT = "paths in the environment"
 FOLDERS = "folders that the loop has made"
 """Keys of ``learned``."""
-LOGS = (".log", ".txt", ".csv", ".jsonl")
+_LOGS = (".log", ".txt", ".csv", ".jsonl")
 MAX_SET_UPS = 16
 MAX_FILES = 32
 MIN_NAME = 4
@@ -192,16 +192,16 @@ def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Any, Path, 
         target, is_folder = new / name, stat.S_ISDIR(then.st_mode)
         is_numbered = re.search(r"\d", str(name)) and "tfevents" not in source.name
         if not os.path.lexists(target):
-            is_lost = is_numbered and engine.is_lost(str(source)) and source.suffix not in LOGS
+            is_lost = is_numbered and engine.is_lost(str(source)) and source.suffix not in _LOGS
             if then.st_mtime >= began and not (is_lost or is_input or source.name.endswith("lock")):
                 yield copying.copy_folder if is_folder else copying.copy_file, source, target
         elif stat.S_ISREG(then.st_mode) and target.is_file() and is_of_loop(engine, source):
             is_of_set_up = target.stat().st_mtime >= engine.lost_times[-1][1]
-            if is_of_set_up and copying.shared_bytes(source, target) < then.st_size and _is_text(source):
+            if is_of_set_up and copying.shared_bytes(source, target) < then.st_size and is_text(source):
                 yield copying.put_before, source, target
 
 
-def _is_text(path: Path) -> bool:
+def is_text(path: Path) -> bool:
     with path.open("rb") as file:
         return b"\0" not in file.read(1024)
 
