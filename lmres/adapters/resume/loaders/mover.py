@@ -97,10 +97,10 @@ class Mover:
         if is_written:
             self._write_stream(iterator, place, put)
         elif "origin" in parts:
-            origin, skipped = put("origin", MISSING), place.delivered if is_trusted and loader.batch_size else 0
-            state = origin if skipped else None
+            origin = dict(put("origin", MISSING))
+            state = origin if is_trusted and place.batch_size and streams.can_skip(loader.dataset) else None
             with rng.kept_rng():
-                self._move_told(iterator, loader, place, dict(origin), skipped)
+                self._move_told(iterator, loader, place, origin, skips=state is not None)
         else:
             lacks_buffer = is_stream(iterator) and streams.lacks_buffer(loader.dataset)
             is_trusted = is_trusted and not (lacks_buffer and not self._has_loaded)
@@ -184,13 +184,19 @@ class Mover:
         ):
             self.differences.append("the data order differs: a data loader gives other samples at the same place")
 
-    def _move_told(self, iterator: Any, loader: Any, place: Place, origin: dict[str, Any], skipped: int) -> None:
+    def _move_told(self, iterator: Any, loader: Any, place: Place, origin: dict[str, Any], *, skips: bool) -> None:
         """Move the pass of a stream that can be told how many batches to leave out."""
         if loader.num_workers:
             iterator._shutdown_workers()
-        streams.load_after(loader.dataset, origin, skipped * (loader.batch_size or 0))
-        self._begin(iterator, loader, place, None, {}, skipped)
-        self._fetch(iterator, self._scaled(place, loader) - skipped, [])
+        dataset, count = loader.dataset, self._scaled(place, loader)
+        if skips and loader.batch_size not in (None, place.batch_size):
+            count = place.delivered * place.batch_size // loader.batch_size
+        if place.is_over:
+            dataset.next_epoch = max(dataset.next_epoch, origin["epoch"] + 1)
+        else:
+            streams.load_after(dataset, origin, count * loader.batch_size if skips else 0)
+        self._begin(iterator, loader, place, None, {}, count * (skips or place.is_over))
+        self._fetch(iterator, count * (not (skips or place.is_over)), [])
         _pass(iterator).origin = origin
 
     def _scaled(self, place: Place, loader: Any) -> int:

@@ -258,7 +258,8 @@ class Passes:
                     fetch = functools.partial(original, iterator)
                     batch = fetch() if load is None else streams.first_fetch(iterator._dataset, load, fetch)
             except StopIteration:
-                vars(iterator)[_PASS].is_over = True
+                mine = vars(iterator)[_PASS]
+                mine.is_over, mine.origin = True, mine.origin or streams.origin_of(iterator._dataset)
                 raise
             except Exception:  # the program may go on with the next batch
                 vars(iterator)[_PASS].delivered += 1

@@ -38,6 +38,11 @@ def origin_of(dataset: Any) -> dict[str, Any] | None:
     return dataset.state_dict(0, False) if is_told else None
 
 
+def can_skip(dataset: Any) -> bool:
+    """Return whether a stream with an ``origin_of`` gives one item for each sample: no subclass packs or filters."""
+    return "state_dict" in vars(next(each for each in type(dataset).__mro__ if "__iter__" in vars(each)))
+
+
 def load_after(dataset: Any, origin: dict[str, Any], samples: int) -> None:
     """Let the next pass begin so many samples of each rank after a state of ``origin_of``."""
     ranks = int(os.environ.get("WORLD_SIZE", "1")) // (dataset.replication or 1)
