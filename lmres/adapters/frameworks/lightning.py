@@ -87,6 +87,7 @@ class Lightning(Framework):
 
         for trainer, fabric in _PACKAGES:
             names.LEFT_OUT.add(f"{trainer}.callbacks.progress")
+            names.LEFT_OUT.add(f"{fabric}.utilities.throughput")  # it raises if a new job's seconds are fewer
             self.after_import(engine, trainer, leave_out)
             self.after_import(engine, fabric, leave_out)
             loop = f"{trainer}.loops.training_epoch_loop"

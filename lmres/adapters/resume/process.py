@@ -30,7 +30,7 @@ _FLAGS = {
     },
 }
 CLOCKS = re.compile(
-    r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n|delta)$)"
+    r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n)$)"
 )
 """Names that may hold a time."""
 _MOMENTS = re.compile(r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|next|shown|beg[ai]n|deadline)(_|$)")
@@ -71,9 +71,10 @@ def lifetime() -> tuple[float, ...]:
     return _BEGAN_S, time.monotonic(), *sorted(_moved)
 
 
-def move_clocks(graph: Graph, then: Iterable[float], running: Iterable[FrameType]) -> None:
+def move_clocks(graph: Graph, then: Iterable[float], running: Iterable[FrameType], *, is_new_job: bool) -> None:
     """Move the monotonic times in a graph, so that each is as long ago as it was at the capture. Each host has a clock
-    of its own. ``then``: the ``lifetime`` of its process."""
+    of its own. A new job has its own time limit, so there all count from its start. ``then``: the ``lifetime`` of the
+    graph's process."""
     (first, last, *earlier), now = then, time.monotonic()
     _moved.clear()
     texts = (each.text.text for frame in running for each in function_of(frame).statements)
@@ -82,5 +83,5 @@ def move_clocks(graph: Graph, then: Iterable[float], running: Iterable[FrameType
         for at, (name, value) in enumerate(zip(node.names, node.values, strict=True)):
             is_time = type(value) is float and (first <= value <= last or value in earlier)
             if is_time and (name in assigned or _MOMENTS.search(name)):
-                node.values[at] = moved = value + now - last  # type: ignore[index]
+                node.values[at] = moved = _BEGAN_S if is_new_job else value + now - last  # type: ignore[index]
                 _moved.add(moved)

@@ -285,7 +285,7 @@ class ProgramWriter:
         graph, rules = self._captured.graph, self._rules
         rules.is_at_forward = arguments is not None
         process.put(self._captured.notes["settings"])
-        process.move_clocks(graph, self._captured.notes["lifetime"], stack(frame))
+        process.move_clocks(graph, self._captured.notes["lifetime"], stack(frame), is_new_job=self._changes.is_new_job)
         present = self._contents.walk(self._roots(frame, arguments))
         twins = compare.pairs(graph, present.graph)
         if not moves:
@@ -329,7 +329,7 @@ class ProgramWriter:
         found = list(compare.differences(*graphs, is_own_module, self._rules.own, self._writer.lost, verdict.unseen))
         updated = captured.notes.get("updated", ())
         twins = compare.pairs(captured.graph, now.graph) if self._taken or updated else {}
-        self._contents.note_updated(now, [twins[at] for at in updated if at in twins])
+        self._contents.note_updated(now, {at: twins[at] for at in updated if at in twins})
         if moves and arguments is None:
             placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]
             verdict.faults += [
