@@ -348,9 +348,8 @@ class Newcomer:
         if is_at_forward:
             verdict.differences.append(captured.notes.get("unsought") or "the state was restored at the first forward")
         verdict.differences += misfits(engine.objects.roots, "exactness", "position")
-        changes, structure = [Change(*each) for each in captured.notes.get("changes", ())], self._contents.structure
-        # No round has run, so the first step may still make a change. Another replica may have other hooks throughout.
-        verdict.after_step = lambda: verdict.faults.extend(structure.differences(changes, None, has_new_settings=True))
+        changes = [Change(*each) for each in captured.notes.get("changes", ())]
+        verdict.after_step = functools.partial(self._check_structure, changes)
         self._report.restored(captured.step, restored.source, restored.bytes, (time.perf_counter() - began_s) * 1000)
         verdict.restored(captured.step, self._contents.fingerprint(with_buffers=True))
         places.note_loop(engine)
@@ -362,6 +361,11 @@ class Newcomer:
         engine.aim_at(captured.step)
         engine.count_evaluations(counts=captured.notes["evaluation_counts"])
         engine.go_on(captured.step, [numbers[at] for at in captured.notes["stepped"] if 0 <= at < len(numbers)])
+
+    def _check_structure(self, changes: list[Change]) -> None:
+        """Call it after the first step, which may still make a change. The donor may have other hooks throughout."""
+        self._parts.verdict.faults += self._contents.structure.differences(changes, None, has_new_settings=True)
+        self._parts.verdict.before_step()
 
 
 def _readable(stored: Restored | None) -> Captured | None:

@@ -209,7 +209,12 @@ def _is_plain(graph: Graph, part: Any) -> bool:
             node = graph[each[0]]
             if node.kind in (Kind.TENSOR, Kind.ARRAY):
                 described = Described(*node.data)
-                if described.holds != Holds.STORED or described.is_sharded or math.prod(described.shape) > MAX_ELEMENTS:
+                is_joined = described.holds == Holds.VIEW and graph[node.items[0][0]].first is None
+                if (
+                    not (described.holds == Holds.STORED or is_joined)
+                    or described.is_sharded
+                    or math.prod(described.shape) > MAX_ELEMENTS
+                ):
                     return False
             elif node.kind is not Kind.VALUE and not (node.label in _CONTAINERS and node.kind <= Kind.TUPLE):
                 return False
