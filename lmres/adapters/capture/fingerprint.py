@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -34,9 +34,9 @@ def fingerprint(roots: Iterable[torch.nn.Module]) -> int:
 class Sample:
     """The elements that are hashed. They are chosen once, and then read together each time."""
 
-    def __init__(self, roots: Iterable[torch.nn.Module], *, beside: Sequence[torch.Tensor] | None = None) -> None:
-        """Choose the elements: of the parameters, and with ``beside`` also of the buffers and of these tensors. Raises
-        CaptureError for parameters that cannot be captured."""
+    def __init__(self, roots: Iterable[torch.nn.Module], *, beside: Mapping[int, torch.Tensor] | None = None) -> None:
+        """Choose the elements: of the parameters, and with ``beside`` also of the buffers and of these tensors, whose
+        keys are hashed too. Raises CaptureError for parameters that cannot be captured."""
         roots = tuple(roots)
         with quiet():
             shards = sharded_parameters(roots)
@@ -45,14 +45,16 @@ class Sample:
                 (m._parameters, *pair) for m in modules for pair in m._parameters.items() if pair[1] is not None
             ]
             buffers = [(m._buffers, *pair) for m in modules for pair in m._buffers.items() if _is_sampled(pair[1])]
-            others = [({0: each}, 0, each) for each in beside or () if _is_sampled(each)]
+            others = [(beside, *pair) for pair in (beside or {}).items() if _is_sampled(pair[1])]
             kinds: Any = (parameters,) if beside is None else (parameters, buffers, others)
             self._places = [each for kind in kinds for each in spread(kind)]
             parts = [core(first_part(shards.get(id(t), t), "a parameter")) for _, _, t in self._places]
             self._sources = [_sample_of(part) for part in parts]
             self._memory = [part.data_ptr() for part in parts]
             self._parts = parts
-            self._seed = zlib.crc32(repr([len(parameters), *(part.numel() for part in parts)]).encode())
+            self._seed = zlib.crc32(
+                repr([len(parameters), *(part.numel() for part in parts), *(beside or ())]).encode()
+            )
             # Each device gathers its own elements, and has zeros in the places of the others.
             total = sum(map(_aligned_size, self._sources))
             devices = dict.fromkeys(part.device for part in parts) or [torch.device("cpu")]
@@ -81,13 +83,17 @@ class Sample:
             if self._into:
                 torch._foreach_copy_(self._into, self._sources)
             gathered = list(self._gathered.values())
-            return Late(gathered, self._seed, self._spans) if self._is_late else _number(gathered[0], self._seed)
+            return (
+                Late(gathered, self._seed, dict(zip(enumerate(self._memory), self._spans, strict=True)))
+                if self._is_late
+                else _number(gathered[0], self._seed)
+            )
 
 
 class Late:
     """A number whose elements have not arrived from a device yet."""
 
-    def __init__(self, gathered: Sequence[torch.Tensor], seed: int, spans: Sequence[slice]) -> None:
+    def __init__(self, gathered: Sequence[torch.Tensor], seed: int, spans: Mapping[tuple[int, int], slice]) -> None:
         self._here = [part.clone() for part in gathered if not part.is_cuda]
         self._arriving = [Arriving(part) for part in gathered if part.is_cuda]
         self.seed, self._spans = seed, spans
@@ -100,9 +106,10 @@ class Late:
         """Wait for the elements and return the number."""
         return _number(self._gathered(), self.seed)
 
-    def pieces(self) -> list[bytes]:
-        """Wait for the elements and return those of each tensor."""
-        return list(map(as_bytes(self._gathered()).__getitem__, self._spans))
+    def pieces(self) -> dict[tuple[int, int], bytes]:
+        """Wait for the elements and return those of each tensor, by its number and its address."""
+        found = as_bytes(self._gathered())
+        return {key: found[span] for key, span in self._spans.items()}
 
     def _gathered(self) -> torch.Tensor:
         parts = [*self._here, *(part.wait() for part in self._arriving)]

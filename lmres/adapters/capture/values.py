@@ -85,7 +85,7 @@ def encode(value: Any, path: Path, put: Put, depth: int = 0, *, with_objects: bo
         return {"dtype": str(value).removeprefix("torch.")}
     if isinstance(value, torch.device):
         return {"device": str(value)}
-    if with_objects and _plain_class(kind.__module__, kind.__qualname__) is kind:
+    if with_objects and depth and _plain_class(kind.__module__, kind.__qualname__) is kind:
         return {"object": [kind.__module__, kind.__qualname__, inner(vars(value), path)]}
     return _encode_numpy(value, path)
 

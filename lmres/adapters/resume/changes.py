@@ -109,7 +109,9 @@ class Changes:
         if type(a) is str:
             return any(type(x) is str and len(x) >= MIN_TELLING and a.replace(x, y) == b for x, y in self.lives)
         is_large = any(low < a < high and low < b < high for low, high in (_ADDRESSES, _UNIX_TIMES, _UNIX_MS))
-        return (is_large and "seed" not in found.path.lower()) or (type(a) is float and bool(CLOCKS.search(found.path)))
+        if type(a) is float and (CLOCKS.search(found.path) or (found.path.endswith("delta") and a != round(a, 9))):
+            return True  # nobody types such a delta
+        return is_large and "seed" not in found.path.lower()
 
     def overrules(self, name: Any, then: Any, now: Any) -> bool:
         """Return whether a value comes from the program's own checkpoint, which the captured state replaces. In a new

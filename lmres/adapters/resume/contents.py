@@ -86,7 +86,7 @@ class ProgramContents:
         self._first_settings: dict[str, Any] = {}
         self._coming_folders: list[str] = []
         self._hidden_labels: list[str] = []
-        self._updated: list[torch.Tensor] = []
+        self._updated: dict[int, torch.Tensor] = {}
         self._stored_before: Mapping[int, torch.Tensor] = {}
         self._samples: dict[bool, tuple[weakref.ref[Any], Sample]] = {}
 
@@ -220,9 +220,11 @@ class ProgramContents:
             )
             self.hidden = ", ".join(itertools.islice(named, 3))
 
-    def note_updated(self, found: Walk, chosen: Sequence[int] | None = None) -> Sequence[int]:
+    def note_updated(self, found: Walk, chosen: Mapping[int, int] | None = None) -> list[int]:
         """Choose some small tensors on a device that the loop updates in place, such as the scales of FP8, for the
-        fingerprint. Return their nodes. ``chosen``: those of a restored state."""
+        fingerprint. Return their nodes. ``chosen``: those of a restored state, each with its node in this walk."""
+        if not torch.cuda.is_initialized():
+            return []
         stored = {
             at: each
             for at, (node, each) in enumerate(zip(found.graph, found.objects, strict=True))
@@ -230,12 +232,12 @@ class ProgramContents:
             if each.is_cuda and not each.requires_grad and each.untyped_storage().nbytes() <= UPDATED_BYTES
         }
         if chosen is None:
-            chosen = spread([at for at, each in stored.items() if id(each) in self._stored_before])
-        updated = [stored[at] for at in chosen if at in stored]
-        if list(map(id, updated)) != list(map(id, self._updated)):
+            chosen = {at: at for at in spread([at for at, each in stored.items() if id(each) in self._stored_before])}
+        updated = {key: stored[at] for key, at in chosen.items() if at in stored}
+        if len(updated) != len(self._updated) or any(self._updated.get(at) is not t for at, t in updated.items()):
             self._samples.pop(True, None)
         self._updated, self._stored_before = updated, weakref.WeakValueDictionary({id(t): t for t in stored.values()})
-        return chosen
+        return list(updated)
 
     def fingerprint(self, *, with_buffers: bool = False) -> int | Late:
         """Return the fingerprint of the parameters, or a ``Late`` one from a device. 0 if they have none."""

@@ -81,7 +81,7 @@ def as_loss(number: int) -> float:
 
 
 class Moved:
-    """Has a bit for each tensor that differs between two samples, above a mark of the tensors that were chosen."""
+    """Has a bit for each tensor that has changed in place between two samples, above a mark of the chosen ones."""
 
     def __init__(self, before: Late, after: Late) -> None:
         self._before, self._after = before, after
@@ -91,8 +91,8 @@ class Moved:
         return self._before.is_there and self._after.is_there
 
     def number(self) -> int:
-        pairs = zip(self._before.pieces(), self._after.pieces(), strict=False)
-        bits = sum((a != b) << at for at, (a, b) in enumerate(pairs, _MARK_BITS))
+        before, after = self._before.pieces(), self._after.pieces()
+        bits = sum((before.get(key, now) != now) << (_MARK_BITS + key[0]) for key, now in after.items())
         return (bits | self._after.seed % (1 << _MARK_BITS) | 1) * (self._before.seed == self._after.seed)
 
 

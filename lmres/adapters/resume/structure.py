@@ -22,6 +22,7 @@ from lmres.adapters.capture.program import class_name, walk
 from lmres.adapters.resume.engine import ResumeEngine
 from lmres.adapters.resume.route import Route
 from lmres.adapters.variables import nodes
+from lmres.adapters.variables.names import REPORTERS
 from lmres.adapters.variables.walk import Walk
 
 BUILDING = "rounds that have changed the structure"
@@ -152,7 +153,8 @@ def _describe(part: Any) -> str:
 
 
 def _name(function: Any) -> str:
-    """Return the name of a hook; an empty one if it is ours."""
+    """Return the name of a hook; an empty one if it is ours, or only reports."""
     inner = function.func if isinstance(function, functools.partial) else function
     named = inner if hasattr(inner, "__code__") else type(inner)
-    return "" if str(named.__module__).startswith("lmres.") else str(getattr(named, "__qualname__", "?"))
+    is_left_out = str(named.__module__).partition(".")[0] in ("lmres", *REPORTERS)
+    return "" if is_left_out else str(getattr(named, "__qualname__", "?"))

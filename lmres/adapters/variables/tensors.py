@@ -109,9 +109,10 @@ class Tensors:
     def join_views(self, parts: Mapping[int, Any]) -> None:
         """Let a tensor that the loop has made stay a view of another such one. ``parts``: of all objects, by id."""
         made = [
-            (node, each, _storage(each))
+            (node, each, (_storage(each), each.untyped_storage().nbytes()))
             for node, each in self._stored
-            if node.first is None and node.kind is Kind.TENSOR and type(each) is torch.Tensor and not each.requires_grad
+            if node.first is None and node.kind is Kind.TENSOR and type(each) is torch.Tensor
+            if each.layout is torch.strided and not each.requires_grad
         ]
         if len({storage for _, _, storage in made}) == len(made):
             return

@@ -63,7 +63,8 @@ class TensorWriter:
         if not isinstance(base, torch.Tensor):
             return MISSING
         described = Described(*node.data)
-        return (base.detach() if base.requires_grad else base).as_strided(described.shape, *described.where)
+        made = (base.detach() if base.requires_grad else base).as_strided(described.shape, *described.where)
+        return made.detach() if made.shape == base.shape else made  # ``detach_`` refuses a view
 
     def stored(self, index: int, node: Node, live: Any, *, in_place: bool, keeps_shape: bool, rebinds: bool) -> Any:
         """Return a tensor with the stored values: ``live`` if it may be changed ``in_place``. ``keeps_shape``: its
