@@ -1,6 +1,6 @@
 """The environments that tests need beside the present one. All lie in its folder.
 
-*Layers* add packages to it: the frameworks, torchao, and the libraries of the corpus.
+*Layers* add packages to it: the frameworks, torchao, and the libraries and the trainers of the corpus.
 
 The others have other versions of torch and of Python, the Python of conda-forge, or current frameworks. They lie in the
 folder ``matrix``, and are brought up to date each time they are used. uv
@@ -59,9 +59,10 @@ ENVIRONMENTS = {
 OTHERS = {"current_frameworks": Environment("3.12", "2.16", more="frameworks_current")}
 
 LAYERS = {
-    "frameworks": ("", {"agents", "corpus", "frameworks", "modes", "slurm"}),
+    "frameworks": ("", {"agents", "corpus", "frameworks", "modes", "slurm", "trainers"}),
     "torchao": ("", {"agents"}),
-    "libraries": ("frameworks", {"corpus"}),
+    "libraries": ("frameworks", {"corpus", "trainers"}),
+    "trainers": ("libraries", {"trainers"}),
 }
 """For each, the layer below it and the parts that need it. ``tests/NAME.txt`` has its packages, and ``NAME_alone.txt``
 those that are installed without their dependencies."""

@@ -27,6 +27,7 @@ PARTS = {
     "frameworks": "other training frameworks",
     "current_frameworks": "Megatron Core and TorchTitan in versions that need Python 3.12",
     "corpus": "the programs of tests/corpus, also those of other libraries, each with a failure",
+    "trainers": "the public trainers of the corpus, such as torchtune and Composer, each with a failure",
     "modes": "every mode of every framework under real agents",
     "matrix": "kills in both modes with other versions of torch and Python, and with conda's; installs about 20 GB",
     "install": "the wheel and a git URL, installed with pip into a new environment; needs a package index",
@@ -46,6 +47,7 @@ NEEDS = {
     "check/test_source.py": "source",
     "contract/quorum/test_links.py": "namespaces",
     "contract/test_old_loops.py::test_the_loop_of_a_library_continues": "corpus",
+    "corpus/test_all.py::test_a_trainer_is_as_good_as_expected": "trainers",
     "e2e/every_mode.py": "modes",
     "e2e/test_current_frameworks.py": "current_frameworks",
     "e2e/test_etcd.py::test_all_nodes_are_cut_off_from_the_store_and_none_is_replaced": "namespaces",
@@ -124,7 +126,7 @@ def first_check(test: str) -> str:
     part = part_of(test)
     if part in ("source", "quick", "seeds", "contracts", "stories"):
         return "default"
-    return "all" if part in ("current_frameworks", "kubernetes", "matrix", "modes", "size") else "full"
+    return "all" if part in ("current_frameworks", "kubernetes", "matrix", "modes", "size", "trainers") else "full"
 
 
 def runs_alone(test: str) -> bool:

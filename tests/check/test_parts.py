@@ -24,6 +24,7 @@ def test_an_entry_names_what_exists(entry):
         ("tests/e2e/test_recipes.py::test_new", "namespaces", "full"),
         ("tests/e2e/test_recipes.py::test_three_jobs_with_a_time_limit_end_like_one[x]", "slurm", "full"),
         ("tests/e2e/test_matrix.py::test_new", "matrix", "all"),
+        ("tests/corpus/test_all.py::test_a_trainer_is_as_good_as_expected[x]", "trainers", "all"),
     ],
 )
 def test_the_part_and_the_check_of_a_new_test(test, part, check):

@@ -32,7 +32,8 @@ class Missing(Exception):
 def python_of(row: Row) -> Path:
     python = Path(sys.prefix, row.python, "bin", "python") if row.python else Path(sys.executable)
     if not python.exists():
-        raise Missing(f"needs the environment {row.python}, which tests/run.sh --all corpus builds")
+        part = "trainers" if row.python == "trainers" else "corpus"
+        raise Missing(f"needs the environment {row.python}, which tests/run.sh --all {part} builds")
     return python
 
 

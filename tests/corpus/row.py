@@ -42,7 +42,7 @@ class Row:
     needs_files: bool = False
     varies: Sequence[str] = ()
     is_seeded: bool = True
-    python: Literal["", "frameworks", "libraries"] = ""
+    python: Literal["", "frameworks", "libraries", "trainers"] = ""
     imports: tuple[str, ...] = ()
     server: Literal["", "http", "s3"] = ""
 

@@ -245,6 +245,29 @@ LIBRARIES = [
     *library("trl_trainer.py", "sft, dpo", *TRL, save=21),
 ]
 
-FORKED = [*SMALL, *FAILING, *EFFECTS, *BUILT, *NATIVE, *FRAMEWORKS, *LIBRARIES]
+
+def trainer(program: str, variants: str, *imports: str, **columns: Any) -> list[Row]:
+    """Each makes three epochs of 20 steps. The first failure is in the second epoch."""
+    imports = ("tests.corpus.programs.offline", "tests.corpus.programs.cpu_builds", *imports)
+    usual = {"edge": 20, "first": (23, 20)}
+    return own("trainers", program, variants, python="trainers", imports=imports, **usual | columns)
+
+
+# The second file names the checkpoint that the newest start has loaded.
+(OPEN_CLIP,) = trainer("open_clip_main.py", "csv", "open_clip_train.data", varies=["*/out.log", "*/params.txt"])
+# Each epoch is shuffled by the clock, so only the last one can end as it did before.
+BY_CLOCK = {"way": "recorded", "is_seeded": False, "steps": range(41, 56), "first": (43,), "kills": ()}
+TRAINERS = [
+    *trainer("mosaic_loop.py", "0, 2", "streaming"),
+    *trainer("composer_trainer.py", "", "streaming", "composer", save=16),
+    *trainer("torchtune_lora.py", "", "torchtune.training", "torchtune.datasets", varies=["cache/*", "out/logs/*"]),
+    *trainer("litgpt_pretrain.py", "", "litgpt.pretrain", "litdata", save=16, varies=["*/index.json", "*.csv"]),
+    *trainer("webdataset_loop.py", "0, 2", "webdataset"),
+    *trainer("olmo_trainer.py", "", "olmo_core.train.train_module", save=16, varies=["*/.metadata"]),
+    OPEN_CLIP,
+    replace(OPEN_CLIP, command="open_clip_main.py webdataset", **BY_CLOCK),
+]
+
+FORKED = [*SMALL, *FAILING, *EFFECTS, *BUILT, *NATIVE, *FRAMEWORKS, *LIBRARIES, *TRAINERS]
 ROWS = [*FORKED, *(replace(row, way="agents") for row in FORKED if row.kills)]
 assert len({row.name for row in ROWS}) == len(ROWS), "two rows have the same name"

@@ -52,7 +52,7 @@ def run(bench: Bench, row: Row, *, count: int = 0, at: Sequence[int] = (), keep:
 
 def _trial(bench: Bench, row: Row, folder: Path) -> Trial:
     name, *arguments = row.command.split()
-    program = name if row.way == "recorded" else str(PROGRAMS / name)
+    program = str(PROGRAMS / name) if (PROGRAMS / name).exists() else name
     env = {"LIFE_S": "180" if row.python else "60", **(TORCHRUN if row.python else {}), **row.env}
     return Trial(bench.nursery(row), folder, program, *arguments, ranks=row.ranks, env=env)
 
