@@ -13,7 +13,7 @@ _WITHOUT_STATE = frozenset(
         *REPORTERS,
         *("lmres", "torch", "builtins", "typing", "types", "functools", "operator", "contextlib", "weakref", "re"),
         *("logging", "warnings", "threading", "_thread", "_io", "time", "os", "pathlib", "argparse", "signal"),
-        *("csv", "_csv", "json", "datetime", "inspect", "abc", "tempfile", "unittest"),
+        *("csv", "_csv", "json", "datetime", "inspect", "abc", "tempfile", "unittest", "_struct"),
         *("tensor", "tokenizers", "tiktoken", "sentencepiece", "regex", "jinja2", "triton", "fsspec", "filelock"),
         "streaming",  # its loader's pass has its place
         *("deepspeed", "megatron", "lightning", "pytorch_lightning"),  # their adapters have left these parts out
@@ -30,6 +30,8 @@ def is_queue(node: Node) -> bool:
 def is_opaque(node: Node) -> bool:
     """Return whether this object may hold something that the training depends on, and that no walk shows."""
     package = node.label.partition(":")[0].partition(".")[0]
+    if package == "concurrent" and node.label.endswith("Executor"):  # what it works on is in its futures
+        return False
     return node.kind in (Kind.UNKNOWN, Kind.INERT) and bool(package) and package not in _WITHOUT_STATE
 
 
