@@ -43,8 +43,8 @@ def own(group: str, program: str, variants: str = "", *, edge: int = 30, save: i
     """Return the rows of a program of this folder. ``edge``: the last step of an epoch that is not the last one.
     ``save``: a step after which the program saves."""
     kills = [(edge + 1, edge + 3), (edge,), *[(save,)] * (save not in (0, edge))]
-    usual = {"steps": range(1, edge + 6), "first": (28, edge), "kills": kills}
-    return each(group, program, variants, way="killed", **usual | columns)
+    usual = {"way": "killed", "steps": range(1, edge + 6), "first": (28, edge), "kills": kills}
+    return each(group, program, variants, **usual | columns)
 
 
 PLAIN_HOPS = """nano cycle trainer shards odd_arrays odd_clock odd_count odd_environment odd_file odd_library
@@ -168,6 +168,7 @@ EFFECTS = [
     *own("effects", "bucket.py", "file, buffer", server="s3"),
 ]
 
+BY_CLOCK = {"way": "recorded", "is_seeded": False, "expected": "state", "kills": ()}
 BUILT = [
     *own("built", "once.py", """hooks, hooks epochs, prunes, parametrizes epochs, recomputes, casts, clips epochs,
         projects""", edge=24),
@@ -175,6 +176,7 @@ BUILT = [
     *own("built", "once.py", "wraps epochs", ranks=2, edge=24),
     *own("built", "sources.py", "reader, process, queue, future, epochs"),
     *own("built", "sources.py", "process saves", save=20),
+    *own("built", "sources.py", "reader clock saves, loader clock saves", edge=12, **BY_CLOCK),
     *own("built", "sources.py", "sampler", edge=32, python="frameworks", imports=("torchdata.stateful_dataloader",)),
 ]
 
@@ -255,8 +257,6 @@ def trainer(program: str, variants: str, *imports: str, **columns: Any) -> list[
 
 # The second file names the checkpoint that the newest start has loaded.
 (OPEN_CLIP,) = trainer("open_clip_main.py", "csv", "open_clip_train.data", varies=["*/out.log", "*/params.txt"])
-# Each epoch is shuffled by the clock, so only the last one can end as it did before.
-BY_CLOCK = {"way": "recorded", "is_seeded": False, "steps": range(41, 56), "first": (43,), "kills": ()}
 TRAINERS = [
     *trainer("mosaic_loop.py", "0, 2", "streaming"),
     *trainer("composer_trainer.py", "", "streaming", "composer", save=16),

@@ -275,6 +275,8 @@ class ProgramWriter:
             source, name = present.objects[twins[then.node]], self._name(then)
             count, is_estimated = sources.lacking(source, then, self._captured.step, own_step)
             verdict.unseen += [f"the place of {name} is estimated"] * is_estimated
+            if not own_step and sources.begins_otherwise(source, then):
+                verdict.unseen.append(f"the data order differs: {name} has begun with another batch")
             problem, doubt = sources.take(source, count, name, alive)
             verdict.faults += filter(None, [problem or f"{name} is past its place" * (count < 0)])
             verdict.unseen += filter(None, [doubt])

@@ -1,4 +1,4 @@
-"""open_clip's training with a tiny model: from a ``csv`` file, or from ``webdataset``, which it shuffles by the clock."""
+"""open_clip's training with a tiny model: from a ``csv`` file, or from ``webdataset``, shuffled by the clock."""
 
 import json
 import sys

@@ -3,7 +3,8 @@
 ``reader``: a generator keeps the reader of its present shard, and the loop fetches ahead. ``process``: a generator
 takes from the queue of another process. ``queue``: the loop itself takes from that of a thread. ``future``: an
 executor fetches the next batch. ``epochs``: each epoch takes a part of one stream. ``sampler``: torchdata's
-distributed sampler. With ``saves`` the program continues from a checkpoint of its own, at its place in the data.
+distributed sampler. ``loader``: the reader in a loader's worker. With ``saves`` the program continues from a checkpoint
+of its own, at its place in the data. With ``clock`` each reader has other data.
 """
 
 import itertools
@@ -13,6 +14,7 @@ import os
 import queue
 import sys
 import threading
+import time
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from io import BytesIO
@@ -46,8 +48,8 @@ def from_queue(batches):
         yield batches.get()
 
 
-def from_shards():
-    for shard in itertools.count():
+def from_shards(*_):
+    for shard in itertools.count(time.time_ns() % 10**9 * ("clock" in sys.argv)):
         with zipfile.ZipFile(packed := BytesIO(), "w") as writer:
             for group in range(12):
                 writer.writestr(str(group), json.dumps(rows(12 * shard + group)))
@@ -84,6 +86,12 @@ elif kind == "future":
     future = (pool := ThreadPoolExecutor(1)).submit(rows, 0)
     while step < 48:
         batch, future = future.result(), pool.submit(rows, step + 1)
+        train(batch)
+elif kind == "loader":
+    shards = type("Shards", (torch.utils.data.IterableDataset,), {"__iter__": from_shards})()
+    for batch in itertools.islice(
+        torch.utils.data.DataLoader(shards, None, num_workers=1, collate_fn=torch.tensor), 48
+    ):
         train(batch)
 elif kind == "epochs":
     stream = from_shards()

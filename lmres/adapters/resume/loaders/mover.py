@@ -227,7 +227,7 @@ class Mover:
                 mine.indices = last[0]
 
         def prepare(mine: Pass) -> None:
-            mine.goals, mine.notes = notes, dict(notes)
+            mine.goals, mine.notes, mine.first_batch = notes, dict(notes), place.indices * is_stream(iterator)
             mine.rounds = skipped // loader.num_workers if loader.num_workers and state is None else 0
             mine.before_first = skip if place.first or skipped else None
 
@@ -302,7 +302,7 @@ def _keep_loaded(mine: Pass, state: Any, sampler: Any, before: Mapping[str, Any]
 
 def _take_over(mine: Pass, place: Place) -> None:
     mine.made, mine.first, mine.sampler = place.made, place.first, place.sampler
-    mine.delivered, mine.is_over = place.delivered, place.is_over
+    mine.delivered, mine.is_over, mine.first_batch = place.delivered, place.is_over, place.indices
 
 
 def _count(iterator: Any, delivered: int) -> None:

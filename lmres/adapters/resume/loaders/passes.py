@@ -20,6 +20,7 @@ from torch.utils.data import dataloader
 
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.resume.evidence import hash_of_batch
 from lmres.adapters.resume.loaders import streams
 from lmres.adapters.resume.loaders.workers import Answer, Note, Restart, Task
 from lmres.adapters.runtime.interrupts import pass_on
@@ -37,7 +38,7 @@ HELD_BATCHES = 2
 class Place(NamedTuple):
     """The ``data`` of a pass's node. ``made``, ``first``: the packed generators when the iterator was made, and at its
     first index. ``sampler``: frozen at the beginning. ``length``: of the loader, 0 if it has none. ``indices``: a hash
-    of the last ones. ``notes``: of each worker."""
+    of the last ones, or of a stream's first batch. ``notes``: of each worker."""
 
     delivered: int
     is_over: bool
@@ -64,6 +65,8 @@ class Pass:
         self.delivered = self.asked = 0
         self.is_over = self.is_in_thread = False
         self.indices: Any = None
+        self.first_batch = 0
+        """Of a stream, as a hash. One that is read again must begin with the same."""
         self.notes: dict[int, Note] = {}
         self.problem = ""
         self.origin: dict[str, Any] | None = None
@@ -93,7 +96,7 @@ class Pass:
             sampler=self.sampler,
             length=self.length,
             batch_size=getattr(loader, "batch_size", None) or 0,
-            indices=_hash_of(self.indices) if is_sampled else 0,
+            indices=_hash_of(self.indices) if is_sampled else self.first_batch,
             notes={worker: list(note) for worker, note in self.notes.items()},
             is_in_thread=self.is_in_thread,
         )
@@ -268,6 +271,8 @@ class Passes:
             mine = vars(iterator)[_PASS]  # a load may have begun it anew
             mine.delivered += 1
             batch = mine.take(batch) if type(batch) is Answer else batch
+            if mine.delivered == 1 and is_stream(iterator) and type(number := hash_of_batch(((batch,), {}))) is int:
+                mine.first_batch = number % 2**32 or mine.first_batch
             if engine.phase != "live" and engine.resume_step:
                 mine.batches.append(batch)
             return batch

@@ -98,6 +98,11 @@ class Sources:
         count = then.taken - made - (round(rate * (own_step - then.since)) if is_moved else 0)
         return count, (is_moved or mine is None) and rate != round(rate)
 
+    def begins_otherwise(self, source: Any, then: Taken) -> bool:
+        """Return whether this source has given another first batch than the captured one, as if a clock shuffled it."""
+        mine = self._counted.get(id(source))
+        return mine is not None and mine.since == then.since and 0 != mine.first_batch != then.first_batch != 0
+
     def take(self, source: Any, count: int, name: str, alive: Callable[[], None]) -> tuple[str, str]:
         """Take so many items. Return why the source is not at its place, and a doubt; each may be empty."""
         if hasattr(source, "__next__"):
