@@ -220,9 +220,10 @@ class ProgramContents:
             )
             self.hidden = ", ".join(itertools.islice(named, 3))
 
-    def note_updated(self, found: Walk, chosen: Mapping[int, int] | None = None) -> list[int]:
+    def note_updated(self, found: Walk, chosen: Mapping[int, int] | None = None) -> list[tuple[int, int]]:
         """Choose some small tensors on a device that the loop updates in place, such as the scales of FP8, for the
-        fingerprint. Return their nodes. ``chosen``: those of a restored state, each with its node in this walk."""
+        fingerprint. Return a key for each, which stays while it is chosen, and its node. ``chosen``: the same from a
+        restored state, with the nodes of this walk."""
         if not torch.cuda.is_initialized():
             return []
         stored = {
@@ -232,12 +233,14 @@ class ProgramContents:
             if each.is_cuda and not each.requires_grad and each.untyped_storage().nbytes() <= UPDATED_BYTES
         }
         if chosen is None:
-            chosen = {at: at for at in spread([at for at, each in stored.items() if id(each) in self._stored_before])}
+            keys, new = {id(each): key for key, each in self._updated.items()}, self._engine.steps << 32
+            lasting = spread([at for at, each in stored.items() if id(each) in self._stored_before])
+            chosen = {keys.get(id(stored[at]), new + at): at for at in lasting}
         updated = {key: stored[at] for key, at in chosen.items() if at in stored}
         if len(updated) != len(self._updated) or any(self._updated.get(at) is not t for at, t in updated.items()):
             self._samples.pop(True, None)
         self._updated, self._stored_before = updated, weakref.WeakValueDictionary({id(t): t for t in stored.values()})
-        return list(updated)
+        return [(key, chosen[key]) for key in updated]
 
     def fingerprint(self, *, with_buffers: bool = False) -> int | Late:
         """Return the fingerprint of the parameters, or a ``Late`` one from a device. 0 if they have none."""

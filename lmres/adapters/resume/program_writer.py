@@ -331,7 +331,7 @@ class ProgramWriter:
         found = list(compare.differences(*graphs, is_own_module, self._rules.own, self._writer.lost, verdict.unseen))
         updated = captured.notes.get("updated", ())
         twins = compare.pairs(captured.graph, now.graph) if self._taken or updated else {}
-        self._contents.note_updated(now, {at: twins[at] for at in updated if at in twins})
+        self._contents.note_updated(now, {key: twins[at] for key, at in updated if at in twins})
         if moves and arguments is None:
             placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]
             verdict.faults += [
