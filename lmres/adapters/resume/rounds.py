@@ -16,8 +16,8 @@ import operator
 import sys
 import warnings
 from collections import Counter
-from collections.abc import Callable, Sequence
-from types import FrameType
+from collections.abc import Callable, Generator, Sequence
+from types import FrameType, GeneratorType
 from typing import Any
 
 import torch
@@ -25,7 +25,7 @@ import torch
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.resume import loop_end
 from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.fence import nothing_for, wrap_call
+from lmres.adapters.resume.fence import NOTHING, nothing_for, wrap_call
 from lmres.adapters.resume.route import WITHIN_A_STEP, Route, Running, Site
 from lmres.adapters.resume.seeker import Seeker, is_loop
 from lmres.adapters.resume.source import Loop, function_of
@@ -126,12 +126,24 @@ class Rounds:
 
     def _catching(self, code: Any, called: Any, /, *args: Any, **kwargs: Any) -> Any:
         try:
-            return called(*args, **kwargs)
-        except _Back:
-            if self._outermost is None or self._outermost.code is not code:
-                raise
+            result = called(*args, **kwargs)
+        except _Back as back:
+            self._come_back(code, back)
+            return nothing_for(sys._getframe())
+        is_delegated = type(result) is GeneratorType and _yields_from(sys._getframe(1))
+        return self._delegating(code, result) if is_delegated else result
+
+    def _delegating(self, code: Any, generator: Generator[Any, Any, Any]) -> Generator[Any, Any, Any]:
+        try:
+            return (yield from generator)
+        except _Back as back:
+            self._come_back(code, back)
+            return NOTHING
+
+    def _come_back(self, code: Any, back: _Back) -> None:
+        if self._outermost is None or self._outermost.code is not code:
+            raise back
         self._seeker.keep_tracing()  # Python has dropped the trace function that has raised
-        return nothing_for(sys._getframe())
 
     # -- evaluations ---------------------------------------------------------------------------------------------------
 
@@ -158,6 +170,13 @@ class Rounds:
                     frames.put_on_stack(each, slot, iter(()))
             for loop in (loop for loop in loops[outer:] if loop.target is None):
                 self._seeker.end_loop(each, loop)
+
+
+def _yields_from(frame: FrameType) -> bool:
+    """Return whether the call that this frame makes is that of a ``yield from``."""
+    flow = flow_of(frame.f_code)
+    following = flow.instructions[flow.index(frame.f_lasti) + 1 :][:2]
+    return any(each.opname == "GET_YIELD_FROM_ITER" for each in following)
 
 
 def _head_line(frame: FrameType, loop: Loop) -> int:
