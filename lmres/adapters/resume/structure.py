@@ -13,7 +13,7 @@ import functools
 import weakref
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -28,6 +28,8 @@ from lmres.adapters.variables.walk import Walk
 BUILDING = "rounds that have changed the structure"
 """A key of ``learned``."""
 MAX_STRETCHES = 8
+MAX_COPIES = 3
+"""Of one hook. A library may add it again in each step, as TRL's DPO does. If that matters, a repeated step differs."""
 _HOOKS = {
     "_forward_pre_hooks": "forward pre-hook",
     "_forward_hooks": "forward hook",
@@ -135,11 +137,11 @@ class Structure:
 
 def _describe(part: Any) -> str:
     own = vars(part)
-    found = [f"{kind} {_name(each)}" for name, kind in _HOOKS.items() for each in (own.get(name) or {}).values()]
+    found = [f"{kind} {each}" for name, kind in _HOOKS.items() if own.get(name) for each in _names(own[name])]
     if isinstance(part, torch.nn.Module):
         tensors = [each for each in part._parameters.values() if each is not None]
         hooks = (getattr(each, name, None) for each in tensors for name in _HOOKS_OF_TENSORS)
-        found += [f"gradient hook {_name(each)}" for held in hooks if held for each in held.values()]
+        found += [f"gradient hook {each}" for held in hooks if held for each in _names(held)]
         found += [f"child {class_name(each)}" for each in part._modules.values() if each is not None]
         if "forward" in own and getattr(own["forward"], "__func__", None) is not getattr(type(part), "forward", None):
             found.append(f"forward {_name(own['forward'])}")
@@ -150,6 +152,11 @@ def _describe(part: Any) -> str:
     counted = Counter(each for each in found if not each.endswith(" "))
     listed = ", ".join(each if count == 1 else f"{count} x {each}" for each, count in counted.items())
     return f"a {class_name(part)}" + f" ({listed})" * bool(listed)
+
+
+def _names(hooks: Mapping[int, Any]) -> Iterator[str]:
+    for name, count in Counter(map(_name, hooks.values())).items():
+        yield from [name] * min(count, MAX_COPIES)
 
 
 def _name(function: Any) -> str:
