@@ -410,7 +410,7 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
         armed=note("armed"),
         replays=note("replays"),
         unsought=note("unsought"),
-        loop_ended=note("loop_ended"),
+        loop_ended=lambda step, is_stopped: note("stopped" if is_stopped else "loop_ended")(step),
         saves=lambda path: None,
         loads=lambda path, written_s: None,
         pause_at=lambda: 0,

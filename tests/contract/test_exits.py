@@ -2,14 +2,11 @@
 
 import pytest
 
+from tests.contract.chain_kit import chain, steps
 from tests.contract.resume_kit import Trial
 
 LONGER = ("counted", "last_statement", "bar", "zipped", "condition", "breaks", "one_line", "breaks_first", "returns")
 FINISHED = {"is_new_job": True, "is_finished": True}
-
-
-def steps(life):
-    return [int(line.split()[1]) for line in life.out[0].splitlines() if line.startswith("step ")]
 
 
 def at_the_end(nursery, folder, shape, last):
@@ -44,3 +41,21 @@ def test_a_job_with_other_data_that_would_make_no_step_is_refused(nursery, tmp_p
     ((_, message, kind),) = other.noted("failure")
     assert kind == "StateMismatch" and "has finished at step 6" in message and "rows" in message
     assert "other data" in other.err[0] and other.last_words == [""]
+
+
+@pytest.mark.parametrize("shape", ["agreed", "agreed saves", "header", "either", "nested", "called"])
+def test_the_next_job_continues_a_program_that_has_stopped_itself_by_its_clock(nursery, tmp_path, shape):
+    lives = chain(nursery, tmp_path, shape.split()[0], saves="saves" in shape, ranks=1 + ("agreed" in shape))
+    assert [life.level for life in lives[1:4]] == [("exact", "")] * 3
+
+
+@pytest.mark.parametrize("shape", ["budget", "interval"])
+def test_a_program_that_stops_after_some_steps_goes_on_from_its_own_checkpoint(nursery, tmp_path, shape):
+    lives = chain(nursery, tmp_path, shape, saves=True)
+    assert lives[1].level[0] == "own_checkpoint" and "left its loop early at step 6" in lives[1].level[1]
+
+
+def test_an_early_stop_does_not_train_on(nursery, tmp_path):
+    trial = Trial(nursery, tmp_path, "stops.py", "early")
+    assert trial.recorded(4).noted("loop_ended") == [["loop_ended", 4]]
+    assert steps(trial.resumed(4, settings=FINISHED)) == []

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.contract.chain_kit import chain
 from tests.contract.resume_kit import Nursery, Trial
 from tests.e2e.frameworks import (
     COLD,
@@ -174,3 +175,8 @@ def test_tensorboard_shows_each_step_once_in_a_new_folder(nursery: Nursery, tmp_
     trial.recorded(5, 8, env={"OUT": "first"})
     resumed = trial.resumed(5, files=8, env={"OUT": "second"})
     assert resumed.last_words == [f"FINAL {list(range(1, 11))}"], resumed.err
+
+
+@pytest.mark.parametrize("shape", ["transformers", "transformers saves", "lightning"])
+def test_a_chain_of_trainers_that_stop_themselves_by_the_clock_ends_like_one_job(nursery, tmp_path, shape):
+    chain(nursery, tmp_path, shape.split()[0], saves="saves" in shape, env=TORCHRUN)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import functools
 import itertools
 import math
+import sys
 from collections.abc import Iterator
 from types import ModuleType
 from typing import Any, ClassVar
@@ -40,6 +41,10 @@ class Lightning(Framework):
 
     def inner(self, root: Any) -> Any:
         return root._forward_module.module
+
+    def has_finished(self, thing: Any) -> bool:
+        kinds = (sys.modules.get(f"{trainer}.callbacks.early_stopping") for trainer, _ in _PACKAGES)
+        return any(each and issubclass(type(thing), each.EarlyStopping) and thing.stopped_epoch for each in kinds)
 
     def move_to(self, step: int, running: Running) -> Counters:
         found = next((each for name, each in running if name == "advance" and "data_fetcher" in each), None)

@@ -20,6 +20,13 @@ class Transformers(Framework):
     def install(self, engine: Engine, forwards: Forwards) -> None:
         cast(Released, engine).hooks.restored.append(_go_further)
 
+    def has_finished(self, thing: Any) -> bool:
+        callbacks = sys.modules.get("transformers.trainer_callback")
+        if callbacks is not None and issubclass(type(thing), callbacks.EarlyStoppingCallback):
+            return bool(thing.early_stopping_patience_counter >= thing.early_stopping_patience)
+        is_state = callbacks is not None and issubclass(type(thing), callbacks.TrainerState)
+        return is_state and bool(0 < thing.max_steps <= thing.global_step)
+
     def move_to(self, step: int, running: Running) -> Counters:
         loop = next((each for _, each in running if "update_step" in each and "batch_samples" in each), None)
         if loop is None:

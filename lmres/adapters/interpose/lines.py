@@ -1,4 +1,4 @@
-"""Follow the lines of one frame for a long time, while the functions that it calls run at full speed.
+"""Follow the lines of a few frames for a long time, while the functions that they call run at full speed.
 
 Since Python 3.12, ``sys.monitoring`` does that. Before, a trace function slows every call. So it takes itself off when
 a function is called, and leaves an object with that frame whose end puts it on again. There a debugger or ``coverage``
@@ -10,7 +10,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from threading import get_ident
 from types import CodeType, FrameType
@@ -54,13 +54,13 @@ class _Monitored:
     def __init__(self, on_line: Callable[[FrameType, int], None]) -> None:
         self._on_line, self._monitoring = on_line, vars(sys)["monitoring"]
         self._tool: int | None = None
-        self._code: CodeType | None = None
-        self._frame = 0
+        self._codes: list[CodeType] = []
+        self._frames: set[int] = set()
 
-    def follow(self, frame: FrameType) -> None:
-        """Begin, or go on. No reference to the frame is kept."""
-        self._frame, monitoring = id(frame), self._monitoring
-        if frame.f_code is self._code:
+    def follow(self, frames: Sequence[FrameType]) -> None:
+        """Begin, or go on. No reference to a frame is kept."""
+        self._frames, monitoring = set(map(id, frames)), self._monitoring
+        if (codes := [each.f_code for each in frames]) == self._codes:
             return
         self.stop()
         if self._tool is None:
@@ -69,43 +69,45 @@ class _Monitored:
                 return
             monitoring.register_callback(self._tool, monitoring.events.LINE, self._at_line)
             monitoring.register_callback(self._tool, monitoring.events.PY_RETURN, self._at_return)
-        self._code = frame.f_code
-        monitoring.set_local_events(self._tool, self._code, monitoring.events.LINE | monitoring.events.PY_RETURN)
+        self._codes = codes
+        for code in codes:
+            monitoring.set_local_events(self._tool, code, monitoring.events.LINE | monitoring.events.PY_RETURN)
 
     def renew(self) -> None:
         """Go on after another tracing has ended."""
 
     def stop(self) -> None:
-        if self._code is not None:
-            self._monitoring.set_local_events(self._tool, self._code, 0)
-        self._code = None
+        while self._codes:
+            self._monitoring.set_local_events(self._tool, self._codes.pop(), 0)
 
     def _at_line(self, code: CodeType, line: int) -> None:
-        if id(frame := sys._getframe(1)) == self._frame:
+        if id(frame := sys._getframe(1)) in self._frames:
             self._on_line(frame, line)
 
     def _at_return(self, code: CodeType, offset: int, value: Any) -> None:
-        if id(frame := sys._getframe(1)) == self._frame:
+        if id(frame := sys._getframe(1)) in self._frames:
             self._on_line(frame, RETURNS)
 
 
 class _Traced:
     def __init__(self, on_line: Callable[[FrameType, int], None]) -> None:
-        self._on_line, self._frame = on_line, 0
+        self._on_line = on_line
+        self._frames: set[int] = set()
         atexit.register(self.stop)
 
-    def follow(self, frame: FrameType) -> None:
-        self._frame = id(frame)
-        if frame.f_trace is None and sys.gettrace() in (None, self._at_call):
-            frame.f_trace = self._at_event
+    def follow(self, frames: Sequence[FrameType]) -> None:
+        self._frames = set(map(id, frames))
+        for frame in frames if sys.gettrace() in (None, self._at_call) else ():
+            if frame.f_trace is None or type(frame.f_trace) is _Left:
+                frame.f_trace = self._at_event
         self.renew()
 
     def renew(self) -> None:
-        if self._frame and sys.gettrace() is None and _is_main_thread():
+        if self._frames and sys.gettrace() is None and _is_main_thread():
             sys.settrace(self._at_call)
 
     def stop(self) -> None:
-        self._frame = 0
+        self._frames = set()
         if sys.gettrace() == self._at_call:
             sys.settrace(None)
 
@@ -117,7 +119,7 @@ class _Traced:
         return _Left(self)
 
     def _at_event(self, frame: FrameType, event: str, argument: Any) -> None:
-        if id(frame) == self._frame and event in ("line", "return"):
+        if id(frame) in self._frames and event in ("line", "return"):
             self._on_line(frame, frame.f_lineno if event == "line" else RETURNS)
 
 
@@ -143,7 +145,7 @@ def _is_main_thread() -> bool:
 _MAIN = get_ident()
 _OURS = {_Left.__del__.__code__, _Traced.renew.__code__}
 Lines = _Monitored if sys.version_info >= (3, 12) else _Traced
-"""``on_line(frame, line)`` is called before each line of the frame, and when it returns."""
+"""``on_line(frame, line)`` is called before each line of such a frame, and when it returns."""
 
 for _each in (_Monitored._at_line, _Monitored._at_return, _Traced._at_call, _Traced._at_event, _Left.__call__):
     untraced(_each.__code__, all_below=True)

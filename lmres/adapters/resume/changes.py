@@ -78,7 +78,7 @@ class Changes:
     ) -> list[Difference]:
         """Return the differences that show other data: its values, or another path that was there before the job.
         A variable with entries named like ``parameters`` holds a checkpoint, and no data."""
-        keys = tuple(f"{name.removeprefix('module.')}']" for name in parameters if self.before_load is not None)
+        keys = tuple(f"{name}']" for name in parameters if self.before_load is not None)
         checkpoints = {each.path.partition("[")[0] for each in found if each.path.endswith(keys)}
 
         def is_data(each: Difference) -> bool:

@@ -83,7 +83,7 @@ class Replica(Protocol):
 
 
 class Ending(Protocol):
-    """Is told of each training forward, and of the end of the outermost loop: ``training_end.TrainingEnd``."""
+    """Is told of each training forward, and of the ends of the loops: ``training_end.TrainingEnd``."""
 
     refusal: Callable[[], None] | None
 
@@ -275,7 +275,7 @@ class ResumeEngine(Released):
             self.checkpointer.at_boundary(self.steps, (frame, arguments) if is_fit else None)
 
     def _left_loop(self, frame: FrameType, found: Exit) -> None:
-        self.has_left_loop = True
+        self.has_left_loop |= not found.is_inner
         if self.ending is not None and self.is_protected:
             self.ending.left_loop(frame, found)
 

@@ -74,7 +74,7 @@ def _truths(part: Any, found: Walk, may_be_number: bool) -> Iterator[bool]:
         yield bool(part)
     elif is_node(part):
         node, value = found.graph[part[0]], found.objects[part[0]]
-        if node.kind is Kind.TENSOR and value.numel() == 1 and not value.is_meta:
+        if node.kind is Kind.TENSOR and value is not None and value.numel() == 1 and not value.is_meta:
             if (number := value.item()).real % 1 == 0 or may_be_number:  # a loss is no flag
                 yield bool(number)
         elif node.label == "builtins:list":

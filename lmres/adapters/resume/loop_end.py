@@ -1,4 +1,4 @@
-"""See the program leave its outermost training loop, and bring a new process back to that moment.
+"""See the program leave its training loops, and bring a new process back to that moment.
 
 A loop is left at its header, or by a block that ends with ``break``, ``return`` or ``sys.exit``. The state is captured
 as it was at the header, or at the ``if`` or ``try`` of that block: that statement is the route's ``exit``. A new
@@ -15,6 +15,7 @@ import sys
 import types
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -30,12 +31,24 @@ _RANGE = type(iter(range(0)))
 
 class Exit(NamedTuple):
     """The statement that decides to leave, and the frame's offset and iterators then. ``is_counted``: it is the header
-    of a loop that has used up a count."""
+    of a loop that has used up a count. ``is_inner``: another training loop is around this one."""
 
     statement: Statement
     offset: int
     iterators: dict[int, Any]
     is_counted: bool = False
+    is_inner: bool = False
+
+
+@dataclass(slots=True)
+class _Watched:
+    """``frame``: its id. ``deciding`` is set for one line: if the next one is outside, the loop has ended."""
+
+    frame: int
+    loop: Loop
+    exits: dict[int, Statement]
+    is_inner: bool
+    deciding: Exit | None = None
 
 
 class LoopEnd:
@@ -43,48 +56,55 @@ class LoopEnd:
 
     def __init__(self, on_left: Callable[[FrameType, Exit], None]) -> None:
         self.on_header: Callable[[], None] = lambda: None
-        """Called when the loop is about to begin another round, or to end."""
+        """Called when the outermost loop is about to begin another round, or to end."""
         self._on_left, self._lines = on_left, Lines(self._at_line)
-        self._loop: Loop | None = None
-        self._exits: dict[int, Statement] = {}
-        self._deciding: Exit | None = None
-        """Set for one line: if the next one is outside, the loop has ended."""
+        self._watched: list[_Watched] = []
         self.renew = self._lines.renew
 
-    def watch(self, frame: FrameType, loop: Loop, *, has_arrived: bool = False) -> None:
-        """``has_arrived``: the frame's present line is about to begin."""
-        if frame.f_code.co_flags & SUSPENDS or not frames.has_known_layout():
+    def watch(self, loops: Sequence[tuple[FrameType, Loop]], *, has_arrived: bool = False) -> None:
+        """``loops``: outermost first. ``has_arrived``: the present line of its frame is about to begin."""
+        if loops[0][0].f_code.co_flags & SUSPENDS or not frames.has_known_layout():
             return
-        self._loop, self._exits, self._deciding = loop, _exits(function_of(frame), loop), None
-        self._lines.follow(frame)
+        self._watched, followed = [], []
+        for at, (frame, loop) in enumerate(loops):
+            exits = _exits(function_of(frame), loop)
+            if not at or ((exits or loop.target is None) and not frame.f_code.co_flags & SUSPENDS):
+                self._watched.insert(0, _Watched(id(frame), loop, exits, is_inner=bool(at)))
+                followed.append(frame)
+        self._lines.follow(followed)
         if has_arrived:
-            self._at_line(frame, frame.f_lineno)
+            self._at_line(followed[0], followed[0].f_lineno)
 
     def stop(self) -> None:
-        self._loop = self._deciding = None
+        self._watched = []
         self._lines.stop()
 
     def _at_line(self, frame: FrameType, line: int) -> None:
-        if (loop := self._loop) is None:
-            return
-        if loop.statement.last < line <= loop.end:
-            self._deciding = None
-            if (statement := self._exits.get(line)) is not None:
-                self._deciding = _in_body(frame, statement)
-                if not _is_one_line(statement):
-                    self._leave(frame, self._deciding)
-        elif loop.has(line):
-            self.on_header()
-            self._deciding = self._deciding or _at_header(frame, loop)
-        elif (found := self._deciding or _by_handler(frame, loop, line)) and not _is_raising(frame, line):
-            self._leave(frame, found)
-        else:
-            self.stop()
+        for each in self._watched:
+            loop = each.loop
+            if each.frame != id(frame):
+                continue
+            if loop.statement.last < line <= loop.end:
+                each.deciding = None
+                if (statement := each.exits.get(line)) is not None:
+                    each.deciding = _in_body(frame, statement)
+                    if not _is_one_line(statement):
+                        self._leave(frame, each, each.deciding)
+            elif loop.has(line):
+                self.on_header() if not each.is_inner else None
+                if each.deciding is None and not (each.is_inner and loop.target):
+                    each.deciding = _at_header(frame, loop)
+            else:
+                found = each.deciding or _by_handler(frame, loop, line)
+                self._leave(frame, each, found if found and not _is_raising(frame, line) else None)
 
-    def _leave(self, frame: FrameType, found: Exit) -> None:
-        self.stop()
-        with frames.shown_at(frame, found.offset, found.iterators):
-            self._on_left(frame, found)
+    def _leave(self, frame: FrameType, watched: _Watched, found: Exit | None) -> None:
+        self._watched = [each for each in self._watched if each is not watched]
+        if not watched.is_inner:
+            self.stop()
+        if found is not None:
+            with frames.shown_at(frame, found.offset, found.iterators):
+                self._on_left(frame, found._replace(is_inner=watched.is_inner))
 
 
 def _at_header(frame: FrameType, loop: Loop) -> Exit | None:

@@ -33,7 +33,7 @@ CLOCKS = re.compile(
     r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n)$)"
 )
 """Names that may hold a time."""
-_MOMENTS = re.compile(r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|next|shown|beg[ai]n|deadline)(_|$)")
+MOMENTS = re.compile(r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|next|shown|beg[ai]n|deadline)(_|$)")
 """Those that may hold a moment, and no sum of seconds."""
 _FROM_CLOCK = re.compile(r"([\w.]+) = [\w.]*(monotonic|perf_counter|default_timer)\(\)$")
 _BEGAN_S = time.monotonic()
@@ -82,6 +82,6 @@ def move_clocks(graph: Graph, then: Iterable[float], running: Iterable[FrameType
     for node in graph:
         for at, (name, value) in enumerate(zip(node.names, node.values, strict=True)):
             is_time = type(value) is float and (first <= value <= last or value in earlier)
-            if is_time and (name in assigned or _MOMENTS.search(name)):
+            if is_time and (name in assigned or MOMENTS.search(name)):
                 node.values[at] = moved = _BEGAN_S if is_new_job else value + now - last  # type: ignore[index]
                 _moved.add(moved)

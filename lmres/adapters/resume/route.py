@@ -19,7 +19,7 @@ import torch
 
 from lmres.adapters.interpose.tracing import OnEvent, Tracing
 from lmres.adapters.resume.loop_end import Exit, LoopEnd
-from lmres.adapters.resume.source import Loop, Statement, Text, function_of
+from lmres.adapters.resume.source import Loop, Text, function_of
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.nodes import NUMBERS
@@ -133,7 +133,7 @@ def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
 
 
 class LoopWatch:
-    """Learns the loops from the stacks of forwards and steps. ``on_left``: called when the outermost one ends."""
+    """Learns the loops from the stacks of forwards and steps. ``on_left``: called when one of them ends."""
 
     def __init__(self, on_left: Callable[[FrameType, Exit], None] = lambda frame, found: None) -> None:
         self.problem = ""
@@ -142,7 +142,7 @@ class LoopWatch:
         """The loops of the last step, outermost first."""
         self.end = LoopEnd(self._left)
         self._on_left = on_left
-        self._exit: Statement | None = None
+        self._exit: Exit | None = None
         self._places: dict[tuple[int, ...], Place] = {}
         self._with_forwards: set[Site] = set()
         self._homes: dict[Site, Running] = {}
@@ -182,15 +182,16 @@ class LoopWatch:
             self.problem = f"the frames of Python {sys.version.split()[0]} cannot be read"
         if training:
             self._homes[training[-1].site] = training[-1]
-        depth, inner, left = 0, None, {}
+        depth, inner, left, framed = 0, None, {}, []
         for each in reversed(training):
             for _ in range(each.depth - depth):
                 frame = frame.f_back  # type: ignore[assignment]
             depth, left = each.depth, left if each.code is inner else _left_by_loops(frame)
             self._stepped[each.site], inner = left, each.code
+            framed.append((frame, each.loop))
         self.training = training
         if training and watches_end and not self.problem:
-            self.end.watch(frame, training[0].loop)
+            self.end.watch(framed[::-1])
         return bool(training)
 
     def may_cut_rounds(self) -> bool:
@@ -206,12 +207,13 @@ class LoopWatch:
         """Watch the loop in which a new process has just arrived. It may end before its next step."""
         for frame in (running := stack(sys._getframe())):
             if loops := [loop for loop in function_of(frame).loops if loop.has(frame.f_lineno or 0)]:
-                self.end.watch(frame, loops[0], has_arrived=frame is running[-1])
+                self.end.watch([(frame, loops[0])], has_arrived=frame is running[-1])
                 return
 
     def _left(self, frame: FrameType, found: Exit) -> None:
-        self.stop_tracing()
-        self._exit = found.statement
+        if not found.is_inner:
+            self.stop_tracing()
+        self._exit = found
         try:
             self._on_left(frame, found)
         finally:
@@ -220,9 +222,10 @@ class LoopWatch:
     def route(self, frame: FrameType) -> tuple[Route, list[Mapping[str, Any]]]:
         """Return the route to this head, and what each ended loop had assigned at its last step."""
         running = [each.site for each in self.place(frame).loops]
-        if (leaving := self._exit) is not None:
-            calls = tuple(statement.text for _, statement in calls_to(frame))
-            running = [Site(calls, loop.statement.text) for loop in function_of(frame).loops if loop.has(leaving.first)]
+        if (leaving := self._exit and self._exit.statement) is not None:
+            calls, loops = tuple(statement.text for _, statement in calls_to(frame)), function_of(frame).loops
+            running = [each.site for each in self.place(frame).loops if each.depth and self._exit.is_inner]  # type: ignore[union-attr]
+            running += [Site(calls, loop.statement.text) for loop in loops if loop.has(leaving.first)]
         ended = [site for site in self._stepped if site not in running]
         return Route(running, ended, leaving.text if leaving else None), [self._stepped[site] for site in ended]
 

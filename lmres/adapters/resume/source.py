@@ -127,8 +127,11 @@ class Function:
 
 
 def function_of(frame: FrameType) -> Function:
-    key = id(frame.f_code)
-    return _functions.get(key) or _functions.setdefault(key, Function(module_of(frame), frame.f_code))
+    return _functions.get(id(frame.f_code)) or function_with(module_of(frame), frame.f_code)
+
+
+def function_with(module: str, code: CodeType) -> Function:
+    return _functions.get(id(code)) or _functions.setdefault(id(code), Function(module, code))
 
 
 @functools.cache

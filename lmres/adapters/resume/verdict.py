@@ -142,6 +142,8 @@ class Verdict:
         """Report after the next step that the program has continued from its own checkpoint of ``step``."""
         self._forget_expected()
         reason = f"the program's own checkpoint (step {step}) is newer than the captured state (step {captured})"
+        if step == captured:
+            reason = f"the program has left its loop early at step {step}, and decides with its own checkpoint"
         self._pending = lambda: self._report.returned("own_checkpoint", step, reason, "none")
 
     # -- the steps after a capture or a restore ------------------------------------------------------------------------

@@ -23,9 +23,11 @@ from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
+import torch
+
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.restore import IN_PART, OUT_OF_MEMORY
-from lmres.adapters.resume import old_formats, own_checkpoint, ranks, resizing, restore, tuning
+from lmres.adapters.resume import old_formats, own_checkpoint, ranks, resizing, restore, self_stop, tuning
 from lmres.adapters.resume.building import Builder
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
@@ -41,6 +43,7 @@ from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.route import Route, Site
 from lmres.adapters.resume.seeker import Seeker
+from lmres.adapters.resume.self_stop import Stop
 from lmres.adapters.resume.settings import ResumeSettings
 from lmres.adapters.resume.source import Loop
 from lmres.adapters.resume.structure import Change, Stretch
@@ -51,7 +54,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.engine import NO_REPEAT
 from lmres.adapters.spi.registry import misfits
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.scopes import stack
+from lmres.adapters.variables.scopes import scopes, stack
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import TooShort
 from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch, VaultError
@@ -94,6 +97,7 @@ class WayBack:
         self._own_checkpoint = 0
         """The step of the checkpoint that the program has loaded."""
         self._is_early_due = False
+        self._fresh: self_stop.Places | None = None
         self.starts_by_itself = settings.resume == "env"
         """The program begins its loop at the step, so its iterators stay where they are."""
         report.loaded(restored.bytes)
@@ -217,6 +221,7 @@ class WayBack:
     def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
         self._fence.excuses += 1
         with self._failing(), self._part("the program's variables"):
+            self._note_fresh(frame)
             self._is_early_due = True
             if self._present_writer is not None:
                 self._present_writer.leave_out(frame, loop, number, is_deep=not self._settings.failures)
@@ -225,8 +230,12 @@ class WayBack:
         with self._failing():
             writer, builder = self._present_writer, self._builder
             is_first = writer is not None and not (builder is not None and builder.steps)
+            is_first &= not (
+                self._captured.route.exit and self._own_checkpoint == self._captured.step
+            )  # its next round
             if (writer and is_first and self._is_past(writer.rounds_ahead(frame, loop))) or self._seeker.is_running:
                 return
+            self._note_fresh(frame)
             if is_last and builder is not None and builder.at_last_head(frame):
                 return
             with self._part("the program's loop"):
@@ -348,7 +357,7 @@ class WayBack:
                     names_of_rank_0=ranks.told_names() if self._asks_rank_0() else (),
                     reads_again=READS_AGAIN in engine.learned,
                 )
-                self._compare_jobs(changes, self._writer)
+                self._compare_jobs(changes, self._writer, fresh)
             else:
                 self._writer = OldWriter(engine, captured, contents, frame, *rest, is_shared=self._shares_state)
         step = told or self._own_step(fresh.objects)
@@ -358,7 +367,7 @@ class WayBack:
                     engine, self._writer.renames, captured.notes["set_up"]["files"], contents.set_up["files"]
                 )
         self._own_checkpoint = step if step > 1 else 0  # 1 stands for any load
-        if step > captured.step:
+        if step > captured.step or (step == captured.step and self._decides_by_itself()):
             self._use_own_checkpoint(step)
         elif (
             self._seeker.has_route
@@ -366,6 +375,23 @@ class WayBack:
             and not (self._verdict.is_alone or self.starts_by_itself)
         ):
             self._builder = self._plan_rounds(self._writer, fresh)
+
+    @property
+    def _stop(self) -> Stop:
+        """Why an earlier job has left its loop at this step."""
+        return Stop.of(self._engine.learned if self._settings.is_new_job else {}, self._captured.step)
+
+    def _note_fresh(self, frame: FrameType) -> None:
+        """Keep this process's own flags and clocks, before anything is written."""
+        if self._fresh is None and self._stop.cause == "clock":
+            self._fresh = self_stop.small_values(self._contents.walk(scopes(frame)), self._stop.names)
+
+    def _decides_by_itself(self) -> bool:
+        """Return whether the program must begin as under plain torchrun, since the state would end its loop at once."""
+        if not self._captured.route.exit or self._writer is None or self._keeps_step or self.starts_by_itself:
+            return False
+        is_needed = ranks.decides() and self._stop.needs_own_checkpoint(self._writer.at_set_up)
+        return bool(ranks.first_texts(["yes" * is_needed], "stop", is_patient=True)[0])
 
     def _plan_rounds(self, writer: ProgramWriter, fresh: Walk) -> Builder | None:
         """Return what runs the rounds, unless a rank has a reason against them."""
@@ -375,6 +401,7 @@ class WayBack:
         has_failed = settings.failures and (lessons.before.get("in_round") or lessons.before.get("other_structure"))
         is_at_step = self._own_checkpoint == captured.step
         is_finished = captured.route.exit and (is_at_step or not (settings.failures or writer.has_new_settings))
+        is_finished = is_finished and self._stop.cause != "clock"
         reasons = [has_failed or SKIPS_ROUNDS in engine.learned, is_at_step and writer.counts_items, is_finished]
         found = ranks.first_texts(["yes" * bool(each) for each in reasons], "rounds", is_patient=True)
         have_failed, would_pass_place, are_finished = map(bool, found)
@@ -392,11 +419,12 @@ class WayBack:
         found = restore.counterparts(self._captured, {}, self._engine.objects, searches=True)["roots"]
         return [each for root in found if root is not MISSING for each in root.parameters()]
 
-    def _compare_jobs(self, changes: Changes, writer: ProgramWriter) -> None:
+    def _compare_jobs(self, changes: Changes, writer: ProgramWriter, fresh: Walk) -> None:
         settings, step = self._settings, self._captured.step
         if not settings.is_new_job or self._resharding is not None:  # which says what changes
             return
-        parameters = (name for root in self._engine.objects.roots for name, _ in root.named_parameters())
+        modules = (each for each in fresh.objects if issubclass(type(each), torch.nn.Module))
+        parameters = {name for each in modules for name in each._parameters}
         data = changes.other_data(writer.at_set_up, settings.job_began_s, parameters)
         if data and ranks.decides():
             say(f"lmres: this job has other data than the one that has made step {step}: {sentence(data)}")
@@ -479,6 +507,7 @@ class WayBack:
         began, written = time.perf_counter(), {}
         self._stop_seeking()
         own_rng = self._other.own_generators() if self._other is not None else []
+        self._note_fresh(frame)
         own_rng += writer.own_generators() if isinstance(writer, OldWriter) else []
         with self._part("the program's variables", is_needed=True):
             if writer is not None and captured.has_graph and arguments is None and not self.starts_by_itself:
@@ -507,6 +536,8 @@ class WayBack:
                 self._check_structure(frame)
             with self._part("the new settings"):
                 engine.guarded(self._tune)
+                if self._fresh is not None:
+                    self_stop.refresh(self._contents.walk(scopes(frame)), self._stop.names, self._fresh)
         for put_back in own_rng:
             put_back()
         self._note_findings(is_at_forward=arguments is not None)

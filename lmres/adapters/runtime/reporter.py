@@ -69,9 +69,10 @@ class Reporter:
         """Report where the program begins by itself."""
         self._send({"kind": "began", "step": step, "loaded": loaded})
 
-    def loop_ended(self, step: int) -> None:
-        """Report that the program has left its training loop, and that the state at that moment is captured."""
-        self._send({"kind": "loop_ended", "step": step})
+    def loop_ended(self, step: int, *, is_stopped: bool) -> None:
+        """Report that the program has left its training loop, and that the state at that moment is captured.
+        ``is_stopped``: it has stopped itself by a clock, and has not finished."""
+        self._send({"kind": "loop_ended", "step": step, "is_stopped": is_stopped})
 
     def saves(self, path: str) -> None:
         self._send({"kind": "saves", "path": path})

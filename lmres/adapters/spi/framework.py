@@ -184,6 +184,11 @@ class Framework:
         overflow has skipped. None if it does not count them."""
         return None
 
+    def has_finished(self, thing: Any) -> bool:
+        """Return whether this object of the program shows that the training is over: at its last step, or by an early
+        stop. Then no flag is cleared for the next job."""
+        return False
+
     def move_to(self, step: int, running: Running) -> Counters:
         """Set the framework's counters as if it had made ``step`` steps: a state of formats 1 to 4 lacks them.
         Called at the first training forward."""

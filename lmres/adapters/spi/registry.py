@@ -5,7 +5,7 @@ It begins empty. The assembly of a worker, and ``lmres.enable``, fill it (``fram
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from lmres.adapters.spi.fit import Cost
@@ -34,6 +34,12 @@ def managed(root: Any) -> list[tuple[Framework, Any]]:
 def model_files(root: Any) -> list[tuple[Any, dict[str, str]]]:
     """Return the models in ``root`` that need files beside their weights, each with the texts by file name."""
     return [(module, dict(files)) for framework in _frameworks for module, files in framework.model_files(root)]
+
+
+def has_finished(things: Sequence[Any]) -> bool:
+    """Return whether one of the program's objects shows to a framework that the training is over."""
+    asked = [each for each in _frameworks if type(each).has_finished is not Framework.has_finished]
+    return any(framework.has_finished(thing) for framework in asked for thing in things)
 
 
 def remarks(roots: Iterable[Any]) -> str:

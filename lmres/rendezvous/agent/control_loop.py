@@ -467,6 +467,7 @@ class ControlLoop:
             workers_generation=workers.generation,
             workers_alive=workers.alive,
             succeeded=workers.succeeded,
+            has_stopped_itself=bool(workers.succeeded) and workers.have_stopped_themselves,
             restarts_left=self._restarts_left,
             master_port=self._port.number,
             lease=Lease(

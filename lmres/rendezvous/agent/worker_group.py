@@ -461,6 +461,7 @@ class WorkerGroup:
                 worker.reported.signal = ""
             case "loop_ended" if isinstance(step := message.get("step"), int):
                 worker.reported.loop_ended_at = step
+                worker.reported.has_stopped_itself = message.get("is_stopped") is True
 
     def _signalled(self, worker: WorkerProcess, name: str, *, is_held: bool) -> None:
         if self._stopping or worker.place.generation != self.generation:
@@ -564,6 +565,11 @@ class WorkerGroup:
         if ends == [(0, "", True)] * self._expected and not self._stopping:
             self.succeeded = self.generation
         self._context.poke()
+
+    @property
+    def have_stopped_themselves(self) -> bool:
+        reports = ((each.reported, each.progress.step) for each in self.monitor.workers(self.generation))
+        return any(each.has_stopped_itself and each.loop_ended_at == step for each, step in reports)
 
     def _keep_output(self, worker: WorkerProcess) -> None:
         """Keep what rank 0 printed last, once in a generation that fails.

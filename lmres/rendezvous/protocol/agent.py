@@ -382,7 +382,7 @@ class Agent:
             yield from self._say_formed(head)
         if inputs.succeeded == generation:
             done = Done(generation=generation, node_id=me.node_id, incarnation=me.incarnation, step=inputs.lease.step)
-            yield from self.cache.publish(done)
+            yield from self.cache.publish(replace(done, has_stopped_itself=inputs.has_stopped_itself or None))
 
     def _clear_epoch(self, head: Plan) -> Asked:
         """Remove what the last workers of the groups that this plan starts have left. Return whether that is done."""

@@ -596,14 +596,16 @@ class Ready:
 @stored("reg/done/{generation}/{node_id}", is_report=True)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
-    """All workers of the node ended with exit code 0, and no signal has made them. ``step``: their last, if known."""
+    """All workers of the node ended with exit code 0, and no signal has made them. ``step``: their last, if known.
+    ``has_stopped_itself``: the program has left its loop by a clock, so its training is not over."""
 
-    OPTIONAL = ("step",)
+    OPTIONAL = ("step", "has_stopped_itself")
 
     generation: int
     node_id: str
     incarnation: str
     step: int | None = None
+    has_stopped_itself: bool | None = None
 
 
 @stored("reg/recovered/{generation}/{node_id}", is_lasting=True, is_report=True)

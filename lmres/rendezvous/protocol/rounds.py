@@ -86,7 +86,8 @@ class Inputs:
     - ``waiting``: torch's agent is inside ``next_rendezvous``.
     - ``workers_generation``: the generation whose workers were last started here, 0 for none.
     - ``workers_alive``: at least one process of these workers still exists.
-    - ``succeeded``: the generation in which all local workers ended with exit code 0.
+    - ``succeeded``: the generation in which all local workers ended with exit code 0. ``has_stopped_itself``: see
+      ``Done``.
     - ``holdings``: what the vault held when ``Freeze`` stopped it; None again after workers of that generation start.
     - ``saved``: the result of the last ``Save``, None until it is known.
     - ``checked``: None if hosts are not checked with each other.
@@ -98,6 +99,7 @@ class Inputs:
     workers_generation: int = 0
     workers_alive: bool = False
     succeeded: int = 0
+    has_stopped_itself: bool = False
     restarts_left: int | None = None
     master_port: int = 0
     lease: Lease = field(default_factory=lambda: Lease(incarnation="", counter=0))

@@ -34,6 +34,7 @@ class Reported:
     - ``signal``: the last one that it has received, unless its training has reached its end since.
     - ``is_left_out``: a rank of its node has taken their replica out of the training, so it will end by itself.
     - ``loop_ended_at``: the step after which it has left its training loop, with its state captured.
+      ``has_stopped_itself``: it has done so by a clock.
     - ``saves``: the paths of its last own checkpoints. ``loads``: the last one that its set-up has begun to load.
     """
 
@@ -53,6 +54,7 @@ class Reported:
     has_exited: bool = False
     signal: str = ""
     loop_ended_at: int | None = None
+    has_stopped_itself: bool = False
     saves: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_SAVES))
     loads: str = ""
 

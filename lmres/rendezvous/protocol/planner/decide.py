@@ -176,7 +176,7 @@ class Rules(Facts):
 def final_files(rules: Rules, head: Plan) -> Wait | Plan | None:
     """Return the orders that write the state of workers that have ended well. None: there is no directory or no state.
 
-    The files are marked as finished only if they have the last step.
+    The files are marked as finished only if they have the last step, and the program has not stopped itself.
     """
     if rules.checkpointing.directory is None:
         return None
@@ -185,8 +185,11 @@ def final_files(rules: Rules, head: Plan) -> Wait | Plan | None:
     state = rules.resume(head, head.active)
     if state is None or not state.step:
         return None
-    made = max([state.step, *(done.step or 0 for done in rules.view.by_node(Done, head.generation).values())])
+    ends = rules.view.by_node(Done, head.generation).values()
+    made = max([state.step, *(done.step or 0 for done in ends)])
     plan = _with_files(rules, head, stop_plan(head, "", ExitCode.SUCCEEDED, None, Streak()), state, made)
+    if any(done.has_stopped_itself for done in ends):
+        return replace(plan, reason=f"{plan.reason}; the program has stopped itself, and the next job continues it")
     return replace(plan, is_finished=plan.recovery_step == made or None)
 
 
