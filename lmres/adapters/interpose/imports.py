@@ -23,14 +23,17 @@ def when_imported(name: str, then: Callable[[ModuleType], None], otherwise: str)
     """Call ``then(module)`` once: now if the module is there already, else after its import. ``otherwise``: the
     consequence for the user if this fails, printed as a warning."""
     module = sys.modules.get(name)
-    is_begun = getattr(getattr(module, "__spec__", None), "_initializing", False)
-    if module is not None and not is_begun:
+    if module is not None and not _is_begun(module):
         then(module)
         return
     _WATCH.waiting.setdefault(name, []).append((then, otherwise))
     sys.meta_path[:] = [_WATCH, *(finder for finder in sys.meta_path if finder is not _WATCH)]
     if module is not None:
         _WATCH.follow(name, module)
+
+
+def _is_begun(module: ModuleType | None) -> bool:
+    return bool(getattr(getattr(module, "__spec__", None), "_initializing", False))
 
 
 class ImportWatch:
@@ -41,6 +44,9 @@ class ImportWatch:
         self._observed = 0
 
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        package = fullname.rpartition(".")[0]
+        if package in self.waiting and _is_begun(module := sys.modules.get(package)):  # a finder has passed us by
+            self.follow(package, module)
         if fullname not in self.waiting:
             return None
         finders = list(sys.meta_path)
@@ -56,12 +62,16 @@ class ImportWatch:
                 return spec
         return None
 
-    def follow(self, name: str, module: ModuleType) -> None:
+    def follow(self, name: str, module: Any) -> None:
         """Wait for the end of an import that has begun: Python then sets ``_initializing`` of the module's spec."""
         spec: Any = module.__spec__
         plain, watch = type(spec), self
+        if hasattr(plain, "_lmres_watch"):
+            return
 
         class Initializing(plain):  # type: ignore[misc, valid-type]
+            _lmres_watch = name
+
             @property
             def _initializing(self) -> bool:
                 return True
@@ -80,13 +90,21 @@ class ImportWatch:
         plain, watch = type(loader), self
         if getattr(plain, "_lmres_watch", None) == name:
             return
+        if (theirs := getattr(loader, "__dict__", {}).get("exec_module")) is not None:  # it would hide our method
+
+            def exec_module(module: ModuleType) -> None:
+                theirs(module)
+                watch._imported(name, module)
+
+            loader.exec_module = exec_module
+            return
 
         class Observed(plain):  # type: ignore[misc, valid-type]
             _lmres_watch = name
 
             def exec_module(self, module: ModuleType) -> None:
                 self.__class__ = plain
-                self.exec_module(module)
+                plain.exec_module(self, module)  # not the instance's, which another hook may have set around this
                 watch._imported(name, module)
 
             def __reduce_ex__(self, protocol: Any) -> Any:

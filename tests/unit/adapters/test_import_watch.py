@@ -38,7 +38,7 @@ class Rigid(Around):
 class Asks:
     """A finder that asks all other finders for the module and wraps the loader that they return."""
 
-    def __init__(self, kind: type[Around] | None) -> None:
+    def __init__(self, kind: Any) -> None:
         self.kind = kind
         self.is_asking = False
 
@@ -53,6 +53,12 @@ class Asks:
         if spec is not None and self.kind is not None:
             spec.loader = self.kind(spec.loader)  # type: ignore[assignment]
         return spec
+
+
+def on_instance(loader: Any) -> Any:
+    inner = loader.exec_module
+    loader.exec_module = lambda module: inner(module)  # noqa: PLW0108
+    return loader
 
 
 class OneLoader:
@@ -76,7 +82,7 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-@pytest.mark.parametrize("other", ["asks", "around", "rigid", "one loader"])
+@pytest.mark.parametrize("other", ["asks", "around", "rigid", "on instance", "one loader"])
 def test_an_import_is_reported_once(
     module: Path, other: str, is_first: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -85,6 +91,7 @@ def test_an_import_is_reported_once(
         "asks": Asks(None),
         "around": Asks(Around),
         "rigid": Asks(Rigid),
+        "on instance": Asks(on_instance),
         "one loader": OneLoader(module),
     }
     watch = ImportWatch()
