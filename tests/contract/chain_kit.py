@@ -1,5 +1,7 @@
 """A chain of jobs of ``programs/stops.py``."""
 
+import itertools
+
 from tests.contract.resume_kit import Trial
 
 STEPS = list(range(1, 21))
@@ -20,7 +22,7 @@ def chain(nursery, folder, shape, *, saves=False, jobs=5, **more):
         lives.append(trial.resumed(last, keep=STEPS[last:], settings=settings))
         assert not any(lives[-1].codes), lives[-1].err
     made = [steps(life) for life in lives]
-    assert sum(made, []) == STEPS and not made[-1] and min(map(len, made[:3])) >= 5, made
+    assert list(itertools.chain(*made)) == STEPS and not made[-1] and min(map(len, made[:3])) >= 5, made
     clean = trial.live("clean", "clean", arguments=(shape,), env={"LIMIT": "99"})
     assert lives[-1].last_words == clean.last_words
     return lives

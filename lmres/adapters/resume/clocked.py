@@ -13,6 +13,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from lmres.adapters.resume.source import Function, function_of, function_with
+from lmres.adapters.variables.nodes import Kind, Node
 from lmres.adapters.variables.scopes import stack
 from lmres.adapters.variables.walk import Walk
 
@@ -22,6 +23,7 @@ _OUTSIDE = frozenset(
         *("now", "utcnow", "exists", "isfile", "is_file"),
     }
 )
+_UNITS = {"monotonic": 1, "perf_counter": 1, "default_timer": 1, "monotonic_ns": 10**9, "perf_counter_ns": 10**9}
 MAX_DEPTH = 6
 Source = tuple[ast.expr, Function]
 
@@ -41,6 +43,7 @@ class Clocked:
             if inspect.isfunction(each) and str(each.__module__).partition(".")[0] not in ("torch", "lmres")
         }
         self._known: dict[tuple[str, Function | None], set[str]] = {}
+        self._units: dict[str, int] = {}
 
     def names(self, value: ast.expr, function: Function, depth: int = 0) -> set[str]:
         """Return the clocked variables that a value is made of, and attributes and keys with a dot before them.
@@ -66,6 +69,27 @@ class Clocked:
             parts += [value.func.value] if isinstance(value.func, ast.Attribute) else []  # as in ``flag.item()``
         return found.union(*(self.names(each, function, depth) for each in parts))
 
+    def unit(self, name: str, depth: int = 0) -> int:
+        """Return how much this name counts in a second, if it holds moments of the monotonic clock. Else 0."""
+        if name not in self._units and depth < MAX_DEPTH:
+            self._units[name] = 0
+            sources = (each for within in (None, *self.running) for each in self.sources(name, within))
+            self._units[name] = max((self._unit_of(value, depth + 1) for value, _ in sources), default=0)
+        return self._units.get(name, 0)
+
+    def _unit_of(self, value: ast.expr, depth: int) -> int:
+        """A moment with an offset is one too. The difference of two is not."""
+        match value:
+            case ast.BinOp(left=left, op=ast.Add() | ast.Sub() as op, right=right):
+                return self._unit_of(left, depth) + self._unit_of(right, depth) * (1 if isinstance(op, ast.Add) else -1)
+            case ast.Call(func=ast.Name(id="min" | "max"), args=parts) | ast.List(elts=parts):
+                return max((self._unit_of(each, depth) for each in parts), default=0)
+            case ast.IfExp(body=body, orelse=other):
+                return max(self._unit_of(body, depth), self._unit_of(other, depth))
+            case ast.Call(func=function):
+                return _UNITS.get(name_of(function).lstrip(".")) or self._unit_of(function, depth)
+        return self.unit(name, depth) if (name := name_of(value)) else 0
+
     def sources(self, name: str, within: Function | None) -> Iterator[Source]:
         """Yield the values that a name gets, ``within`` one function or else in all."""
         bare = name.lstrip(".")
@@ -76,7 +100,7 @@ class Clocked:
                 continue
             tests = {id(each.node): each.node.test for each in function.statements if isinstance(each.node, ast.If)}
             for each in function.statements:
-                value = _given(each.node, name, is_returned=function.code.co_name == bare)
+                value = _given(each.node, name, is_returned=function.code.co_name == bare) or _entry(each.node, name)
                 if isinstance(value, ast.Constant):
                     around = list(each.branches)[-1:] if value.value in (True, False) else []
                     yield from ((tests[key], function) for key in around)
@@ -91,7 +115,7 @@ def name_of(node: Any) -> str:
             return name
         case ast.Attribute(attr=name) | ast.Subscript(slice=ast.Constant(value=str(name))):
             return f".{name}"
-        case ast.Subscript(value=value, slice=ast.Constant()):
+        case ast.Subscript(value=value):
             return name_of(value)
     return ""
 
@@ -107,6 +131,21 @@ def _given(node: ast.AST, name: str, *, is_returned: bool) -> ast.expr | None:
             return value
         case ast.AugAssign(target=target, value=value) | ast.AnnAssign(target=target, value=value):
             return value if name_of(target) == name else None
-        case ast.Expr(value=ast.Call(func=ast.Attribute(value=target, attr="fill_" | "copy_"), args=[value])):
+        case ast.Expr(
+            value=ast.Call(func=ast.Attribute(value=target, attr="fill_" | "copy_" | "append"), args=[value])
+        ):
             return value if name_of(target) == name else None
     return None
+
+
+def _entry(node: ast.AST, name: str) -> ast.expr | None:
+    """Return what an assignment of a dictionary gives to this key."""
+    displays = (each for each in ast.walk(node) if isinstance(each, ast.Dict)) if isinstance(node, ast.Assign) else ()
+    entries = (entry for each in displays for entry in zip(each.keys, each.values, strict=True))
+    return next((value for key, value in entries if isinstance(key, ast.Constant) and f".{key.value!s}" == name), None)
+
+
+def named(node: Node) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the parts of a node that have a name, spelled as by ``name_of``, each with its place and itself."""
+    for place, part in node.parts().items() if node.names or node.keys else ():
+        yield place if node.kind is Kind.SCOPE else f".{place[0] if type(place) is tuple else place}", place, part

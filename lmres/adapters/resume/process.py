@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Iterable, Mapping
-from types import FrameType
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
 
-from lmres.adapters.resume.source import function_of
-from lmres.adapters.variables.nodes import Graph
+from lmres.adapters.resume.clocked import named
+from lmres.adapters.variables.nodes import Graph, Kind, is_node
 
 _NOT_CARRIED = re.compile(
     r"^(LD_|PYTHON|TORCH|TRITON|CUDA|NCCL|LMRES|KMP|_)|PATH|DIR|HOME|TOKEN|SECRET|KEY|PASSWORD|CREDENTIAL"
@@ -35,7 +34,7 @@ CLOCKS = re.compile(
 """Names that may hold a time."""
 MOMENTS = re.compile(r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|next|shown|beg[ai]n|deadline)(_|$)")
 """Those that may hold a moment, and no sum of seconds."""
-_FROM_CLOCK = re.compile(r"([\w.]+) = [\w.]*(monotonic|perf_counter|default_timer)\(\)$")
+MAX_AHEAD_S = 400 * 86_400
 _BEGAN_S = time.monotonic()
 _moved: set[float] = set()
 """The moments of earlier processes, as ``move_clocks`` has written them."""
@@ -71,17 +70,38 @@ def lifetime() -> tuple[float, ...]:
     return _BEGAN_S, time.monotonic(), *sorted(_moved)
 
 
-def move_clocks(graph: Graph, then: Iterable[float], running: Iterable[FrameType], *, is_new_job: bool) -> None:
-    """Move the monotonic times in a graph, so that each is as long ago as it was at the capture. Each host has a clock
-    of its own. A new job has its own time limit, so there all count from its start. ``then``: the ``lifetime`` of the
-    graph's process."""
-    (first, last, *earlier), now = then, time.monotonic()
+def move_clocks(
+    graph: Graph, first: Graph, then: Iterable[float], unit_of: Callable[[str], int], *, is_new_job: bool
+) -> None:
+    """Move the monotonic times in a graph, so that each is as far away as it was at the capture. Each host has a clock
+    of its own. A new job has its own time limit: there past times are its start, and those of the set-up (``first``)
+    are its own. ``then``: the ``lifetime`` of the graph's process. ``unit_of``: see ``Clocked.unit``."""
+    (began, last, *earlier), now = then, time.monotonic()
+    of_set_up = {each for node in first for each in (*node.values, *node.items) if type(each) in (int, float)}
     _moved.clear()
-    texts = (each.text.text for frame in running for each in function_of(frame).statements)
-    assigned = {found[1].rpartition(".")[2] for text in texts if (found := _FROM_CLOCK.match(text))}
+
+    def moved(name: str, value: Any) -> Any:
+        if type(value) not in (int, float) or (is_new_job and value in of_set_up):
+            return value
+        unit = 10**9 if value >= began * 10**9 else 1
+        at = value / unit
+        if (type(value) is int and unit == 1) or not (began <= at <= last + MAX_AHEAD_S or at in earlier):
+            return value
+        is_named = at <= last and unit == 1 and MOMENTS.search(name.lstrip("."))  # for what the source does not show
+        if not is_named and unit_of(name) != unit:
+            return value
+        value = type(value)((_BEGAN_S if is_new_job and at <= last else at + now - last) * unit)
+        _moved.add(value / unit)
+        return value
+
+    containers: dict[int, str] = {}
     for node in graph:
-        for at, (name, value) in enumerate(zip(node.names, node.values, strict=True)):
-            is_time = type(value) is float and (first <= value <= last or value in earlier)
-            if is_time and (name in assigned or MOMENTS.search(name)):
-                node.values[at] = moved = _BEGAN_S if is_new_job else value + now - last  # type: ignore[index]
-                _moved.add(moved)
+        for name, place, part in named(node) if not node.is_record else ():
+            if is_node(part):
+                containers.setdefault(part[0], name)
+            elif type(place) is not int and (value := moved(name, part)) is not part:
+                at = node.names.index(place) if type(place) is str else list(node.places()).index(place)
+                (node.values if type(place) is str else node.items)[at] = value  # type: ignore[index]
+    for index, name in containers.items():  # such as a list of times
+        if (node := graph[index]).kind is Kind.OBJECT and all(map(is_node, node.keys or ())):
+            node.items = [moved(name, each) for each in node.items]

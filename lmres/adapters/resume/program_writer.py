@@ -15,6 +15,7 @@ import torch
 from lmres.adapters.resume import process
 from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
+from lmres.adapters.resume.clocked import Clocked
 from lmres.adapters.resume.contents import ARGUMENTS, LEFT, ProgramContents, states_of
 from lmres.adapters.resume.engine import Arguments
 from lmres.adapters.resume.evidence import awaited, hash_of_batch
@@ -34,7 +35,7 @@ from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, Kind, Node
 from lmres.adapters.variables.opaque import hides
-from lmres.adapters.variables.scopes import is_own_module, scope_of, scopes, stack
+from lmres.adapters.variables.scopes import is_own_module, scope_of, scopes
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import Rules, Writer
 from lmres.adapters.variables.write_tensors import TensorWriter
@@ -287,8 +288,9 @@ class ProgramWriter:
         graph, rules = self._captured.graph, self._rules
         rules.is_at_forward = arguments is not None
         process.put(self._captured.notes["settings"])
-        process.move_clocks(graph, self._captured.notes["lifetime"], stack(frame), is_new_job=self._changes.is_new_job)
         present = self._contents.walk(self._roots(frame, arguments))
+        then, is_new_job = self._captured.notes["lifetime"], self._changes.is_new_job
+        process.move_clocks(graph, self._captured.first, then, Clocked(frame, present).unit, is_new_job=is_new_job)
         twins = compare.pairs(graph, present.graph)
         if not moves:
             rules.own = {*rules.own, *(at for at, node in enumerate(graph) if node.kind in _MOVED)}

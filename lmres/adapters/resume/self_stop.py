@@ -20,7 +20,7 @@ from typing import Any, Literal, NamedTuple
 
 import torch
 
-from lmres.adapters.resume.clocked import Clocked, name_of
+from lmres.adapters.resume.clocked import Clocked, name_of, named
 from lmres.adapters.resume.contents import ProgramContents
 from lmres.adapters.resume.exit_flags import ExitFlags
 from lmres.adapters.resume.loop_end import Exit
@@ -30,7 +30,7 @@ from lmres.adapters.resume.source import Function, Statement, function_of
 from lmres.adapters.spi.registry import has_finished
 from lmres.adapters.variables import views
 from lmres.adapters.variables.compare import Difference
-from lmres.adapters.variables.nodes import NUMBERS, Graph, Kind, Node, is_node
+from lmres.adapters.variables.nodes import NUMBERS, Graph, is_node
 from lmres.adapters.variables.scopes import scope_of, scopes
 from lmres.adapters.variables.walk import Walk
 
@@ -114,8 +114,8 @@ def _limits(
             parts, is_true = [(operand, within)], not is_true
         case ast.BoolOp(op=op, values=values) if isinstance(op, ast.Or) is is_true:
             parts = [(each, within) for each in values]
-        case ast.Call(func=function, args=arguments):  # such as ``any_rank(x)`` and ``flag.item()``
-            parts = [(each, within) for each in (*arguments, getattr(function, "value", function))]
+        case ast.Call(func=called, args=arguments):  # such as ``any_rank(x)`` and ``flag.item()``
+            parts = [(each, within) for each in (*arguments, getattr(called, "value", called))]
         case ast.List(elts=items):
             parts = [(each, within) for each in items]
         case ast.Compare(left=ast.Call() as left, comparators=[ast.Constant(value=0)]):
@@ -154,7 +154,7 @@ def refresh(found: Walk, names: Collection[str], fresh: Places) -> None:
     unless it is a moment."""
     written = small_values(found, names)
     for node, owner in zip(found.graph, found.objects, strict=True):
-        for name, place, part in _named(node, names):
+        for name, place, part in named(node):
             if (key := (node.label, name)) not in written or (key not in fresh and MOMENTS.search(name.lstrip("."))):
                 continue
             live = found.objects[part[0]] if is_node(part) else part
@@ -170,15 +170,7 @@ def refresh(found: Walk, names: Collection[str], fresh: Places) -> None:
 
 
 def _places(graph: Graph, names: Collection[str]) -> Places:
-    return {(node.label, name): part for node in graph[1:] for name, _, part in _named(node, names)}
-
-
-def _named(node: Node, names: Collection[str]) -> Iterator[tuple[str, Any, Any]]:
-    """Yield the parts that have one of these names, as ``Clocked`` spells them, each with its name and its place."""
-    for place, part in node.parts().items() if node.names or node.keys else ():
-        name = place if node.kind is Kind.SCOPE else f".{place[0] if type(place) is tuple else place}"
-        if name in names:
-            yield name, place, part
+    return {(node.label, name): part for node in graph[1:] for name, _, part in named(node) if name in names}
 
 
 def _number(value: Any) -> Any:
