@@ -180,6 +180,21 @@ def test_same_exception_after_progress_goes_on(golden: Golden) -> None:
         story.forms()
 
 
+def test_a_run_that_gains_one_step_with_each_restart_ends(golden: Golden) -> None:
+    story = golden(started(no_progress_limit=2))
+    for step in range(41, 45):
+        story.raises("b", "ValueError", f"bad sample {step}", step=step).commits()
+        story.forms()
+    assert story.raises("b", "KeyError", "label", step=45).commits().exit_code == 76
+
+
+def test_quick_attempts_take_as_long_as_cold_ones(golden: Golden) -> None:
+    story, failure = golden(started()), {"step": 5, "cold_start_ms": 20_000}
+    story.raises("b", "FileNotFoundError", "shard 7", **failure).commits(generation_ms=90_000)
+    story.forms().raises("b", "FileNotFoundError", "shard 7", **failure).commits(generation_ms=500)
+    story.forms().raises("b", "FileNotFoundError", "shard 7", **failure).commits(generation_ms=500)
+
+
 def test_returning_node_keeps_its_slot(golden: Golden) -> None:
     story = golden(started())
     story.goes("b").waits()

@@ -105,6 +105,13 @@ def test_failure_of_the_program_is_seen_without_us_before_the_run_ends(golden: G
     golden(_fails(started(checkpointing=True, directory="/files"), 3, "ValueError", "bad sample"))
 
 
+def test_a_poison_batch_gets_three_attempts_although_the_snapshots_come_nearer(golden: Golden) -> None:
+    story = golden(started(checkpointing=True, directory="/files"))
+    for key in ("30/1", "36/2", "39/3"):
+        _fails(story, 1, "ValueError", "bad sample", step=40, key=key)
+    assert story.head().exit_code == 76
+
+
 def test_failure_first_seen_after_a_restore_is_not_taken_for_the_program(golden: Golden) -> None:
     golden(_fails(_restored().has_own_checkpoint(), 4, "ValueError", "bad sample"))
 

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 ERROR_FILE_VARIABLE = "TORCHELASTIC_ERROR_FILE"
 REPORT_BYTES = 60 * 1024  # the agent reads lines of 64 KiB
 MESSAGE_CHARS = 4096
+MAX_CAUSES = 8
 LAST_LINES = 20
 LINE_CHARS = 512
 
@@ -120,9 +121,27 @@ def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, 
     kind = type(error)
     lines = _format(kind, error, error.__traceback__)
     name = f"{kind.__module__}.{kind.__qualname__}"
-    session.send(report(session.step, monotonic_ms, name, _with_device_error(_text(error)), lines, is_early=is_early))
+    text = _with_outage(_with_device_error(_text(error)), error)
+    session.send(report(session.step, monotonic_ms, name, text, lines, is_early=is_early))
     if not is_early:
         _write_error_file(kind, error, lines)
+
+
+def _with_outage(text: str, error: BaseException) -> str:
+    """Add the error of a server or a file system that the program has answered with one of its own."""
+    from lmres.scout.outages import is_outage
+
+    cause: BaseException | None = error
+    for _ in range(MAX_CAUSES):
+        if cause is None:
+            break
+        name, said = type(cause).__name__, _text(cause)
+        if is_outage(name, said):
+            is_told = cause is error and len(text) <= MESSAGE_CHARS
+            last = said.strip().rpartition("\n")[2][:LINE_CHARS]  # a data loader quotes a whole traceback
+            return text if is_told else f"{text[: MESSAGE_CHARS // 2]}\nCaused by {name}: {last}"
+        cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
+    return text
 
 
 def _with_device_error(text: str) -> str:

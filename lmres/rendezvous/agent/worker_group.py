@@ -120,6 +120,7 @@ class WorkerGroup:
         self.generation = 0
         self.started_ms: int | None = None
         self.stopped_ms: int | None = None
+        self._first_began_ms = self._cold_start_ms = 0
         self.succeeded = 0
         self.faults: tuple[Evidence, ...] = ()
         self.banned: tuple[Banned, ...] = ()
@@ -203,6 +204,7 @@ class WorkerGroup:
         ``restored``: step and origin of the state that they restore, None if they start from step 0. ``origin``: origin
         of the states that they capture.
         """
+        self._first_began_ms = self._first_began_ms or now_ms()
         self._oom.renew()
         self._own_checkpoints.begin()
         with self._lock:
@@ -418,6 +420,7 @@ class WorkerGroup:
                     self._forks.refill()
             case "first_step":
                 reported.stepped = True
+                self._note_cold_start()
                 self.is_wrapped |= worker.attached is not None
                 if self._forks is not None and not self.is_wrapped:  # the processor is free for imports now
                     self._forks.refill()
@@ -619,8 +622,13 @@ class WorkerGroup:
             on_way_back=self._restored is not None and not worker.reported.stepped,
             in_set_up=status > 0 and self._is_in_set_up(worker),
             after_loop=worker.reported.loop_ended_at == worker.progress.step,
+            cold_start_ms=self._note_cold_start(),
         )
         self.add_evidence(self._memory.explained(worker, cause), finding.weight, at_ms)
+
+    def _note_cold_start(self) -> int:
+        self._cold_start_ms = self._cold_start_ms or now_ms() - self._first_began_ms
+        return self._cold_start_ms
 
     def _is_in_set_up(self, worker: WorkerProcess) -> bool:
         """Return whether the first forward is known not to have begun. Only a watched worker marks it."""

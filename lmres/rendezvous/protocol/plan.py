@@ -55,6 +55,7 @@ class Cause:
     - ``after_loop``: it had left its training loop, and the state at that moment is captured.
     - ``output``: the last lines that it printed, if torchrun writes them to a file.
     - ``has_leaked``: its memory has grown with its steps until it was killed or got no more.
+    - ``cold_start_ms``: how long the first workers of its node took until their first step or failure.
     """
 
     failure_class: Recorded
@@ -76,6 +77,7 @@ class Cause:
     after_loop: bool = False
     output: tuple[str, ...] = ()
     has_leaked: bool = False
+    cold_start_ms: int = 0
 
     def headline(self) -> str:
         """Return the rank or node and what happened to it, in one line."""
@@ -156,11 +158,13 @@ class Fallback:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outage:
     """The failures of the network since the last progress (``planner/network.py``). ``lasted_ms``: the attempts and
-    pauses since the first. ``pause_ms``: how long the nodes of this plan wait before they start workers."""
+    pauses since the first. ``pause_ms``: how long the nodes of this plan wait before they start workers, also after a
+    failure of the program. ``is_outside``: the last one was of a server or a file system that the program uses."""
 
     failures: int
     lasted_ms: int = 0
     pause_ms: int = 0
+    is_outside: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -184,6 +188,7 @@ class Plan:
     - ``rehearsal``: nothing has failed; the workers restart to test the resume.
     - ``newcomers``: nothing has failed; the workers restart because the group grows by these nodes.
     - ``checks_hosts``: the nodes check each other before they start workers.
+    - ``crawls``: the failures in a row that each came only a step or two after the one before.
     - ``rollback``: nothing has failed; the operator has asked for ``recovery_step``.
     - ``time``: what the clock of the committing agent showed (Unix seconds). It is only for display.
     - ``is_finished``: a job has ended well at ``recovery_step``. With ``writers``, the files get a mark that says so.
@@ -202,7 +207,7 @@ class Plan:
 
     OPTIONAL_IN_PARTS = (
         *("recovery_topology", "reshard_refused", "growth_refused"),
-        *("newcomers", "rollback", "shared_by", "is_finished", "outage", "checks_hosts", "time"),
+        *("newcomers", "rollback", "shared_by", "is_finished", "outage", "checks_hosts", "crawls", "time"),
     )
     OPTIONAL = ("parts", "generations", "group", "starts", *OPTIONAL_IN_PARTS)
 
@@ -250,6 +255,7 @@ class Plan:
     newcomers: tuple[str, ...] = ()
     outage: Outage | None = None
     checks_hosts: bool | None = None
+    crawls: int | None = None
     time: float | None = None
 
     def __post_init__(self) -> None:

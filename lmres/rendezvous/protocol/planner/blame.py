@@ -29,6 +29,8 @@ SOON_MS = 120_000
 """A failure this soon after the start of its generation may count as "the same" even if its step is not known."""
 NEAR_STEPS = 1000
 """A failure that first comes more steps than this after a restore is the program's own."""
+FEW_STEPS = 2
+"""A run that gains no more with each restart does not get anywhere."""
 _NUMBER = re.compile(r"0x[0-9a-fA-F]+|[0-9]+")
 _STEP = " | step "
 _ON_DEVICE = "an error on the device"
@@ -155,8 +157,7 @@ def next_streak(head: Plan, first: FaultWitness | None, clear: bool, generation_
 
     A failure at an unknown step counts as the same only soon after the start of its generation. No failure counts as
     the same if the run has made progress, that is if the next generation restores a later step than this one did. But
-    if a restore may be its cause, or a state was given up, a newer state on the way to the same failing step is no
-    progress.
+    a newer state on the way to the same failing step is no progress.
     """
     signature = _signature(first, clear, restored=resume_step > 0) if first is not None else ""
     if first is None or not signature:
@@ -166,7 +167,7 @@ def next_streak(head: Plan, first: FaultWitness | None, clear: bool, generation_
         signature = before.signature  # the step may differ a little
     new_steps = (step or 0) - head.recovery_step
     is_comparable = bool(step) or first.cause.in_set_up or generation_ms <= SOON_MS
-    no_progress = resume_step <= head.recovery_step or bool(step and (before.after_restore or head.fallback.reason))
+    no_progress = resume_step <= head.recovery_step or bool(step)
     after_restore = head.recovery_step > 0 and signature != head.fallback.own_failure
     if _is_again(signature, step, head) and is_comparable and (no_progress or first.cause.after_loop):
         is_late = before.is_late or new_steps > 0

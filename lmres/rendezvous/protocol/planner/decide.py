@@ -25,7 +25,7 @@ from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import group_shape
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import pausing
-from lmres.rendezvous.protocol.plan import ActiveNode, Fallback, Outage, Plan, Streak, some_names
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Fallback, Outage, Plan, Streak, some_names
 from lmres.rendezvous.protocol.planner import (
     blame,
     fallback,
@@ -432,15 +432,14 @@ def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
     streak = blame.next_streak(head, first, clear, observed.generation_ms, state.step if state is not None else 0)
     head = without_cleared(head, first.cause, streak) if first is not None else head
     undone = growth.undone(head, policy, first, state, vacancies, local_world_size=rules.config.local_world_size)
-    is_network, step = network.is_at_fault(view, head, first, streak), first.cause.step if first is not None else 0
-    outage = network.next_outage(head, state, step or 0, observed.generation_ms, is_network=is_network)
-    if undone or (head.checks_hosts and first is not None and not first.fit):  # the next plan avoids the cause
-        choice = fallback.uncounted(head)
-    elif is_network:
-        choice = fallback.after_network_failed(head, state.step if state is not None else 0)
-    else:
-        choice = _next_fallback(rules, head, first, streak, state)
-    end = _no_progress(rules, first, streak if choice.is_counted else None, outage if is_network else None)
+    is_network, cause = network.is_at_fault(view, head, first, streak), first.cause if first is not None else None
+    outage = network.next_outage(head, state, cause, observed.generation_ms, is_network=is_network)
+    crawls = 0 if is_network else fallback.next_crawls(head, cause)
+    is_avoided = bool(undone) or (bool(head.checks_hosts) and first is not None and not first.fit)  # by the next plan
+    choice = fallback.uncounted(head) if is_avoided else _next_fallback(rules, head, cause, streak, state, is_network)
+    if cause is not None and choice.is_counted and not fallback.is_from_outside(cause):
+        outage = network.paced(outage, cause, streak, observed.generation_ms)
+    end = _no_progress(rules, first, streak if choice.is_counted else None, outage if is_network else None, crawls)
     if first is not None and end is not None:
         plan = stop_plan(head, *end, first.cause, streak, clear=clear)
         made = rules.made(head, first)
@@ -466,15 +465,16 @@ def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
             fallback=choice.fallback,
             undone=undone,
             outage=outage,
+            crawls=crawls,
             checks_hosts=rules.watched and network.needs_check(head, first, clear=clear),
         ),
     )
 
 
 def _no_progress(
-    rules: Rules, first: blame.FaultWitness | None, streak: Streak | None, outage: Outage | None
+    rules: Rules, first: blame.FaultWitness | None, streak: Streak | None, outage: Outage | None, crawls: int
 ) -> tuple[str, ExitCode] | None:
-    """Return the reason and the exit code if this failure has come too often. It is counted in one of the two."""
+    """Return the reason and the exit code if this failure has come too often. It is counted in one of the three."""
     limit = rules.policy.no_progress_limit
     if first is None:
         return None
@@ -483,13 +483,17 @@ def _no_progress(
     if streak is not None and fallback.has_no_progress(first.cause, streak, limit=limit):
         reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
         return reason, fallback.code_for(first.cause, ExitCode.NO_PROGRESS)
+    if crawls >= limit * fallback.CRAWL_FACTOR:
+        reason = f"{crawls} restarts in a row have each gained only a step or two: {first.cause.headline()}"
+        return reason, fallback.code_for(first.cause, ExitCode.NO_PROGRESS)
     return None
 
 
 def _next_fallback(
-    rules: Rules, head: Plan, first: blame.FaultWitness | None, streak: Streak, state: Resume | None
+    rules: Rules, head: Plan, cause: Cause | None, streak: Streak, state: Resume | None, is_network: bool
 ) -> fallback.FallbackChoice:
-    cause = first.cause if first is not None else None
+    if is_network:
+        return fallback.after_network_failed(head, state.step if state is not None else 0)
     if fallback.is_consequence(head, cause):
         return fallback.same_fallback(head)
     if state is None:

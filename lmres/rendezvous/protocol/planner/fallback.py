@@ -31,7 +31,7 @@ from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan, Streak
-from lmres.rendezvous.protocol.planner.blame import device_origin
+from lmres.rendezvous.protocol.planner.blame import FEW_STEPS, device_origin
 from lmres.scout.failures import traits_of
 
 NO_WAY_BACK = "lmres.errors.ResumeError"
@@ -53,6 +53,8 @@ _CONFIGURATION = "lmres.errors.ConfigError"
 DIRECT_AFTER = 2
 MAX_FAILURES = 3
 """After this many failed ways back in a row, the state is given up."""
+CRAWL_FACTOR = 2
+"""So many times the limit for equal failures may each gain only a step or two."""
 OUTSIDE_FACTOR = 5
 """The limit for equal failures is this many times higher for failures from outside. They still count, because the
 kernel may kill a program that needs too much memory, and this can not always be detected."""
@@ -225,6 +227,15 @@ def same_fallback(head: Plan) -> FallbackChoice:
     """Return the fallback of the newest plan again. What was captured since then is not given up."""
     fallback = replace(head.fallback, reason="", begins_again=False, steps_made=0)
     return FallbackChoice(fallback=fallback, streak=head.streak, is_counted=False)
+
+
+def next_crawls(head: Plan, cause: Cause | None) -> int:
+    """Return ``Plan.crawls`` after this failure. One at the same step is counted by its streak."""
+    before = head.cause.step if head.cause is not None else None
+    if cause is None or cause.step is None or before is None or is_from_outside(cause):
+        return 0
+    gain = cause.step - before
+    return 0 if gain > FEW_STEPS else (head.crawls or 0) + (gain > 0)
 
 
 def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:

@@ -1,6 +1,7 @@
-"""Decide about failures that name no host: broken connections, and collectives that no rank completes.
+"""Decide about failures that name no host: broken connections, collectives that no rank completes, and outages of the
+program's servers and file systems (``lmres.scout.outages``).
 
-A failure of the network is not the program's, so it spends no restart and is no failed resume. The workers start
+Such a failure is not the program's, so it spends no restart and is no failed resume. The workers start
 again after a pause that doubles. After ``join_timeout`` without a newer state, the run ends and asks for a new job.
 
 If two failures in a row name no host, the plan has ``checks_hosts``: before the group forms, its hosts try a collective
@@ -11,12 +12,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from lmres.rendezvous.protocol.plan import Outage, Plan, Streak
+from lmres.rendezvous.protocol.plan import Cause, Outage, Plan, Streak
 from lmres.rendezvous.protocol.planner import blame, hang_reports
 from lmres.rendezvous.protocol.planner.resume import Resume
 from lmres.rendezvous.protocol.records import Done
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.evidence import OWN_CONNECTION_TYPES
+from lmres.scout.outages import is_outage
 
 FIRST_PAUSE_MS = 1_000
 LONGEST_PAUSE_MS = 60_000
@@ -29,28 +31,46 @@ def is_at_fault(view: View, head: Plan, first: blame.FaultWitness | None, streak
     """Return whether the network explains this cause. A rank that has ended or is stuck breaks connections too."""
     if first is None or first.is_network:
         return first is not None
+    if is_outside(first.cause) and first.weight == "primary":
+        return True
     if head.fallback.hands_off and streak.count > 1:
         return False  # the workers are not watched now, but the same failure was the program's when they were
-    if first.cause.exception is not None and first.cause.exception.type_name in OWN_CONNECTION_TYPES:
+    error = first.cause.exception
+    if error is not None and error.type_name in OWN_CONNECTION_TYPES and not is_outside(first.cause):
         return False
     is_broken = first.weight == "secondary" and first.cause.failure_class == "unknown"
     return is_broken and not view.by_node(Done, head.generation) and not hang_reports.is_held_up(view, head)
 
 
-def next_outage(head: Plan, state: Resume | None, step: int, generation_ms: int, *, is_network: bool) -> Outage | None:
-    """Return the network's failures since the last progress. ``step``: at which the first cause came, 0 if unknown."""
+def is_outside(cause: Cause | None) -> bool:
+    error = cause.exception if cause is not None else None
+    return error is not None and is_outage(error.type_name, error.message, error.last_lines)
+
+
+def next_outage(
+    head: Plan, state: Resume | None, cause: Cause | None, generation_ms: int, *, is_network: bool
+) -> Outage | None:
+    """Return the network's failures since the last progress."""
+    step = (cause.step or 0) if cause is not None else 0
     if state is not None and state.step:
-        has_progress = state.step > head.recovery_step
+        has_progress = state.step > head.recovery_step + blame.FEW_STEPS
     else:  # the program may have checkpoints of its own
         has_progress = generation_ms > blame.SOON_MS and step not in (0, head.cause and head.cause.step)
-    before = None if has_progress else head.outage
+    before = head.outage if head.outage is not None and head.outage.failures and not has_progress else None
     if not is_network:
         return before and replace(before, pause_ms=0)
     if before is None:
-        return Outage(failures=1)
+        return Outage(failures=1, is_outside=is_outside(cause))
     pause_ms = min(FIRST_PAUSE_MS << min(before.failures - 1, 16), LONGEST_PAUSE_MS)
     lasted_ms = before.lasted_ms + before.pause_ms + generation_ms
-    return Outage(failures=before.failures + 1, lasted_ms=lasted_ms, pause_ms=pause_ms)
+    return Outage(failures=before.failures + 1, lasted_ms=lasted_ms, pause_ms=pause_ms, is_outside=is_outside(cause))
+
+
+def paced(outage: Outage | None, cause: Cause, streak: Streak, generation_ms: int) -> Outage | None:
+    """Return the pause after a failure of the program that has come again. Its cause may pass by itself, so a warm
+    attempt must not end sooner than a cold one would have. The pause makes up for this attempt and for the next."""
+    pause_ms = min(2 * (cause.cold_start_ms - generation_ms), LONGEST_PAUSE_MS)
+    return replace(outage or Outage(failures=0), pause_ms=pause_ms) if streak.count > 1 and pause_ms > 0 else outage
 
 
 def is_hopeless(view: View, outage: Outage, *, least: int) -> bool:
@@ -60,14 +80,20 @@ def is_hopeless(view: View, outage: Outage, *, least: int) -> bool:
 
 
 def describe(outage: Outage) -> str:
-    return f"the network has failed {outage.failures} times in {outage.lasted_ms // 1000} s without a new step"
+    return f"{failed(outage)} in {outage.lasted_ms // 1000} s without a new step"
+
+
+def failed(outage: Outage) -> str:
+    what = "a server or a file system that the program uses" if outage.is_outside else "the network"
+    return f"{what} has failed {outage.failures} times"
 
 
 def needs_check(head: Plan, first: blame.FaultWitness | None, *, clear: bool) -> bool:
     """Return whether this failure and the one before it have named no host."""
     if first is None or first.cause.failure_class in ("collective_desync", "silent_corruption"):
         return False  # the ranks have reached each other
-    return not clear and (head.verdict == "inconclusive" or head.outage is not None)
+    had_outage = head.outage is not None and head.outage.failures > 0
+    return not clear and not is_outside(first.cause) and (head.verdict == "inconclusive" or had_outage)
 
 
 def delay_ms(plan: Plan) -> int:

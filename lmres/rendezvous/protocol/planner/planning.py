@@ -25,6 +25,7 @@ from lmres.rendezvous.protocol.plan import (
     Strike,
     some_names,
 )
+from lmres.rendezvous.protocol.planner import network
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
 from lmres.rendezvous.protocol.planner.fallback import is_refusal, is_unproved
 from lmres.rendezvous.protocol.planner.resume import Resume
@@ -41,7 +42,7 @@ class Case:
 
     ``final``: the evidence requires a plan, whatever arrives later. ``state``: what the nodes of the newest plan could
     restore. ``fallback``: what the next generation gives up. ``undone``: as in ``SlotChanges``.
-    ``outage``, ``checks_hosts``: as in ``Plan``.
+    ``outage``, ``checks_hosts``, ``crawls``: as in ``Plan``.
     """
 
     first: FaultWitness | None
@@ -57,6 +58,7 @@ class Case:
     undone: tuple[Vacancy, ...] = ()
     outage: Outage | None = None
     checks_hosts: bool = False
+    crawls: int = 0
 
 
 def calm_case(head: Plan, generation_ms: int, state: Resume | None, vacancies: list[Vacancy]) -> Case:
@@ -136,6 +138,7 @@ def recovery_plan(
         growth_refused=head.growth_refused or (is_refused and bool(slots.undone)) or None,
         outage=case.outage,
         checks_hosts=case.checks_hosts or None,
+        crawls=case.crawls or None,
     )
 
 
@@ -159,7 +162,8 @@ def _reason(first: FaultWitness | None, slots: SlotChanges, first_slot: int) -> 
 def _before_start(case: Case) -> str:
     outage, words = case.outage, "; no host is named, so the hosts check each other first" * case.checks_hosts
     if outage is not None and outage.pause_ms:
-        words += f"; the network has failed {outage.failures} times, so the start waits {outage.pause_ms // 1000} s"
+        why = "the failure has come again" if case.fallback.hands_off or not outage.failures else network.failed(outage)
+        words += f"; {why}, so the start waits {round(outage.pause_ms / 1000, 1):g} s"
     return words
 
 
