@@ -19,6 +19,7 @@ from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.limits import Limits
 from lmres.adapters.resume.loaders.passes import Passes
 from lmres.adapters.resume.outputs import tensorboard
+from lmres.adapters.resume.outputs.trackers import Trackers
 from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
 from lmres.adapters.resume.patches import compute, steps
 from lmres.adapters.resume.pause import PAUSE_ROUNDS
@@ -106,6 +107,7 @@ def build(
     forwards = compute.install(engine, inner_step)
     steps.install(engine, inner_step)
     tensorboard.install(engine)
+    Trackers(engine)
     contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
     saves, evidence = OwnCheckpoints(engine, report, settings.job_began_s), Evidence(vault.log)
     verdict = Verdict(engine, evidence, settings, report, on_failure)

@@ -155,7 +155,7 @@ def _hide(env: MutableMapping[str, str]) -> None:
 def _install(
     session: WorkerSession, hook: crash.CrashHook, state: str | None, watch: str | None, replica: str | None
 ) -> None:
-    from lmres.adapters.runtime import compiled, gloo_threads, signals, start_parts
+    from lmres.adapters.runtime import build_locks, compiled, gloo_threads, signals, start_parts
 
     if "LMRES_NODE_ID" in session.environment:  # the agent of a node has a log
         speak_through(session.send)
@@ -175,6 +175,7 @@ def _install(
             call()
 
     gloo_threads.install()
+    build_locks.install()
     session.signals = signals.install(session)
     _keep_last_words(session)
     counter = steps.install(session, each_step)

@@ -162,6 +162,19 @@ TENSORBOARD = Patch(
     purpose="show lost steps once",
     reason="the writer has no hooks",
 )
+TRACKERS = Patch(
+    "wandb.init mlflow.start_run mlflow.tracking.fluent.start_run mlflow.tracking.client.MlflowClient.log_param"
+    " .log_batch",
+    when=IMPORTED,
+    purpose="continue the tracker's run",
+    reason="a variable alone would join all runs of a process, and MLflow raises if a parameter changes",
+)
+BUILD_LOCKS = Patch(
+    "torch.utils.file_baton.FileBaton.try_acquire .wait .release",
+    when=IMPORTED,
+    purpose="take over the lock of a build that was interrupted",
+    reason="the lock does not say whose it is",
+)
 EXITS = Patch(
     "os._exit .execv .execve",
     when="below a wrapper script",

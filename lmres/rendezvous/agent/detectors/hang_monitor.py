@@ -65,6 +65,7 @@ STACKS_S = 1.0
 """Time limit for reading the stacks of all workers of this node."""
 UNARMED_MS = 120_000
 """A program that has not imported torch by then is taken for one without torch."""
+SHOWN_FRAMES = 4
 MAX_REPORT_BYTES = 256 << 10
 LEAST_REPORT_BYTES = 32 << 10
 MAX_ALARM_BYTES = 4 << 20
@@ -202,7 +203,19 @@ class HangMonitor:
             seen.worker.is_overdue = seen.overdue
             if self.frozen is not None:
                 self.frozen.look(seen.worker, at_ms, is_asked=self._asked.is_set())
+            self._say_where(seen)
         self._report_unwatched(seen, at_ms)
+
+    def _say_where(self, seen: WatchedWorker) -> None:
+        """Say where a start waits, after a minute and then ever more rarely. Its limit may be hours."""
+        channel, rank = seen.worker.reported.stacks, seen.worker.place.rank
+        if seen.steps or not seen.watched or channel is None or seen.quiet.quiet_ms < seen.next_word_ms:
+            return
+        seen.next_word_ms *= 4
+        frames = [each for each in read_stacks(seen.worker.training_pid, *channel) if "/lmres/" not in each]
+        where = ", called from ".join(frames[::-1][:SHOWN_FRAMES]) or "a place that is not known"
+        text = "rank %d has shown no progress for %d s before its first step, and is at %s"
+        log.info(text, rank, seen.quiet.quiet_ms // 1000, where, extra=of_rank(self.generation, rank))
 
     def _report_unwatched(self, seen: WatchedWorker, at_ms: int) -> None:
         if seen.ended or seen.excused:

@@ -12,6 +12,7 @@ from lmres.rendezvous.workers.stacks import read_stacks
 from lmres.scout.hangs.report import NOT_ARMED, WORK_PHASES, DevicePace, RankPace, WorkerObservation
 from lmres.scout.hangs.timeout import SET_UP_MS, History, Quiet, teaches, timeout_ms, way_back_ms
 
+FIRST_WORD_MS = 60_000
 _SURE_STATES = frozenset("TtZX")
 """Process states that count at once. Other states change quickly, so they count only when seen twice in a row."""
 
@@ -42,6 +43,8 @@ class WatchedWorker:
         self.ended = False
         self.excused = False
         self.timeout_ms = 0
+        self.next_word_ms = FIRST_WORD_MS
+        """How long its set-up may be quiet before the log says where it is."""
         self._raw_state = ""
         self._first: PageView | None = None
         self._was_stopped = False
