@@ -1,34 +1,44 @@
 """Judge the RDMA ports of a host (InfiniBand, RoCE, EFA) by their state and their error counters.
 
 A port that has never been active is no fault: many hosts have ports without a cable.
+
+Without ``NCCL_IB_HCA`` it is not known which ports carry the training, and which only the storage. Then the slower
+ports do not count. A storage port may be as fast as the others, so a port must stay down, or fail a second time.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from lmres.scout.health.verdict import EVENT_STANDS_MS, Reading
 
 CHECK = "rdma"
-ERROR_COUNTERS = (
-    "symbol_error",
-    "link_error_recovery",
-    "port_rcv_errors",
-    "local_link_integrity_errors",
-    "excessive_buffer_overrun_errors",
-)
+ERROR_COUNTERS = {
+    "counters/symbol_error": 1,
+    "counters/link_error_recovery": 1,
+    "counters/port_rcv_errors": 1,
+    "counters/local_link_integrity_errors": 1,
+    "counters/excessive_buffer_overrun_errors": 1,
+    "hw_counters/rx_icrc_encapsulated": 1,  # RoCE, mlx5
+    "hw_counters/rx_roce_errors": 1,  # RoCE, bnxt_re
+    "hw_counters/rx_drops": 1000,  # EFA; not every drop is a fault of the port
+}
+"""How much of each counter makes one error. Timeouts and retries are none: a dead peer causes them on healthy hosts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Port:
     """``name``: as NCCL writes it, ``mlx5_0:1``. ``downed``: how often its link has failed. ``errors``: the sum of
-    ``ERROR_COUNTERS``."""
+    ``ERROR_COUNTERS``. ``is_chosen``: ``NCCL_IB_HCA`` names it. ``rate``: in Gb/s, 0 if not known."""
 
     name: str
     state: str
     downed: int = 0
     errors: int = 0
+    is_chosen: bool = True
+    rate: float = 0.0
 
     @property
     def is_active(self) -> bool:
@@ -51,17 +61,28 @@ def is_any_active(ports: Sequence[Port]) -> bool | None:
     return any(port.is_active for port in ports) if ports else None
 
 
-def ports_reading(active: Mapping[str, Port], ports: Sequence[Port]) -> Reading:
-    """``active``: the last reading of each port in which it was active."""
-    now = {port.name: port for port in ports}
-    for name, before in sorted(active.items()):
+def active_text(ports: Sequence[Port]) -> str:
+    """Return what hosts compare. It has no names, because these depend on the order of the devices."""
+    rates = Counter(port.rate for port in ports if port.is_active)
+    return " + ".join(f"{rates[rate]} x {rate:g} Gb/s" for rate in sorted(rates, reverse=True)) or "none"
+
+
+def ports_reading(first: Mapping[str, Port], last: Mapping[str, Port], ports: Sequence[Port]) -> Reading:
+    """``first``, ``last``: of the readings of each port in which it was active."""
+    now, fastest = {port.name: port for port in ports}, max((port.rate for port in first.values()), default=0.0)
+    used = sorted(name for name, port in first.items() if port.is_chosen or port.rate == fastest)
+    warning = ""
+    for name in used:
+        is_sure = first[name].is_chosen or len(first) == 1
         if name not in now or not now[name].is_active:
             state = f"is {now[name].state}" if name in now else "has vanished"
-            return Reading(check=CHECK, status="unfit", found=f"port {name} was active, and {state}", fact=True)
-        if now[name].downed > before.downed:
-            found = f"the link of port {name} went down and came back"
-            return Reading(check=CHECK, status="unfit", found=found, fact=True, lasting_ms=EVENT_STANDS_MS)
-    for name, before in sorted(active.items()):
-        if (rise := now[name].errors - before.errors) > 0:
+            return Reading(check=CHECK, status="unfit", found=f"port {name} was active, and {state}", fact=is_sure)
+        if now[name].downed > last[name].downed:
+            warning = f"the link of port {name} went down and came back"
+            if is_sure or now[name].downed > first[name].downed + 1:
+                return Reading(check=CHECK, status="unfit", found=warning, fact=True, lasting_ms=EVENT_STANDS_MS)
+    for name in used:
+        if (rise := now[name].errors - last[name].errors) > 0:
             return Reading(check=CHECK, status="unfit", found=f"port {name} keeps counting errors, {rise} at last")
-    return Reading(check=CHECK, found=f"{sum(port.is_active for port in ports)} of {len(ports)} ports are active")
+    found = f"active ports: {sum(port.is_active for port in ports)} of {len(ports)}"
+    return Reading(check=CHECK, found=found, warning=warning)

@@ -78,16 +78,17 @@ def test_the_ports_that_nccl_may_use_are_read(tmp_path: Path, choice, selected) 
         for name, count in (("link_downed", 1), ("symbol_error", 2), ("port_rcv_errors", 3), ("port_xmit_data", 9)):
             (counters / name).write_text(f"{count}\n")
     ports = read_ports(tmp_path, {"NCCL_IB_HCA": choice})
-    assert ports == tuple(rdma.Port(name=name, state="ACTIVE", downed=1, errors=5) for name in selected)
+    assert [(p.name, p.state, p.downed, p.errors) for p in ports] == [(name, "ACTIVE", 1, 5) for name in selected]
     assert read_ports(tmp_path, {"NCCL_IB_DISABLE": "1"}) == ()
 
 
 def fit_after(*readings: dict | None) -> bool:
-    judge, active = Judge(), {}
+    judge, first, active = Judge(), {}, {}
     for changes in readings:
         ports = [] if changes is None else [rdma.Port(**{"name": "mlx5_0:1", "state": "ACTIVE", **changes})]
-        judge.take([rdma.ports_reading(active, ports)], 0)
+        judge.take([rdma.ports_reading(first, active, ports)], 0)
         active |= {port.name: port for port in ports if port.is_active}
+        first = active | first
     return judge.verdict().fit
 
 

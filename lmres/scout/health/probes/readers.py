@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import psutil
@@ -108,17 +109,30 @@ def interface_addresses() -> Iterator[tuple[str, str]]:
 
 def read_ports(devices: Path = RDMA_DEVICES, environ: Mapping[str, str] = os.environ) -> tuple[rdma.Port, ...]:
     """Read the RDMA ports that NCCL may use. A counter that the device does not have counts as 0."""
-    found = []
+    found, choice = [], environ.get("NCCL_IB_HCA", "")
     for folder in sorted(devices.glob("*/ports/*")) if environ.get("NCCL_IB_DISABLE") != "1" else ():
-        name, counters = f"{folder.parent.parent.name}:{folder.name}", folder / "counters"
-        if rdma.is_selected(environ.get("NCCL_IB_HCA", ""), name):
+        name = f"{folder.parent.parent.name}:{folder.name}"
+        if rdma.is_selected(choice, name):
             state = _text(folder / "state").rpartition(":")[2].strip()  # "4: ACTIVE"
             if not state:
                 raise CannotRead(f"{folder / 'state'} is empty")
-            errors = sum(cgroups.number(counters / counter) or 0 for counter in rdma.ERROR_COUNTERS)
-            downed = cgroups.number(counters / "link_downed") or 0
-            found.append(rdma.Port(name=name, state=state, downed=downed, errors=errors))
+            errors = sum(_counter(folder, path) // one for path, one in rdma.ERROR_COUNTERS.items())
+            port = rdma.Port(name=name, state=state, downed=_counter(folder, "counters/link_downed"), errors=errors)
+            has_rate = port.is_active and (folder / "rate").exists()  # without a link, reading it may fail
+            rate = float(_text(folder / "rate").partition(" ")[0]) if has_rate else 0.0  # "400 Gb/sec (4X NDR)"
+            found.append(replace(port, is_chosen=bool(choice), rate=rate))
     return tuple(found)
+
+
+def _counter(port: Path, path: str) -> int:
+    """A driver may keep its ``hw_counters`` for the whole device."""
+    return cgroups.number((port if (port / path).exists() else port.parent.parent) / path) or 0
+
+
+def read_driver(modules: Path = Path("/sys/module")) -> str:
+    """Return the version of the GPU's kernel driver."""
+    files = (modules / name / "version" for name in ("nvidia", "amdgpu"))
+    return next((_text(file).strip() for file in files if file.exists()), "none")
 
 
 def _is_up(flags: Path) -> bool:

@@ -59,6 +59,7 @@ class Checks:
             self._slow.append(_SlowCheck("disk", self._disk, self.timeout_s))
         if "gpu" in self._checks:
             self._slow.append(_SlowCheck("gpu", self._gpu, self.timeout_s))
+        self._first_ports: dict[str, rdma.Port] = {}
         self._active_ports: dict[str, rdma.Port] = {}
         if "network" in self._checks and any(readers.RDMA_DEVICES.glob("*")):
             self._slow.append(_SlowCheck(rdma.CHECK, self._ports, self.timeout_s))  # the firmware has the counters
@@ -137,8 +138,9 @@ class Checks:
 
     def _ports(self) -> Reading:
         ports = readers.read_ports()
-        reading = rdma.ports_reading(self._active_ports, ports)
+        reading = rdma.ports_reading(self._first_ports, self._active_ports, ports)
         self._active_ports |= {port.name: port for port in ports if port.is_active}
+        self._first_ports = self._active_ports | self._first_ports
         return reading
 
     def _gpu(self) -> Reading:
