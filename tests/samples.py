@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import xxhash
@@ -46,3 +47,19 @@ def plan_of(generation: int, incarnations: Mapping[str, str], **changes: Any) ->
     usual = {"plan_id": "p", "from_generation": generation - 1, "action": "start", "failure_class": "none"}
     empty = {"standby": (), "quarantined": (), "reason": "", "recovery_source": {}, "dismissed": {}}
     return Plan(generation=generation, active=active, **(usual | empty | changes))
+
+
+def installed(folder: Path, **versions: str) -> str:
+    """Make a folder as ``pip install --target`` does, with an empty package of each name. Return its path.
+
+    ``one__two`` is the package ``two`` in the namespace ``one``.
+    """
+    for key, version in versions.items():
+        name, file = key.replace("__", "_"), f"{key.replace('__', '/')}/__init__.py"
+        about = folder / f"{name}-{version}.dist-info"
+        for each in (about, (folder / file).parent):
+            each.mkdir(parents=True, exist_ok=True)
+        (folder / file).touch()
+        (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
+        (about / "RECORD").write_text(f"{file},,\n{about.name}/METADATA,,\n")
+    return str(folder)

@@ -120,7 +120,7 @@ def _node_lines(status: RunStatus, width: int, room: int) -> list[tuple[str, str
 def needs_attention(node: NodeStatus) -> bool:
     is_silent = node.heartbeat_age_s is not None and node.heartbeat_age_s > SILENT_S
     is_out = node.role in ("quarantined", "drained") or node.replica_state not in (None, "training", "finished")
-    return node.role != "gone" and (bool(node.reason or node.unprotected) or is_silent or is_out)
+    return node.role != "gone" and (bool(node.reason or node.unprotected or node.differences) or is_silent or is_out)
 
 
 def _incident_lines(incidents: Sequence[Incident], history: History, width: int) -> list[tuple[str, str]]:

@@ -142,7 +142,7 @@ def _heirs(view: View) -> dict[int, str]:
         if head is not None and isinstance(decision, Commit):
             found |= {n.slot: n.node_id for n in decision.plan.active if n.node_id in standbys}
         elif head is not None and _leaves(view, own):
-            chosen = assign(own, head, missing(own, head, []), (), taken=set(found.values())).chosen
+            chosen = assign(own, head, missing(own, head, []), (), taken=set(found.values()), run=view).chosen
             found |= {head.first_slot + slot: member.node_id for slot, member in chosen.items()}
     return found
 

@@ -36,7 +36,7 @@ from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner import growth
 from lmres.rendezvous.protocol.planner.corruption import why_not_compared
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.planner.vacancies import missing
+from lmres.rendezvous.protocol.planner.vacancies import differences, missing
 from lmres.rendezvous.protocol.records import Epoch, Member, Participation, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
@@ -71,7 +71,8 @@ class NodeStatus:
     """One node. ``state``: what its vault keeps. What is not known is None, 0 or empty.
 
     ``taken_out``: it is drained or quarantined, and gets no slot until it is readmitted. ``unprotected``: why its
-    workers train without captures that can be restored.
+    workers train without captures that can be restored. ``differences``: from the packages, the GPU driver and the
+    RDMA ports of most active nodes.
     """
 
     node_id: str
@@ -101,6 +102,7 @@ class NodeStatus:
     unprotected: str = ""
     replica: int | None = None
     replica_state: ReplicaState | None = None
+    differences: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -271,6 +273,8 @@ def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[
     yield from _not_covered(policy, nodes, only_missing=True)
     late_s = INTERVALS * heartbeat_interval_s(view)
     yield from _named([(n.node_id, trouble) for n in nodes for trouble in _troubles(n, late_s) if trouble])
+    odd = ((n.node_id, some_names(n.differences)) for n in nodes if n.differences)
+    yield from _named([(node_id, f"differs from most active nodes ({how})") for node_id, how in odd])
     yield tried.unsought
     if tried.level == "failed" or (tried.level in LEVELS and not LEVELS[tried.level].is_restored):
         yield f"the last resume did not restore the state ({tried.level}): {tried.reason}"
@@ -414,6 +418,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
         state_dir=member.state_dir,
         unprotected=exposed.reason if exposed is not None else "",
         replica=own.group,
+        differences=differences(view).get(member.node_id, ()),
     )
 
 

@@ -35,6 +35,7 @@ from lmres.rendezvous.agent.connect import connect, hosting
 from lmres.rendezvous.agent.context import AgentContext, Extensions
 from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.agent.driver import LEAVE_S, Driver
+from lmres.rendezvous.agent.equipment import EquipmentReader
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.fencing import LeaseFence
 from lmres.rendezvous.agent.master_port import MasterPort
@@ -116,6 +117,7 @@ class ControlLoop:
         self._forks: ForkServer | None = None
         self._caches: CompilerCaches | None = None
         self._vault: VaultController | None = None
+        self._equipment = EquipmentReader()
         self._parked = False
         self._imports_read = 0  # the newest revision
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -486,6 +488,7 @@ class ControlLoop:
                 *self._reporter.facts,
                 *detectors.facts,
                 *self._program_imports(),
+                *self._equipment.facts,
                 *self._peers.parted,
             ),
             holdings=vault.holdings if vault is not None else None,
@@ -516,6 +519,9 @@ class ControlLoop:
         if self._forks is not None:
             self._reporter.report_warm(outcome, self.workers, self._local_world_size * self._forks.ready)
             self._warm_standby(self._forks, is_parked=outcome.standing == "standby" and outcome.plan is not None)
+        if self._attach and outcome.plan is not None:
+            view, modules = self._agent.view, self.workers.modules if _is_first(outcome) else frozenset()
+            self._equipment.follow(modules, _packages(view), now_ms() if outcome.slot is None else 0)
         if self._caches is not None and (plan := outcome.plan) is not None:
             is_newcomer = plan.from_generation > 0 and not self.workers.generation and outcome.slot is not None
             if outcome.standing == "standby" or is_newcomer:
@@ -535,11 +541,11 @@ class ControlLoop:
 
     def _program_imports(self) -> tuple[ProgramImports, ...]:
         """Return what the workers of slot 0 have reported, for the standbys."""
-        outcome, forks = self.outcome, self._forks
-        if forks is None or outcome is None or outcome.slot != 0 or outcome.group:
+        if self.outcome is None or not _is_first(self.outcome):
             return ()
-        names = _packed(forks.learned)
-        return (ProgramImports(node_id=self._node_id, incarnation="", names=names),) if names else ()
+        names, packages = _packed(self._forks.learned) if self._forks is not None else "", self._equipment.packages
+        record = ProgramImports(node_id=self._node_id, incarnation="", names=names, packages=packages)
+        return (record,) if names or packages else ()
 
     def _warm_standby(self, forks: ForkServer, *, is_parked: bool) -> None:
         """Keep the fork server of a standby up to date. There is no training that its imports could slow down."""
@@ -680,6 +686,14 @@ def run_each(*steps: Callable[[], object]) -> None:
 @functools.lru_cache(maxsize=1)  # the list hardly ever changes
 def _packed(names: tuple[str, ...]) -> str:
     return (pack(names) or b"").decode("ascii") if names else ""
+
+
+def _is_first(outcome: Outcome) -> bool:
+    return outcome.slot == 0 and not outcome.group
+
+
+def _packages(view: View) -> frozenset[str]:
+    return view.derived("packages", lambda: frozenset(p for _, e in view.under(ProgramImports) for p in e.packages))
 
 
 def _new_incarnation() -> str:

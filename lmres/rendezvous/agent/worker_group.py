@@ -96,6 +96,8 @@ class WorkerGroup:
         self._grace_s = context.policy.workers.stop_grace_s if given_s is None else given_s
         self.is_wrapped = False
         """Whether a process below a worker has ever made a step."""
+        self.modules: frozenset[str] = frozenset()
+        """What the workers have imported."""
         self._unsettled: set[WorkerProcess] = set()
         """Workers of which it is not known yet which process trains."""
         self._forks = forks
@@ -413,8 +415,10 @@ class WorkerGroup:
             case "wrapped" if worker.attached is not None:
                 fields = {"pid": worker.training_pid, "wrapper_pid": worker.pid, "command": message.get("command")}
                 self._context.events.emit("worker_attached", worker.place.generation, rank=worker.place.rank, **fields)
-            case "modules" if self._forks is not None and not self.is_wrapped:  # a wrapper must not start with torch
-                if self._forks.learn(unpack(message.get("names"))):
+            case "modules" if not self.is_wrapped:  # a wrapper must not start with torch, and may use another Python
+                names = unpack(message.get("names"))
+                self.modules = self.modules.union(names)
+                if self._forks is not None and self._forks.learn(names):
                     self._forks.refill()
             case "first_step":
                 reported.stepped = True

@@ -657,12 +657,26 @@ class Unsought:
 class ProgramImports:
     """What the program imports, so that fork servers of standbys can import it in advance. Slot 0 writes it.
 
-    ``names``: as packed by ``lmres.adapters.runtime.modules``.
+    ``names``: as packed by ``lmres.adapters.runtime.modules``; empty without warm workers. ``packages``: the installed
+    packages that these modules belong to.
     """
+
+    OPTIONAL = ("packages",)
 
     node_id: str
     incarnation: str
     names: str
+    packages: tuple[str, ...] = ()
+
+
+@stored("reg/equipment/{node_id}", is_report=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Equipment:
+    """What should be the same on all hosts, by name: the program's packages, the GPU driver, the active RDMA ports."""
+
+    node_id: str
+    incarnation: str
+    parts: dict[str, str]
 
 
 # -- failures ---------------------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ KEYS = {
     "Done": "reg/done/{generation}/{node_id}",
     "Door": "reg/door",
     "Epoch": "reg/epoch",
+    "Equipment": "reg/equipment/{node_id}",
     "Evidence": "reg/evidence/{generation}/{reporter}/{number}",
     "Finished": "ctl/finished",
     "FirstObservers": "ctl/observers",

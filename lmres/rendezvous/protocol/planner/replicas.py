@@ -168,7 +168,7 @@ class _GroupRules(Rules):
 
     def fill(self, head: Plan, case: Case, *, has_ended: bool = False) -> Decision:
         """``has_ended``: the workers do not train any more, although nothing has failed."""
-        slots = assign(self.view, head, case.vacancies, self.observed.silent, self.taken)
+        slots = assign(self.view, head, case.vacancies, self.observed.silent, self.taken, self.run.view)
         is_whole = all(n.node_id for n in head.active)
         is_calm = case.first is None and not has_ended
         may_stop = self.policy.on_no_standby != "fail"

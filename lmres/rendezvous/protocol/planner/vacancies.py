@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Strike
 from lmres.rendezvous.protocol.planner import blame, ordering
-from lmres.rendezvous.protocol.records import Member, Ready
+from lmres.rendezvous.protocol.records import Equipment, Member, Ready
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import Recorded
 
@@ -207,11 +207,18 @@ def without_cleared(head: Plan, cause: Cause, streak: Streak) -> Plan:
 
 
 def assign(
-    view: View, head: Plan, vacancies: Iterable[Vacancy], silent: Collection[str], taken: Collection[str] = ()
+    view: View,
+    head: Plan,
+    vacancies: Iterable[Vacancy],
+    silent: Collection[str],
+    taken: Collection[str] = (),
+    run: View | None = None,
 ) -> SlotChanges:
-    """Choose standbys for the vacant slots. ``silent``: nodes whose heartbeat is late. ``taken``: by other groups."""
+    """Choose standbys for the vacant slots. ``silent``: nodes whose heartbeat is late. ``taken``: by other groups.
+    ``run``: the records of the whole run, if ``view`` is that of a group."""
     ordered = sorted(vacancies, key=lambda v: (not v.hard, v.node.slot))
-    chosen = _choose(view, head, ordered, silent, [m for m in candidates(view) if m.node_id not in taken])
+    free = [m for m in candidates(view) if m.node_id not in taken]
+    chosen = _choose(view, head, ordered, silent, free, differences(run or view) if ordered and free else ())
     unfilled = [v for v in ordered if v.node.slot not in chosen]
     return SlotChanges(
         chosen=chosen,
@@ -229,24 +236,49 @@ def candidates(view: View) -> list[Member]:
     return [m for m in fit if view.leaving(m.node_id) is None]
 
 
+def differences(view: View) -> dict[str, tuple[str, ...]]:
+    """Return the live nodes whose equipment is not that of most active nodes, and how. In a tie the first slot counts.
+
+    A node that was just lost still counts, and what a node has not reported is no difference.
+    """
+
+    def compared() -> dict[str, tuple[str, ...]]:
+        known, head = {(e.node_id, e.incarnation): e.parts for _, e in view.under(Equipment)}, view.head()
+        counts: dict[str, Counter[str]] = {}
+        for node in head.active if head is not None else ():
+            for name, value in known.get((node.node_id, node.incarnation), {}).items():
+                counts.setdefault(name, Counter())[value] += 1
+        usual = {name: each.most_common(1)[0][0] for name, each in sorted(counts.items())}
+        return {
+            life[0]: tuple(f"{name}: {parts[name]} instead of {usual[name]}" for name in names)
+            for life, parts in known.items()
+            if view.is_live(*life) and (names := [n for n in usual if parts.get(n, usual[n]) != usual[n]])
+        }
+
+    return view.derived("differences", compared)
+
+
 def _choose(
-    view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str], free: list[Member]
+    view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str], free: list[Member], odd: Collection[str]
 ) -> dict[int, Member]:
     """Return the member that takes each slot, as far as there are any. Hard vacancies are served first.
 
     The node that held the slot comes first if it has returned. Then comes a standby of its failure domain, which keeps
     the ranks close to their neighbours, unless that domain has failed. The other slots get the other standbys in the
-    scheduler's order; those in failed domains and those with late heartbeats come last.
+    scheduler's order; those in failed domains and those with late heartbeats come last. A node whose equipment differs
+    (``odd``) is taken only if there are too few others.
     """
-    fit = {m.node_id: m for m in free}
+    alike = [m for m in free if m.node_id not in odd and m.node_id not in silent]
+    fit = {m.node_id: m for m in free if m.node_id not in odd or len(alike) < len(vacancies)}
     chosen = {v.node.slot: fit[v.node.node_id] for v in vacancies if v.node.node_id in fit and not v.quarantine}
     failed, taken = _failed_domains(view, head, vacancies, silent), {n.node_id for n in head.active}
     pool = ordering.in_order([m for m in fit.values() if m.node_id not in taken])
-    pool.sort(key=lambda m: (m.node_id in silent, m.failure_domain in failed))
+    pool.sort(key=lambda m: (m.node_id in silent, m.node_id in odd, m.failure_domain in failed))
     for is_hard, is_near in ((True, True), (True, False), (False, True), (False, False)):
         for vacancy in (v for v in vacancies if v.hard == is_hard and v.node.slot not in chosen):
             domain = _domain(view, vacancy.node.node_id)
-            near = (m for m in pool if m.failure_domain == domain and domain not in failed and m.node_id not in silent)
+            good = (m for m in pool if m.node_id not in silent and m.node_id not in odd)
+            near = (m for m in good if m.failure_domain == domain and domain not in failed)
             if (member := next(near if is_near else iter(pool), None)) is not None:
                 pool.remove(member)
                 chosen[vacancy.node.slot] = member
