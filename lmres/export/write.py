@@ -16,6 +16,7 @@ from lmres.export.steps import first_few
 from lmres.export.target import WEIGHTS, Target
 from lmres.gemini.reading import StepSource
 from lmres.system import linux
+from lmres.system.words import counted
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +57,7 @@ def export(source: StepSource, target: Target, wanted: Wanted) -> Exported:
                 notes += _write_side_files(folder, target, model)
         stages.stored.finish()
     wholes = [leaf for leaf in tree_leaves(state) if isinstance(leaf, Whole)]
+    wholes = wholes if wanted.form == "dcp" else list(dict.fromkeys(wholes))
     return Exported(
         model=f"model {model}",
         has_optimizer=optimizer is not None,
@@ -71,8 +73,8 @@ def _left_out(stages: Stages) -> list[str]:
         outside = stage.trained - {item for root in stage.meta["roots"] for _, item in root["parameters"]}
         if outside:
             return [
-                f"an optimizer steps {len(outside)} tensors that are in no model, such as a copy in higher precision;"
-                " they are left out"
+                f"an optimizer steps {counted(len(outside), 'tensor that is', 'tensors that are')} in no model,"
+                " such as a copy in higher precision; such tensors are left out"
             ]
     return []
 

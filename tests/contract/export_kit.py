@@ -100,9 +100,12 @@ def as_bits(value: Any) -> Any:
 
 
 def of_safetensors(path: Path) -> Any:
-    from safetensors.torch import load_file
+    """Return the tensors by each of their names."""
+    from safetensors import safe_open
 
-    return as_bits(load_file(path / "model.safetensors" if path.is_dir() else path))
+    with safe_open(path / "model.safetensors" if path.is_dir() else path, "pt") as file:
+        stored = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+        return as_bits(stored | {name: stored[first] for name, first in file.metadata().items() if first in stored})
 
 
 def of_dcp(folder: Path) -> Any:

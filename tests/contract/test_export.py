@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from safetensors import safe_open
-from safetensors.torch import load_file
+from safetensors.torch import load_file, load_model
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
@@ -55,7 +55,17 @@ def test_a_model_in_wrappers_has_the_names_of_its_state_dict(export, tmp_path):
     assert (found["notes"], found["model"]) == ([], "model 0 (Net)")
     assert kit.of_safetensors(tmp_path / "out") == as_bits(dict(expected))
     with safe_open(tmp_path / "out" / "model.safetensors", "pt") as file:
-        assert file.metadata() == {"format": "pt", "step": "5"}
+        assert file.metadata().items() >= {"format": "pt", "step": "5", "head.weight": "embed.weight"}.items()
+
+
+def test_a_tied_weight_is_stored_once_and_loads_under_all_its_names(export, tmp_path):
+    state, other = kit.trained(kit.Net()), kit.Net()
+    found = export([state])
+    stored = load_file(tmp_path / "out" / "model.safetensors")
+    assert set(state.roots[0].state_dict()) - set(stored) == {"head.weight", "again.weight", "again.bias"}
+    assert (found["tensors"], found["bytes"]) == (len(stored), sum(each.nbytes for each in stored.values()))
+    load_model(other, tmp_path / "out" / "model.safetensors", strict=True)
+    assert as_bits(dict(other.state_dict())) == as_bits(dict(state.roots[0].state_dict()))
 
 
 @pytest.mark.parametrize("form", ["safetensors", "dcp"])
@@ -171,7 +181,7 @@ def test_the_trained_model_is_the_default(export, tmp_path):
     ):
         export([state], *arguments, to=f"{at}.safetensors")
         assert kit.of_safetensors(tmp_path / f"{at}.safetensors") == as_bits(dict(expected.state_dict()))
-    kit.Net().load_state_dict(load_file(tmp_path / "0.safetensors"), strict=True)
+    load_model(kit.Net(), tmp_path / "0.safetensors", strict=True)
     assert "ema" in export([state], "--model", "7", code=64)["error"]
     assert "embed" in export([state], "--submodule", "none", code=64)["error"]
 

@@ -37,7 +37,7 @@ print(peak(large, "safetensors"), peak(large, "dcp"))
 """
 PRETRAINED = """
 import sys, torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, load_model
 from transformers import AutoModelForCausalLM
 
 own = AutoModelForCausalLM.from_pretrained(sys.argv[1])
@@ -48,7 +48,8 @@ for folder in sys.argv[2:]:
     torch.testing.assert_close(model.state_dict(), own.state_dict(), rtol=0, atol=0)
     assert model.config.architectures == own.config.architectures
     assert model.generation_config.eos_token_id == own.generation_config.eos_token_id
-    model.load_state_dict(load_file(f"{folder}/model.safetensors"), strict=True)
+    assert "lm_head.weight" not in load_file(f"{folder}/model.safetensors")
+    load_model(model, f"{folder}/model.safetensors", strict=True)
 """
 
 
