@@ -32,6 +32,7 @@ from lmres.observer.incidents import (
 from lmres.observer.run import Unreadable, unreadable
 from lmres.policy.messages import listed, shown
 from lmres.rendezvous.phases import PHASES, START_PARTS
+from lmres.system.stacks import innermost
 
 LAST = "last"
 MAX_LINES = 20
@@ -96,7 +97,8 @@ def _level_lines(incident: Incident, width: int) -> list[str]:
 
 def render_timeline(incident: Incident, width: int) -> list[str]:
     """Format the evidence, the plan and the phases of one incident."""
-    head = f"incident {incident.name}: {incident.kind}, {incident.action}, {_result_text(incident)}"
+    what = ", ".join(dict.fromkeys((incident.kind, incident.action)))
+    head = f"incident {incident.name}: {what}, {_result_text(incident)}"
     lines = [
         cut(head, width),
         *_level_lines(incident, width),
@@ -130,7 +132,7 @@ def _worker_lines(worker: WorkerActivity, width: int) -> list[str]:
     state = f", state {worker.state}" if worker.state else ""
     text = f"rank {worker.rank} on {worker.node_id}: {activity}{step}{last}{state}"
     lines = wrap(text, width=width, indent="    ", hanging="      ")
-    return [*lines, *(cut(f"      | {line}", width) for line in worker.stack[-SHOWN_FRAMES:])]
+    return [*lines, *(cut(f"      | {line}", width) for line in innermost(worker.stack, SHOWN_FRAMES))]
 
 
 def _rank0_lines(incident: Incident, width: int) -> list[str]:
@@ -162,7 +164,7 @@ def _observation_lines(observation: Observation, width: int) -> list[str]:
     if not echo:
         error = observation.exception
         printed = error.last_lines if error is not None else observation.output
-        lines += [cut(f"{hanging}| {line.rstrip()}", width) for line in printed[-MAX_LINES:]]
+        lines += [cut(f"{hanging}| {line.rstrip()}", width) for line in innermost(printed, MAX_LINES)]
     return lines
 
 
@@ -175,11 +177,11 @@ def _status(observation: Observation) -> str:
 
 def _plan_lines(incident: Incident, width: int) -> list[str]:
     if incident.plan_id is None:
-        return wrap(f"no plan yet: {incident.reason}", width=width, indent="  ", hanging="    ")
+        return wrap(f"no plan yet: {incident.decision}", width=width, indent="  ", hanging="    ")
     moment = _moment(incident.plan_at_s)
     when = f" at {moment}" if moment else ""
     lines = wrap(f"plan {incident.plan_id}{when}: {incident.action}", width=width, indent="  ")
-    lines += wrap(incident.reason, width=width, indent="    ")
+    lines += wrap(incident.decision, width=width, indent="    ")
     if incident.exit_code is not None:
         lines.append(f"    the agents exit with code {incident.exit_code}")
     if incident.replica is not None and incident.moves and incident.starts_workers:
@@ -194,10 +196,11 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
         lines += wrap(f"standby: {listed(incident.standby)}", width=width, indent="    ")
     how = "drained" if incident.failure_class == "drain" else "quarantined"
     for item in incident.quarantined:
-        reason = f": {item.reason}" if item.reason else ""
+        reason = f": {item.reason}" if item.reason not in incident.reason else ""
         lines += wrap(f"{how} {item.node_id}{reason}", width=width, indent="    ", hanging="      ")
     for node_id, reason in incident.dismissed.items():
-        lines += wrap(f"dismissed {node_id}: {reason}", width=width, indent="    ", hanging="      ")
+        why = f": {reason}" if reason not in incident.reason else ""
+        lines += wrap(f"dismissed {node_id}{why}", width=width, indent="    ", hanging="      ")
     if incident.charged:
         lines += wrap(f"spends one of its --max-restarts: {listed(incident.charged)}", width=width, indent="    ")
     return lines

@@ -5,6 +5,7 @@ They are built from the run's records here, and from its agents' events in ``eve
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Literal
@@ -21,6 +22,7 @@ from lmres.rendezvous.protocol.planner.decide import Commit, Wait
 from lmres.rendezvous.protocol.records import Evidence, Gone, LastOutput
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.report import HangReport, WorkerObservation
+from lmres.system.stacks import program_frame
 
 PENDING = "pending"
 """The action of an incident without a plan."""
@@ -69,7 +71,7 @@ class WorkerActivity:
     """What a worker was doing when an alarm was raised.
 
     ``last`` is the collective that it entered last, as text; ``state`` is that of ``/proc/PID/stat``; ``stack`` is that
-    of the main thread, outermost frame first.
+    of the main thread, outermost frame first. It is empty once the program has ended, for example by an exception.
     """
 
     rank: int
@@ -133,6 +135,7 @@ class Incident:
     trained, so it includes the attempts that failed. ``healed_from``: the replica that gave its state.
     ``newcomers``: nothing has failed; the group has grown by these nodes. ``verified``: what all nodes have compared
     with the run before the failure (``weights``, ``batches`` or ``none``), None until one has reported.
+    ``decision``: the ``reason`` without what the ``evidence`` says, for a view that shows both.
     """
 
     id: int
@@ -167,10 +170,13 @@ class Incident:
     newcomers: tuple[str, ...] = ()
     verified: str | None = None
     largest_part: LargestPart | None = None
+    decision: str = ""
 
     @property
     def kind(self) -> str:
-        """The failure class for people. A rehearsal, a rollback and a growth have none."""
+        """The failure class for people. A rehearsal, a rollback, a growth and a stop on request have none."""
+        if self.action == "stop" and self.failure_class == "none":
+            return "stop"
         if self.newcomers:
             return "growth"
         return "rehearsal" if self.rehearsal else "rollback" if self.rollback else self.failure_class
@@ -245,7 +251,17 @@ def planned_incident(
             (p.verified if p.verified in VERIFIED else "none" for p in phases), key=VERIFIED.index, default=None
         ),
         largest_part=_largest_part(phases),
+        decision=_decision(plan.reason, evidence),
     )
+
+
+def _decision(reason: str, evidence: Iterable[Observation]) -> str:
+    """A reason names a failure by its headline, or by the detail of that in brackets."""
+    for headline in (o.headline for o in evidence if o.headline):
+        detail = re.sub(r"(; last seen at| after) step \d+$", "", headline.partition("): ")[2])
+        reason = reason.replace(f" ({headline})", "").replace(f" ({detail})", "").replace(f"{headline}; ", "", 1)
+        reason = reason.replace(headline, "see the evidence")
+    return reason
 
 
 def _largest_part(nodes: Iterable[NodePhases]) -> LargestPart | None:
@@ -279,6 +295,7 @@ def pending_incident(
         workers=workers,
         rank0_output=rank0_output,
         replica=replica,
+        decision=_decision(reason, evidence),
     )
 
 
@@ -299,7 +316,7 @@ def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
         phase_s=None if observation.blind else min(observation.phase_ms, MAX_MS) / 1000,
         state=observation.state,
         last=f"{mark.op} number {mark.number} {mark.shape}".rstrip() if mark is not None else "",
-        stack=observation.stack,
+        stack=observation.stack if program_frame(observation.stack) else (),
     )
 
 

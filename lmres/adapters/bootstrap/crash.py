@@ -184,11 +184,13 @@ def report(step: int, monotonic_ms: int, type_name: str, text: str, trace: str, 
     """Return the message that reports to the agent the exception that ends this worker."""
     import json
 
+    from lmres.system.stacks import innermost
+
     message = {
         "kind": "early_exception" if is_early else "exception",
         "type": type_name,
         "message": text[:MESSAGE_CHARS],
-        "last_lines": [line[:LINE_CHARS] for line in trace.splitlines()[-LAST_LINES:]],
+        "last_lines": [line[:LINE_CHARS] for line in innermost(trace.splitlines(), LAST_LINES)],
         "step": step,
         "monotonic_ms": monotonic_ms,
     }

@@ -8,13 +8,13 @@ handler the signal would kill the process, and the descriptor may refer to anoth
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import os
 import re
 import time
 
 from lmres.scout.hangs.report import MAX_STACK_LINES
+from lmres.system.stacks import innermost
 
 FILE = "/memfd:lmres-stacks"
 MAX_WAIT_S = 0.5
@@ -26,7 +26,7 @@ _FRAME = re.compile(r'^  File "(.*)", line (\d+|\?\?\?) in (.*)$')
 
 
 def read_stacks(pid: int, signal: int, fd: int, timeout_s: float = MAX_WAIT_S) -> tuple[str, ...]:
-    """Return the frames of the main thread, outermost first, as ``FILE:LINE FUNCTION``; at most the 40 innermost ones.
+    """Return the frames of the main thread, outermost first, as ``FILE:LINE FUNCTION``; at most 40.
 
     The result is empty if the process has no handler, is stopped, gone or does not answer in time, or if the
     descriptor refers to another file. The caller must ensure that ``pid`` is still the worker, for example as its
@@ -100,7 +100,6 @@ def parse(text: str) -> tuple[str, ...]:
             current, frames = True, []
         elif not line.startswith("  "):
             current = False
-        elif current and len(frames) < MAX_STACK_LINES and (frame := _FRAME.match(line)) is not None:
-            with contextlib.suppress(ValueError):
-                frames.append(f"{frame[1]}:{frame[2]} {frame[3]}")
-    return tuple(reversed(frames))
+        elif current and (frame := _FRAME.match(line)) is not None:
+            frames.append(f"{frame[1]}:{frame[2]} {frame[3]}")
+    return innermost(frames[::-1], MAX_STACK_LINES)

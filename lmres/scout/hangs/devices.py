@@ -25,6 +25,7 @@ from lmres.scout.hangs.wait_graph import (
     plain_name,
     rank_ranges,
     seconds,
+    who_waits,
 )
 
 FRESH_MS = 2_000
@@ -140,8 +141,7 @@ class DeviceGraph:
         operation = f"{plain_name(mark.op) if mark is not None else 'operation'} number {missing}"
         shape = f" ({mark.shape})" if mark is not None and mark.shape else ""
         waiting = [n for n, started in self._started[group.name].items() if started >= missing]
-        wait = f"rank {waiting[0]} waits" if len(waiting) == 1 else f"ranks {rank_ranges(waiting)} wait"
-        return f"{doing}: it has not started {operation}{shape} of {group.title}, where {wait}"
+        return f"{doing}: it has not started {operation}{shape} of {group.title}, where {who_waits(waiting)}"
 
     def states_text(self) -> str:
         """Describe what all devices do."""

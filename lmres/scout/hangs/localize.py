@@ -73,7 +73,9 @@ from lmres.scout.hangs.wait_graph import (
     seconds,
     silent_nodes_text,
     state_text,
+    who_waits,
 )
+from lmres.system.words import counted
 
 MAX_EXCUSES = 4
 AUTO_EXCUSE_MS = 1_800_000
@@ -543,7 +545,7 @@ def _quiet_ranks(graph: WaitGraph) -> Localized:
     outside = [r for r in quiet if r.number not in inside]
     if inside and outside:
         words = [activity_text(r) for r in outside[:MAX_NAMED]]
-        return _hang("inconclusive", outside, f"ranks {rank_ranges(inside)} wait in a collective; {'; '.join(words)}")
+        return _hang("inconclusive", outside, f"{who_waits(inside)} in a collective; {'; '.join(words)}")
     phases = sorted({r.phase for r in quiet})
     if len(phases) == 1:
         where = next((f", at {program_line(r.observation.stack)}" for r in quiet if r.observation.stack), "")
@@ -559,7 +561,7 @@ def _progress_text(graph: WaitGraph) -> str:
     group = graph.default
     if group is None or group.highest == 0:
         return ""
-    return f", after the same {group.highest} operations of {group.title}"
+    return f", after the same {counted(group.highest, 'operation')} of {group.title}"
 
 
 # -- words ------------------------------------------------------------------------------------------------------------

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from lmres.scout.hangs.report import PHASES, GroupObservation, HangReport, OpMark, WorkerObservation
+from lmres.system.stacks import LIBRARIES, OURS, program_frame
 
 MAX_NAMED = 8
 _DEFAULT_GROUP = frozenset({"", "0", "default_pg", "default"})
-_LIBRARIES = ("site-packages", "dist-packages", "/lib/python3", "<frozen")
-_OURS = re.compile(r"/lmres/(adapters|gemini|policy|quorum|rendezvous|scout|store|system)/")
 DOING: dict[str, str] = {
     "start": "has not completed its first step",
     "user": "is in the program's own code",
@@ -195,7 +193,7 @@ def missing_operation(graph: WaitGraph, rank: Rank) -> str:
     operation = f"{plain_name(mark.op)} number {number}" if mark is not None else f"operation number {number}"
     shape = f" ({mark.shape})" if mark is not None and mark.shape else ""
     waiting = [n for n, entered in group.entered.items() if entered >= number]
-    wait = f"rank {waiting[0]} waits" if len(waiting) == 1 else f"ranks {rank_ranges(waiting)} wait"
+    wait = who_waits(waiting)
     return f"after step {rank.observation.step} it has not entered {operation}{shape} of {group.title}, where {wait}"
 
 
@@ -220,14 +218,13 @@ def state_text(rank: Rank) -> str:
 
 def program_line(stack: Sequence[str]) -> str:
     """Return the innermost stack line of the program itself; without one, the innermost line."""
-    own = [line for line in stack if not _OURS.search(line) and not any(mark in line for mark in _LIBRARIES)]
-    return (own or list(stack))[-1].strip()[:200]
+    return (program_frame(stack) or stack[-1]).strip()[:200]
 
 
 def _is_in_lmres(stack: Sequence[str]) -> bool:
     """Return whether the innermost line outside other libraries is one of quorum mode. The adapters do not count: they
     wrap calls of the program."""
-    lines = [line for line in stack if _OURS.search(line) or not any(mark in line for mark in _LIBRARIES)]
+    lines = [line for line in stack if OURS.search(line) or not any(mark in line for mark in LIBRARIES)]
     return bool(lines) and "/lmres/quorum/" in lines[-1]
 
 
@@ -252,6 +249,10 @@ def operation_text(mark: OpMark) -> str:
 
 def plain_name(op: str) -> str:
     return op.removeprefix("c10d::").strip("_")
+
+
+def who_waits(ranks: Collection[int]) -> str:
+    return f"rank {min(ranks)} waits" if len(ranks) == 1 else f"ranks {rank_ranges(ranks)} wait"
 
 
 def rank_ranges(ranks: Iterable[int]) -> str:

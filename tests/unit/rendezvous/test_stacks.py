@@ -47,6 +47,12 @@ def test_only_the_innermost_frames_of_a_deep_stack_are_kept() -> None:
     assert found[-1] == "a.py:0 f0"
 
 
+def test_the_frame_of_the_program_is_kept_below_any_number_of_ours() -> None:
+    ours = '  File "/site-packages/lmres/quorum/manager.py", line 1 in wait\n' * 60
+    found = parse(f'Current thread 0x1:\n{ours}  File "train.py", line 7 in main\n')
+    assert len(found) == MAX_STACK_LINES and found[:2] == ("train.py:7 main", "...")
+
+
 def test_frames_of_this_interpreter() -> None:
     def spot() -> str:
         with tempfile.TemporaryFile("w+") as file:

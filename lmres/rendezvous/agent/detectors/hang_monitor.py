@@ -49,6 +49,7 @@ from lmres.scout.hangs.report import (
 from lmres.scout.hangs.timeout import History, timeout_ms
 from lmres.scout.slow_links import Measured
 from lmres.scout.straggler import FoundStraggler, StragglerJudge
+from lmres.system.stacks import innermost
 
 log = logging.getLogger("lmres")
 
@@ -347,7 +348,7 @@ def _cuts(hang_report: HangReport) -> Iterator[HangReport]:
             return replace(g, recent=g.recent[-marks:], ranks=g.ranks if ranks else ())
 
         def of_worker(w: WorkerObservation) -> WorkerObservation:
-            stack = tuple(line[:300] for line in w.stack[-lines:]) if lines else ()
+            stack = tuple(line[:300] for line in innermost(w.stack, lines)) if lines else ()
             return replace(w, groups=tuple(map(of_group, w.groups)) if groups else (), stack=stack)
 
         return replace(hang_report, workers=tuple(map(of_worker, hang_report.workers)))

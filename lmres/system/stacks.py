@@ -1,0 +1,23 @@
+"""Shorten a stack or a traceback so that it still says where the program is. The innermost frames are often ours."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+OURS = re.compile(r"/lmres/(adapters|gemini|policy|quorum|rendezvous|scout|store|system)/")
+LIBRARIES = ("site-packages", "dist-packages", "/lib/python3", "<frozen")
+_FRAME = re.compile(r'  File "|\S.*:(\d+|\?\?\?) \S+$')
+
+
+def program_frame(lines: Sequence[str]) -> str | None:
+    """Return the innermost frame of the program; if that is installed too, the innermost of any package but ours."""
+    others = [line for line in lines if _FRAME.match(line) and not OURS.search(line)]
+    own = [line for line in others if not any(mark in line for mark in LIBRARIES)]
+    return next(reversed(own or [line for line in others if "-packages/" in line]), None)
+
+
+def innermost(lines: Sequence[str], most: int) -> tuple[str, ...]:
+    """Return the last ``most`` lines, at least 3. The program's frame takes the first place if it is not among them."""
+    last, frame = tuple(lines[-most:]), program_frame(lines)
+    return last if frame is None or frame in last else (frame, "...", *last[2:])
