@@ -15,11 +15,12 @@ from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.history import lost_text
-from lmres.observer.run import Unreadable
+from lmres.observer.run import OVER, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.observer.way_back import WayBack
 from lmres.policy.messages import listed
 from lmres.rendezvous.protocol.records import VaultSummary
+from lmres.system.words import counted
 
 MAX_LISTED = 10
 
@@ -29,7 +30,7 @@ def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
     lines = wrap(f"run {run.run_id} at {run.endpoint}: {state_text(value)}", width=width)
     for text in filter(None, (value.reason, value.advice)):
         lines += wrap(text, width=width, indent="  ")
-    if value.stop_requested is not None and value.state not in ("succeeded", "failed"):
+    if value.stop_requested is not None and value.state not in OVER:
         lines += wrap(f"stop requested: {value.stop_requested}", width=width, indent="  ")
     for text in value.warnings:
         lines += wrap(text, width=width, indent="! ", hanging="  ")
@@ -38,7 +39,7 @@ def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
     for title, texts in (
         ("could not join", [f"{r.node_id} on host {r.host}: {r.reason}" for r in value.refused]),
         ("reported", [f"{f.failure_class}: {f.detail}" for f in value.findings]),
-        ("not covered", [text for text in value.not_covered if text not in value.warnings]),
+        ("not covered", [text for text in value.not_covered if text not in value.warnings and value.state not in OVER]),
     ):
         lines += ["", title] if texts else []
         for text in texts:
@@ -48,7 +49,7 @@ def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
 
 def state_text(value: RunStatus) -> str:
     count = len(value.warnings)
-    return str(value.state).replace("_", " ") + (f", {count} warning{'s' * (count != 1)}" if count else "")
+    return str(value.state).replace("_", " ") + (f", {counted(count, 'warning')}" if count else "")
 
 
 def _summary(value: RunStatus, width: int) -> list[str]:
@@ -62,13 +63,15 @@ def _summary(value: RunStatus, width: int) -> list[str]:
         lines += wrap(f"reason at that time: {plan.reason}", width=width, indent=" " * 12)
     if value.min_nodes is not None:
         count = (value.world_size or 0) // (value.local_world_size or 1) or value.min_nodes
-        shape = f"{count} node{'s' * (count != 1)} x {value.local_world_size or '?'}"
+        shape = f"{counted(count, 'node')} x {value.local_world_size or '?'}"
         limit = f"standbys: {value.standbys}"
         if value.max_nodes is not None:
-            limit += f"; at most {value.max_nodes} nodes"
+            limit += f"; at most {counted(value.max_nodes, 'node')}"
         lines.append(f"world size  {value.world_size or '-'} ({shape}; {limit})")
     if value.step is not None:
         lines.append(f"step        {value.step}")
+    if value.state in OVER:
+        lines.append(f"restorable  {value.restorable_step or 'no step'} (in files)")
     if value.lag is not None:
         text = f"{lag_text(value.lag)}; a step is safe {value.lag.safe_after_s:.2f} s after its capture"
         lines += wrap(text, width=width, indent="lag         ", hanging=" " * 12)
@@ -120,7 +123,7 @@ def way_back_text(tried: WayBack) -> str:
 
 def lag_text(lag: MeasuredLag) -> str:
     """Say what a fault would have cost lately, at worst."""
-    return f"up to {lag.lag_s:.1f} s, {lag.lag_steps} step{'s' * (lag.lag_steps != 1)}"
+    return f"up to {lag.lag_s:.1f} s, {counted(lag.lag_steps, 'step')}"
 
 
 def replay_text(share: float) -> str:
@@ -155,6 +158,8 @@ def _node_lines(value: RunStatus, width: int) -> list[str]:
         if n.reason:
             lines += wrap(f"{n.node_id}: {_note(n)}", width=width, indent="  ", hanging="    ")
     lines += _kernel_lines(nodes, width)
+    if value.state in OVER:  # no worker starts again, and no vault keeps a state
+        return lines + _cost_lines(value, width)
     lines += _warm_lines(nodes, value.local_world_size, width)
     lines += _state_lines(nodes, width, is_recovering=value.state == "recovering")
     return lines + _cost_lines(value, width)
@@ -190,14 +195,14 @@ def _state_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool
     if not kept:
         return []
     # A standby has no state of its own to copy, and in a recovery a vault may still count a lost holder.
-    counted = {n.node_id for n in nodes if n.role == "active" and not is_recovering}
+    copied = {n.node_id for n in nodes if n.role == "active" and not is_recovering}
     rows = [["STATE IN MEMORY", "RESTORABLE", "VERIFIED", "COPIES", "USED", "LIMIT", "DURABLE STEP"]]
     rows += [
         [
             node_id,
             _step_text(state.safe_step),
             _step_text(state.verified_step),
-            "-" if state.safe_step is None or node_id not in counted else f"{state.copies} of {state.copies_wanted}",
+            "-" if state.safe_step is None or node_id not in copied else f"{state.copies} of {state.copies_wanted}",
             size_text(state.memory_bytes),
             size_text(state.memory_limit_bytes),
             _step_text(state.durable_step),

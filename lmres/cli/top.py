@@ -54,7 +54,7 @@ SILENT_S = 3.0
 LEAVE_KEYS = (b"q", b"Q", b"\x1b", b"\x04", b"")
 """q, Escape, Ctrl-D, and a terminal that is gone. Ctrl-C is a signal."""
 GLUE = "\xa0"
-STYLES = {"ok": "bold green", "warning": "bold yellow", "failed": "bold red"}
+STYLES = {"ok": "bold green", "warning": "bold yellow", "stopped": "bold", "failed": "bold red"}
 
 
 def render(view: LiveView, incidents: Sequence[Incident], width: int, height: int) -> list[tuple[str, str]]:
@@ -126,7 +126,8 @@ def needs_attention(node: NodeStatus) -> bool:
 def _incident_lines(incidents: Sequence[Incident], history: History, width: int) -> list[tuple[str, str]]:
     if not incidents:
         return [("no incidents", "dim")]
-    times = {each.name: clock_text(each.time, history.time) for each in history.interruptions}
+    began = {i.name: i.time for i in incidents if history.points} | {i.name: i.time for i in history.interruptions}
+    times = {name: clock_text(time, history.time) for name, time in began.items() if time is not None}
     rows = [["INCIDENT", "CLASS", "TOTAL", "TIME", "LEVEL", "LOST", "FIRST CAUSE"]]
     for i in incidents[::-1][:MAX_INCIDENTS]:
         total = i.action if i.total_s is None else f"{i.total_s:.2f} s"

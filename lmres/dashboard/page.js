@@ -12,7 +12,7 @@ const RESULTS = {
   stop: "the run was stopped",
   pending: "no plan yet",
 };
-const SIGNS = {ok: "●", warning: "▲", failed: "✕"};
+const SIGNS = {ok: "●", warning: "▲", stopped: "■", failed: "✕"};
 const MAX_COSTS = 6; // below the chart; the newest
 const SVG = ["svg", "polyline"];
 const TICKS_S = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200];
@@ -24,7 +24,8 @@ const known = (value) => value !== null && value !== undefined && value !== "";
 const seconds = (value) => (known(value) ? `${value.toFixed(2)} s` : "–");
 const number = (value) => (known(value) ? value.toLocaleString("en") : "–");
 const percent = (share) => (known(share) ? `${(share * 100).toFixed(1)} %` : "–");
-const lost = (steps) => known(steps) && `${number(steps)} step${steps === 1 ? "" : "s"} lost`;
+const counted = (count, one, several = `${one}s`) => `${number(count)} ${count === 1 ? one : several}`;
+const lost = (steps) => known(steps) && `${counted(steps, "step")} lost`;
 const day = (time) => new Date(time * 1000).toLocaleDateString("en", {month: "short", day: "numeric"});
 
 // In the browser's zone. The date is left out on the day of `now`.
@@ -148,7 +149,7 @@ function phases(incident) {
         h("ul.legend", null, seen.map((name) => h("li", null, h(`i.${name}`, {"aria-hidden": "true"}),
           `${words(name)} ${seconds(node.phases[`${name}_s`])}`))));
     }),
-    hidden > 0 && h("p.quiet", null, `${hidden} more nodes were faster.`));
+    hidden > 0 && h("p.quiet", null, `${counted(hidden, "more node was", "more nodes were")} faster.`));
 }
 
 function startParts(incident) {
@@ -216,15 +217,16 @@ function activity(incident) {
 
 function plan(incident) {
   const moved = incident.moves.filter((move) => known(move.before) && move.before !== move.after);
+  const once = (reason) => (incident.reason.includes(reason) ? "see the decision" : reason);
   const rows = [
-    ["Decision", incident.reason],
+    ["Decision", incident.decision || incident.reason],
     ...moved.map((move) => [`Slot ${move.slot}`, `${move.before} → ${move.after || "empty"}`]),
     known(incident.healed_from) && ["Got the state from", `replica ${incident.healed_from}`],
     ...incident.quarantined.map((item) => [
       `${incident.failure_class === "drain" ? "Drained" : "Quarantined"} ${item.node_id}`,
-      item.reason || "–",
+      once(item.reason),
     ]),
-    ...Object.entries(incident.dismissed).map(([node, reason]) => [`Dismissed ${node}`, reason]),
+    ...Object.entries(incident.dismissed).map(([node, reason]) => [`Dismissed ${node}`, once(reason)]),
     incident.charged.length > 0 && ["Spends a restart", incident.charged.join(", ")],
     known(incident.exit_code) && ["Exit code of the agents", incident.exit_code],
     known(incident.plan_id) && ["Plan", incident.plan_id],
@@ -288,7 +290,7 @@ function chart({points, interruptions, removed}) {
           bands,
           h("svg", {viewBox: "0 0 1000 1000", preserveAspectRatio: "none"}, h("polyline", {points: line.join(" ")})))),
       shown.length > 0 && h("ul.costs", null,
-        earlier > 0 && h("li.quiet", null, `${earlier} earlier${removed ? `, of which ${removed} are not marked` : ""}`),
+        earlier > 0 && h("li.quiet", null, `${earlier} earlier${removed ? `, ${removed} of them not marked` : ""}`),
         shown.map((each) => h("li", null, tag(each.name, ".bad"), h("span", null,
           `${clock(each.time, end)} `, h("strong", null, words(each.kind)), ": ",
           h("span.cost", null, each.cost)))))));
@@ -300,7 +302,7 @@ function runParts(view, incidents, trouble) {
   const run = view.status;
   const health = trouble && view.health === "ok" && !view.ended ? "warning" : view.health;
   const count = run.warnings.length;
-  const state = words(run.state) + (count ? `, ${count} warning${count === 1 ? "" : "s"}` : "");
+  const state = words(run.state) + (count ? `, ${counted(count, "warning")}` : "");
   const sign = SIGNS[health];
   document.title = `${sign} ${view.run_id}: ${state}`;
   const speed = known(view.steps_per_s) ? `${Number(view.steps_per_s.toPrecision(3))} a second` : "";

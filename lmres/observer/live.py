@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
-from lmres.observer.run import LeaseEntry
+from lmres.observer.run import OVER, LeaseEntry
 from lmres.observer.status import Health, LeaseAge, RunStatus
 
 WINDOW_S = 10.0
@@ -124,11 +124,11 @@ def live_view(
         status=status,
         steps_per_s=None if steps_per_s is None else round(steps_per_s, 3),
         incidents_version=incidents_version,
-        restorable_step=max((k.safe_step for k in kept if k.safe_step is not None), default=None),
+        restorable_step=status.restorable_step,
         verified_step=max((k.verified_step for k in kept if k.verified_step is not None), default=None),
         overhead=max((sum(k.overhead.values()) for k in kept if k.overhead), default=None),
         health=status.health,
-        ended=status.state in ("succeeded", "failed"),
+        ended=status.state in OVER,
     )
 
 

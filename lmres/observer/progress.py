@@ -9,7 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from lmres.observer.run import RoleName, RunState
-from lmres.rendezvous.protocol.records import Recovered, Stepped, VaultSummary
+from lmres.rendezvous.protocol.planner.preemption import last_orders
+from lmres.rendezvous.protocol.records import Recovered, Saved, Stepped, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
 
@@ -17,7 +18,7 @@ def current_step(view: View, node_id: str, reported: int | None) -> int | None:
     """Return the step of an active node: until its new workers have made one, the one that they restore."""
     plan = view.head()
     if plan is None or plan.action == "stop":
-        return reported
+        return max(reported or 0, plan.recovery_step if plan is not None else 0) or reported
     if plan.group is not None:  # the plan of a replica does not know the step at which the others give it their state
         stepped = view.get(Stepped, plan.generation, node_id)
         return max(reported or 0, stepped.step) if stepped is not None else None
@@ -27,11 +28,34 @@ def current_step(view: View, node_id: str, reported: int | None) -> int | None:
     return max((reported or 0) if has_stepped else 0, plan.recovery_step) or None
 
 
+def unwritten(view: View) -> list[tuple[str, str]]:
+    """Return the nodes that have failed to write the last state of a run that is over, each with the reason."""
+    if (plan := last_orders(view)) is None:
+        return []
+    saved = {node_id: each.problem for node_id, each in view.by_node(Saved, plan.generation).items()}
+    found = ((n, saved.get(n, "the node is gone" if view.gone(n) else "")) for n in sorted({*plan.writers.values()}))
+    return [(node_id, f"the last state is not in files: {why}") for node_id, why in found if why]
+
+
+def last_step(view: View) -> int | None:
+    """Return the step that the end of the run leaves in files, None if it leaves no new one."""
+    if (plan := last_orders(view)) is None or unwritten(view):
+        return None
+    aside = [part.set_aside[0] for part in plan.parts or (plan,) if part.set_aside and plan.cause is None]
+    return plan.recovery_step if plan.writers else max(aside, default=None)
+
+
+def without_steps(kept: VaultSummary) -> VaultSummary:
+    return replace(kept, safe_step=None, verified_step=None, copies=0)
+
+
 def current_state(
     view: View, run: RunState, role: RoleName, kept: VaultSummary | None, step: int | None
 ) -> VaultSummary | None:
     """Return what a vault has reported, without steps that no longer hold. ``step``: that of the run."""
     plan = view.head()
+    if kept is not None and role == "gone":
+        return without_steps(kept)
     if kept is None or kept.safe_step is None or plan is None or plan.action == "stop":
         return kept
     is_deciding = run.name == "recovering" and view.formed(plan.generation) is not None

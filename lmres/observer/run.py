@@ -12,12 +12,14 @@ from lmres.policy.schema import Policy, Recovery
 from lmres.rendezvous.protocol.groups import group_views, have_all, training
 from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.preemption import was_stopped
 from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run, was_asked
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Done, Epoch, Gone, Lease, Member, Ready, Recovered, RunConfig, Stepped
 from lmres.rendezvous.protocol.view import View
 
-State = Literal["forming", "running", "recovering", "waiting_for_standby", "succeeded", "failed"]
+State = Literal["forming", "running", "recovering", "waiting_for_standby", "succeeded", "stopped", "failed"]
+OVER = ("succeeded", "stopped", "failed")
 ReplicaState = Literal[
     "starting", "healing", "training", "leaving", "left_out", "recovering", "lost", "empty", "finished", "stopped"
 ]
@@ -121,17 +123,22 @@ def run_state(view: View) -> RunState:
     """Return the state of the run, with the reason."""
     finished, head = view.finished, view.head()
     if finished is not None:
-        return RunState(name=finished.outcome, reason=finished.reason)
+        return _ended(view, finished.exit_code, finished.reason)
     if head is not None and head.action == "stop":
-        return RunState(name="succeeded" if head.exit_code == 0 else "failed", reason=head.reason)
+        return _ended(view, head.exit_code, head.reason)
     decision = next_decisions(view)[None]
     match decision:
         case Finish():
-            return RunState(name=decision.record.outcome, reason=decision.record.reason)
+            return _ended(view, decision.record.exit_code, decision.record.reason)
         case Commit():
             return RunState(name="forming" if head is None else "recovering", reason=decision.plan.reason)
         case Wait():
             return _of_replicas(view, decision) if head and head.generations else _waiting(view, head, decision)
+
+
+def _ended(view: View, code: int | None, reason: str) -> RunState:
+    name: State = "stopped" if was_stopped(view, code) else "succeeded" if code == 0 else "failed"
+    return RunState(name=name, reason=reason)
 
 
 def _of_replicas(view: View, wait: Wait) -> RunState:

@@ -10,8 +10,9 @@ from lmres.adapters.resume.pace import waiting_share
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.history import History, history_of
-from lmres.observer.progress import current_state, current_step
+from lmres.observer.progress import current_state, current_step, last_step, unwritten, without_steps
 from lmres.observer.run import (
+    OVER,
     ReplicaState,
     RoleName,
     RunSnapshot,
@@ -40,7 +41,7 @@ from lmres.rendezvous.protocol.planner.vacancies import differences, missing
 from lmres.rendezvous.protocol.records import Epoch, Member, Participation, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
-Health = Literal["ok", "warning", "failed"]
+Health = Literal["ok", "warning", "stopped", "failed"]
 
 MAX_LOCAL_WORLD_SIZE = 4096
 MAX_NAMED = 3
@@ -146,6 +147,7 @@ class RunStatus:
     their replica was missing, None if the number of replicas is not fixed. ``untrained_share``: of all batches.
 
     ``health`` is ``ok`` only if the run has succeeded, or trains and has no ``warnings``: these say what is missing.
+    ``restorable_step``: the newest one in memory; once the run is over, the newest one in files.
     ``waiting_share``: the measured share of the time in which a rank waits for captures and replays, on the rank where
     it is highest. Protection costs more than that; the rest can only be measured beside a run without it.
     """
@@ -180,6 +182,7 @@ class RunStatus:
     warnings: tuple[str, ...] = ()
     waiting_share: float | None = None
     history: History = field(default_factory=History)
+    restorable_step: int | None = None
 
 
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
@@ -202,6 +205,12 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         )
         for n in nodes
     ]
+    kept, is_over = [n.state for n in nodes if n.state is not None], state.name in OVER
+    restorable = max(filter(None, (k.durable_step if is_over else k.safe_step for k in kept)), default=None)
+    if is_over:  # the last heartbeats are older than the last plan, and the memory is given up
+        restorable = last_step(view) or restorable
+        step = step or restorable
+        nodes = [replace(n, state=n.state and without_steps(n.state)) for n in nodes]
     nodes.sort(key=lambda n: (n.slot is None or n.role == "gone", n.role, n.slot or 0, n.node_id))
     standbys = sum(n.role == "standby" for n in nodes)
     budget = policy.checkpoint if policy is not None and policy.checkpoint.interval_steps == AUTO else None
@@ -229,11 +238,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         nodes=tuple(nodes),
         findings=tuple(finding for own in groups for finding in _findings(own)),
         refused=view.refused(),
-        not_covered=(
-            *_unprotected(nodes),
-            *_not_covered(policy, nodes),
-            *total_losses(policy, snapshot.store_host),
-        ),
+        not_covered=(*_unprotected(nodes), *_not_covered(policy, nodes), *total_losses(policy, snapshot.store_host)),
         unreadable=unreadable(snapshot),
         way_back=worst_way_back([way_back(own) for own in groups]) if can_return else WayBack(level="none"),
         lag=_lag(nodes),
@@ -245,13 +250,17 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         replayed_share=_replayed_share(nodes),
         waiting_share=max(map(waiting_share, costs), default=None),
         history=history_of(snapshot, step),
+        restorable_step=restorable,
     )
     return _judged(status, view, policy)
 
 
 def _judged(status: RunStatus, view: View, policy: Policy | None) -> RunStatus:
     """Return the status with its health. Every view takes its colour and its warnings from here."""
-    if status.state in ("succeeded", "failed"):
+    if status.state == "stopped":
+        warnings = tuple(_named(unwritten(view)))
+        return replace(status, health="warning" if warnings else "stopped", warnings=warnings)
+    if status.state in OVER:
         return replace(status, health="ok" if status.state == "succeeded" else "failed")
     warnings = tuple(filter(None, _warnings(status, view, policy))) if status.plan is not None else ()
     return replace(status, health="ok" if status.state == "running" and not warnings else "warning", warnings=warnings)

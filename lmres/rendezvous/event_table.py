@@ -111,7 +111,10 @@ OF_AGENTS = {
     "output_dropped": Event(
         "the agent has dropped lines, because its output was not read", {"stream": "", "lines": "their number"}
     ),
-    "run_finished": Event("the run is over", {"outcome": "`succeeded`, `failed`", "reason": ""}),
+    "run_finished": Event(
+        "the run is over",
+        {"outcome": "`succeeded`, `failed`", "reason": "", "stopped": "only `lmres stop` or a signal has ended it"},
+    ),
 }
 OF_RECOVERIES = {
     "fault_detected": Event(

@@ -8,10 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import cluster, wait_until
+from lmres.cli.live import LiveRun
+from lmres.observer.client import RunAddress
+from tests.e2e.cluster import PROGRAM, cluster, wait_until
 from tests.e2e.commands import incidents_in_files, lmres, value_of
 from tests.e2e.replicas import training
 from tests.e2e.running import running
+from tests.samples import installed
 
 
 def alarms(node):
@@ -132,3 +135,43 @@ def test_a_worker_that_never_attaches_is_named(tmp_path: Path, seconds: int) -> 
         if seconds:
             wait_until("the status to show it", lambda: "rank 0" in not_covered(made))
         assert len(alarms(node)) == 1
+
+
+def test_a_standby_with_another_package_is_named_and_passed_over_and_a_stop_is_no_failure(tmp_path: Path) -> None:
+    """No standby has run a worker, and none has a fork server. No worker imports ``unused``."""
+    program = tmp_path / "train.py"
+    program.write_text(f"import runpy, colours\nrunpy.run_path({str(PROGRAM)!r}, run_name='__main__')\n")
+    policy = f"workers: {{warm: false}}\ncheckpoint: {{durable: {{directory: {tmp_path / 'files'}}}}}\n"
+    settings = {"nnodes": "2:4", "program": [str(program)], "env": {"STEPS": "100000"}, "is_forked": False}
+    with cluster(tmp_path / "run", policy=policy, **settings) as made:
+
+        def start(name, colours="1.0", unused="1.0"):
+            path = [installed(tmp_path / f"site-{name}", colours=colours, unused=unused), os.environ.get("PYTHONPATH")]
+            return made.start(name, env={"PYTHONPATH": os.pathsep.join(filter(None, path))})
+
+        first = start("a")
+        first.wait_event("agent_joined")
+        second = start("b")
+        second.wait_event("generation_started")
+        start("odd", colours="2.0").wait_event("agent_parked")
+        like = start("like", unused="2.0")
+        like.wait_event("agent_parked")
+
+        def differences():
+            return {n["node_id"]: n["differences"] for n in value_of(made, "status")["nodes"] if n.get("differences")}
+
+        assert wait_until("a difference in the status", differences) == {"odd": ["colours: 2.0 instead of 1.0"]}
+        assert "! odd: differs from most active nodes (colours: 2.0 instead of 1.0)" in lmres(made, "status")
+        second.kill_node()
+        assert first.wait_event("plan_committed", to_generation=2)["active"] == {"0": "a", "1": "like"}
+        like.wait_event("recovery_completed")
+
+        with LiveRun(RunAddress(made.endpoint, made.run_id)) as live:
+            lmres(made, "stop", "--wait", "60")
+            wait_until("the last view", lambda: live.view.ended)
+        last, view, (loss, stop) = first.events("plan_committed")[-1], live.view, live.incidents
+        assert (view.status.state, view.health) == ("stopped", "stopped")
+        assert view.restorable_step == view.status.step == last["recovery_step"] > 0
+        assert [n.state.copies for n in view.status.nodes if n.node_id == "b"] == [0]
+        assert stop.run_s > loss.run_s
+        assert first.wait_exit() == 1 and first.events("run_finished", outcome="failed", stopped=True)

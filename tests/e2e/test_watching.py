@@ -131,4 +131,7 @@ def test_an_operator_watches_a_run(tmp_path: Path) -> None:
             text = shown.read_text()
             assert "process_crash" in text and "drained" in text and "seen enough" in text
             wait_until("the end on the page", lambda: "The run is over" in page.find_element("tag name", "main").text)
-            assert colour(page) != "green"
+            state = page.find_element("class name", "state")
+            body, shown_as = page.find_element("tag name", "body"), state.value_of_css_property("color")
+            assert state.text.endswith("stopped") and shown_as == body.value_of_css_property("color")
+            assert "2 of 2" not in body.text

@@ -267,7 +267,7 @@ def test_a_run_that_was_stopped() -> None:
     assert run.status().stop_requested == "enough"
     run.settle()
     value = run.status()
-    assert value.state == "failed" and "enough" in value.reason and value.plan.exit_code == 1
+    assert value.state == "stopped" and "enough" in value.reason and value.plan.exit_code == 1
 
 
 def test_all_done_has_succeeded() -> None:
@@ -479,7 +479,7 @@ def test_drain_of_an_active_node_and_back(run: Run) -> None:
     assert run.roles()["b"] == "active" and not run.drain("b").changed
     plan = run.settle()
     assert plan.active_map() == {"0": "a", "1": "c"} and run.roles()["b"] == "drained"
-    assert "drained b: " in "\n".join(incidents.render_timeline(run.incidents()[-1], 100))
+    assert "drained b\n" in "\n".join(incidents.render_timeline(run.incidents()[-1], 100))
     held = run.readmit("b")
     assert held.changed and held.role == "standby" and "a standby again" in held.message
     assert run.roles()["b"] == "standby" and not run.readmit("b").changed
@@ -630,7 +630,7 @@ def test_stop_is_idempotent_and_waits_for_the_last_agent() -> None:
     with pytest.raises(NotEnded, match=r"running.*a, b"):
         wait_for_end(run.observer, 0.9, clock=lambda: now, sleep=sleep)
     assert wait_for_end(run.observer, 5, clock=lambda: now, sleep=sleep) < 1
-    assert run_state(run.observer.read().view).name == "failed"
+    assert run_state(run.observer.read().view).name == "stopped"
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "x", "nan", "inf", "1e9"])

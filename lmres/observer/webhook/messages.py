@@ -12,6 +12,7 @@ from typing import Any
 
 from lmres.policy.schema import Policy
 from lmres.scout.failures import traits_of
+from lmres.system.words import counted
 
 EVENTS = frozenset({"fault_detected", "plan_committed", "protection_armed", "protection_off", "run_finished"})
 FAULT_HELD_S = 30.0
@@ -76,7 +77,8 @@ class MessageRules:
             case "protection_off":
                 self._protection_off(event, token)
             case "run_finished":
-                self._end((token, "end"), f"the run has {event['outcome']}", event["reason"], event)
+                title = "the run was stopped" if event.get("stopped") else f"the run has {event['outcome']}"
+                self._end((token, "end"), title, event["reason"], event)
 
     def add_wait(self, reason: str, generation: int, token: str, now_s: float) -> None:
         """Note why training has stopped until a node joins. An empty reason: it has not."""
@@ -98,7 +100,8 @@ class MessageRules:
         had_standby = self._held.pop(("agents",), None) is not None or self._has_standby
         self._has_standby = len(usable) > places if usable else had_standby
         if had_standby and not self._has_standby and not self._is_over:
-            reason = f"{len(usable)} agents are left for {places} slots; start more agents"
+            agents = counted(len(usable), "agent is", "agents are")
+            reason = f"{agents} left for {counted(places, 'slot')}; start more agents"
             event = self._event("no_standby", now_s, generation=0, reason=reason)
             key = (token, "agents", *sorted(usable))
             message = Message(key=key, title="no standby left", detail=reason, event=event, again_s=STANDBY_AGAIN_S)

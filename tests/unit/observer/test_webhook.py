@@ -52,6 +52,12 @@ def test_an_incident_is_one_message() -> None:
     ]
 
 
+def test_a_stop_is_not_posted_as_a_failure() -> None:
+    made = rules()
+    made.add_event(event("run_finished", outcome="failed", stopped=True), "token")
+    assert [message.title for message in made.take(1e6)] == ["the run was stopped"]
+
+
 def test_a_group_that_grows_is_news_and_a_rehearsal_is_none() -> None:
     assert posted(rules(), plan("none", newcomers=["d"])) == ["plan_committed"]
     assert posted(rules(), plan("none", newcomers=[], rehearsal=True)) == []

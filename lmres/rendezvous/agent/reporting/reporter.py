@@ -22,6 +22,7 @@ from lmres.rendezvous.agent.reporting.skipped_files import SkippedFiles
 from lmres.rendezvous.agent.reporting.unsought import UnsoughtReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.plan import Plan, plain_text
+from lmres.rendezvous.protocol.planner.preemption import was_stopped
 from lmres.rendezvous.protocol.records import Participation, VaultSummary
 from lmres.rendezvous.protocol.rounds import End, Note, Outcome
 from lmres.rendezvous.workers.process import WorkerProcess
@@ -191,7 +192,8 @@ class AgentReporter:
         self._recoveries.settle()
         self._end_reported = True
         outcome = "succeeded" if end.exit_code == 0 else "failed"
-        self._events.emit("run_finished", self._agent.view.generation, outcome=outcome, reason=end.reason)
+        view, stopped = self._agent.view, was_stopped(self._agent.view, end.exit_code)
+        self._events.emit("run_finished", view.generation, outcome=outcome, reason=end.reason, stopped=stopped)
         has_news = self._context.is_replica or self._context.policy.checkpoint.durable.directory is not None
         if end.exit_code == 0 and has_news:  # which replicas were missing, and which step is in files
             log.info("the run has succeeded: %s", end.reason)

@@ -72,6 +72,7 @@ from lmres.rendezvous.protocol.planner.vacancies import (
 )
 from lmres.rendezvous.protocol.records import Done, Finished, Member, OwnCheckpoint
 from lmres.rendezvous.protocol.view import View
+from lmres.system.words import counted
 
 __all__ = ["Commit", "Decision", "Finish", "Observed", "Rules", "Wait", "decide"]
 
@@ -123,7 +124,7 @@ def decide(
         return _shut_down(rules, head, shutdown)
     done = view.by_node(Done, head.generation)
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in head.active):
-        reason = f"all {len(head.active)} nodes of generation {head.generation} ended with exit code 0"
+        reason = f"{counted(len(head.active), 'node')} of generation {head.generation} ended with exit code 0"
         files = final_files(rules, head)
         return files if isinstance(files, Wait) else succeeded(head, reason, files)
     if (found := signals.due(view)) is not None:
@@ -146,7 +147,7 @@ class Rules(Facts):
         if not names:
             return None
         what = "; ".join(f"{n} {found[n]}" for n in names[:_MAX_NAMED])
-        what += f"; and {len(names) - _MAX_NAMED} more nodes" if len(names) > _MAX_NAMED else ""
+        what += f"; and {counted(len(names) - _MAX_NAMED, 'more node')}" if len(names) > _MAX_NAMED else ""
         place = f" in {self.checkpointing.directory}" if head is None else ""
         if not self.observed.state_overdue:
             reason = f"waiting to learn which state there is{place}: {what}"
@@ -154,7 +155,7 @@ class Rules(Facts):
         reason = f"it is still not known which state there is{place}: {what}; start the job again when that is repaired"
         if head is None:
             return _never_started(f"{reason}; {_anew(self)}", ExitCode.INFRASTRUCTURE_LOST)
-        plan = stop_plan(head, reason, ExitCode.INFRASTRUCTURE_LOST, None, head.streak)
+        plan = stop_plan(head, self.observed.generation_ms, reason, ExitCode.INFRASTRUCTURE_LOST, None, head.streak)
         return Commit(plan=_keeping(self, head, plan, self.resume(head, head.active), 0), settle="now")
 
     def wait_if_lost(self, head: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
@@ -186,7 +187,8 @@ def final_files(rules: Rules, head: Plan) -> Wait | Plan | None:
     if state is None or not state.step:
         return None
     made = max([state.step, *(done.step or 0 for done in rules.view.by_node(Done, head.generation).values())])
-    plan = _with_files(rules, head, stop_plan(head, "", ExitCode.SUCCEEDED, None, Streak()), state, made)
+    plan = stop_plan(head, rules.observed.generation_ms, "", ExitCode.SUCCEEDED, None, Streak())
+    plan = _with_files(rules, head, plan, state, made)
     return replace(plan, is_finished=plan.recovery_step == made or None)
 
 
@@ -236,10 +238,10 @@ def first_nodes(rules: Rules) -> Wait | tuple[list[Member], str]:
     usable = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
     ready = [m for m in usable if view.unfit_reason(m.node_id) is None]
     unhealthy = [m for m in usable if view.unfit_reason(m.node_id) is not None]
-    reason = f"{len(ready)} nodes have joined, {min_nodes} are needed"
+    reason = f"{counted(len(ready), 'node has', 'nodes have')} joined, {counted(min_nodes, 'is', 'are')} needed"
     if len(ready) < min_nodes:
         names = some_names([m.node_id for m in ready]) or "none"
-        reason = f"{len(ready)} of {min_nodes} nodes have joined ({names})"
+        reason = f"{len(ready)} of {counted(min_nodes, 'node has', 'nodes have')} joined ({names})"
         reason += "".join(f"; {m.node_id} is unhealthy ({view.unfit_reason(m.node_id)})" for m in unhealthy)
         if len(usable) < min_nodes or not rules.observed.healthy_overdue:
             return Wait(reason=reason, freeze=True)
@@ -312,7 +314,7 @@ def _shut_down(rules: Rules, head: Plan, shutdown: preemption.Shutdown) -> Decis
 def last_plan(rules: Rules, head: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
     """Stop the workers for good, and order the newest state to be written. ``pause``: they are paused until then."""
     observed, kept, made = rules.observed, rules.checkpointing, rules.made(head, None)
-    plan = stop_plan(head, shutdown.reason, shutdown.exit_code, None, head.streak)
+    plan = stop_plan(head, observed.generation_ms, shutdown.reason, shutdown.exit_code, None, head.streak)
     if not shutdown.keeps_state(kept):
         return Commit(plan=named(replace(plan, reason=plan.reason + preemption.loss_notice(made))), settle="now")
     waits = rules.wait_for_holdings(head, observed.silent) if observed.leaving != "over" else None
@@ -439,7 +441,7 @@ def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
         choice = _next_fallback(rules, head, first, streak, state)
     end = _no_progress(rules, first, streak if choice.is_counted else None, outage if is_network else None)
     if first is not None and end is not None:
-        plan = stop_plan(head, *end, first.cause, streak, clear=clear)
+        plan = stop_plan(head, observed.generation_ms, *end, first.cause, streak, clear=clear)
         made = rules.made(head, first)
         undecided = rules.wait_if_lost(head, state, made, has_failed=True)  # an unknown state may be progress
         return undecided or Commit(plan=_keeping(rules, head, plan, state, made), settle="brief")
@@ -478,7 +480,8 @@ def _no_progress(
     if outage is not None and network.is_hopeless(rules.view, outage, least=limit):
         return f"{network.describe(outage)}: {first.cause.headline()}", ExitCode.INFRASTRUCTURE_LOST
     if streak is not None and fallback.has_no_progress(first.cause, streak, limit=limit):
-        reason = f"the same failure {streak.count} times in a row without a new step: {first.cause.headline()}"
+        times = counted(streak.count, "time")
+        reason = f"the same failure {times} in a row without a new step: {first.cause.headline()}"
         return reason, fallback.code_for(first.cause, ExitCode.NO_PROGRESS)
     return None
 
@@ -559,7 +562,7 @@ def restart(rules: Rules, head: Plan, case: Case, slots: SlotChanges, made: int,
     active, has_failed = slots.nodes_after(head), bool(case.fallback.reason)
     drops_state = bool(slots.empty) and not rules.reshards(head)
     if drops_state and not has_failed:
-        reason = f"the captured states fit a group of {len(head.active)} nodes, not of {len(active)}"
+        reason = f"the captured states fit a group of {counted(len(head.active), 'node')}, not of {len(active)}"
         case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
     state = case.state if active == head.active or drops_state else rules.resume(head, active)
     newest = state.newest if state is not None else None
@@ -591,7 +594,7 @@ def restart(rules: Rules, head: Plan, case: Case, slots: SlotChanges, made: int,
 
 
 def _all_lost(made: int) -> str:
-    return f"no state is kept: all {made} steps would be made again"
+    return f"no state is kept: {counted(made, 'step')} would be made again"
 
 
 def _end_instead(rules: Rules, head: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool) -> Commit | None:
@@ -610,9 +613,8 @@ def _end_instead(rules: Rules, head: Plan, case: Case, made: int, *, has_failed:
     if code == ExitCode.TRAINING_FAILED:
         reason += f"; the run is ended after step {made}, because workers.resume is exact"
     is_refused = code == ExitCode.BAD_CONFIGURATION and is_new_job  # it has no state but those files
-    plan = stop_plan(
-        head, _refusal(rules, reason) if is_refused else reason, code, cause, case.streak, clear=case.clear
-    )
+    reason = _refusal(rules, reason) if is_refused else reason
+    plan = stop_plan(head, rules.observed.generation_ms, reason, code, cause, case.streak, clear=case.clear)
     return Commit(plan=plan if is_refused else _keeping(rules, head, plan, case.state, made), settle="window")
 
 
@@ -642,6 +644,6 @@ def no_standby(head: Plan, rules: Rules, case: Case, empty: Sequence[Vacancy], m
         return Wait(reason=f"{what}; waiting for a standby to join", for_standby=True, freeze=case.final)
     if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
         reason += f"; first cause: {cause.headline()}"  # torch prints no summary of it
-    plan = stop_plan(head, reason, code, cause, case.streak, clear=case.clear)
+    plan = stop_plan(head, rules.observed.generation_ms, reason, code, cause, case.streak, clear=case.clear)
     waits = rules.wait_for_holdings(head, rules.observed.silent) if made else None
     return waits or Commit(plan=_keeping(rules, head, plan, case.state, made, is_asked=made > 0), settle=settle)

@@ -191,8 +191,9 @@ def active_nodes(members: list[Member]) -> tuple[ActiveNode, ...]:
 
 
 def stop_plan(
-    head: Plan, reason: str, code: ExitCode, cause: Cause | None, streak: Streak, *, clear: bool = True
+    head: Plan, lasted_ms: int, reason: str, code: ExitCode, cause: Cause | None, streak: Streak, *, clear: bool = True
 ) -> Plan:
+    """Return the last plan. ``lasted_ms``: how long the generation of ``head`` has lasted."""
     return named(
         Plan(
             plan_id="",
@@ -210,7 +211,7 @@ def stop_plan(
             dismissed={},
             strikes=head.strikes,
             streak=streak,
-            run_ms=head.run_ms,
+            run_ms=head.run_ms + lasted_ms,
             origin=head.origin + 1,
             exit_code=int(code),
             reshard_refused=head.reshard_refused,

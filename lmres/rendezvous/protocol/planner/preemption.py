@@ -29,6 +29,7 @@ from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.records import Saved, StopRequest
 from lmres.rendezvous.protocol.view import View
+from lmres.system.words import counted
 
 Phase = Literal["gather", "pause", "tell", "over"]
 """The latest part of leaving that there is still time for."""
@@ -143,6 +144,12 @@ def was_told_to_end(view: View) -> bool:
     return any(view.leaving(n.node_id) for n in head.active) or (stop is not None and bool(stop.store_host))
 
 
+def was_stopped(view: View, exit_code: int | None) -> bool:
+    """Return whether an operator or a scheduler has ended the run. It has the exit code of a failure even so."""
+    head, is_asked = view.head(), view.stop_request() is not None or was_told_to_end(view)
+    return is_asked and exit_code == ExitCode.TRAINING_FAILED and (head is None or head.cause is None)
+
+
 def store_request(node_id: str, why: str, within_ms: int) -> StopRequest:
     """Return the request of a node that must end, and takes the store with it."""
     return StopRequest(
@@ -234,7 +241,9 @@ def with_files(
         why = "no state that all ranks have is left"
         if silent:
             why = f"{some_names(silent)} did not report in time what is in memory"
-        return replace(plan, reason=f"{plan.reason}; of {made} steps made none is written to {directory}: {why}")
+        return replace(
+            plan, reason=f"{plan.reason}; of {counted(made, 'step')} made none is written to {directory}: {why}"
+        )
     key = Key(state.step, state.from_origin)
     writers = writers_of(held, key, homes)
     scattered = [str(rank) for rank, node in writers.items() if node is None]
@@ -289,8 +298,9 @@ def loss_notice(made: int) -> str:
     if not made:
         return ""
     return (
-        f"; the {made} steps made so far are lost, unless the program has saved a checkpoint of its own:"
-        f" checkpoint.durable.directory in the policy (a folder that all hosts share) would have kept them"
+        f"; the {counted(made, 'step made so far is', 'steps made so far are')} lost, unless the program has saved a"
+        " checkpoint of its own: checkpoint.durable.directory in the policy (a folder that all hosts share) would"
+        " have kept them"
     )
 
 
