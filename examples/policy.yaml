@@ -20,8 +20,8 @@ workers:
 
 # The training state in memory. By default it is captured as often as 1 % of the step time allows.
 checkpoint:
-  # After every step, unless the last one is still being copied. A fault costs the steps since the newest snapshot that
-  # another host has too: one or two, and more on a busy host. `lmres status` shows how many it would be.
+  # After every step, unless the last snapshot is still being copied. A fault costs the steps since the newest snapshot
+  # that another host has too. That is many steps if they are shorter than the copying. `lmres status` shows how many.
   interval_steps: 1
 
 recovery:

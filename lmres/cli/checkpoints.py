@@ -23,6 +23,7 @@ from lmres.export.target import Target
 from lmres.export.verify import verify
 from lmres.gemini.files.damage import REMEDIES, explain
 from lmres.policy.paths import local_path
+from lmres.system.words import counted
 
 DAMAGED = 1
 """The exit code of ``verify``."""
@@ -231,7 +232,8 @@ def _export(
         signal.signal(signal.SIGTERM, before)
     notes += done.notes
     facts = {"run_id": step.run_id, "step": step.key.step, "generation": step.key.origin}
-    what = f"{done.model}{' and its optimizer' * done.has_optimizer} ({done.tensors} tensors, {size_text(done.bytes)})"
+    size = f"{counted(done.tensors, 'tensor')}, {size_text(done.bytes)}"
+    what = f"{done.model}{' and its optimizer' * done.has_optimizer} ({size})"
     lines = [f"run {step.run_id}, step {step.key.step}: {what} exported to {path}", *(f"note: {n}" for n in notes)]
     facts |= {"to": str(path), "format": wanted.form, **asdict(done), "notes": notes}
     output.emit(facts, "\n".join(map(clean, lines)))

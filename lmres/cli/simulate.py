@@ -23,6 +23,7 @@ from lmres.fleet.sizing import RESTART_S, RESTORE_S_PER_GIB, Advice, PlannedRun,
 from lmres.observer.event_files import read_events
 from lmres.policy.load import read_policy
 from lmres.policy.messages import nearest_name, shown
+from lmres.system.words import counted
 
 MAX_NODES = 100_000
 LEAST_RUNS, MOST_RUNS = 10, 200
@@ -166,10 +167,6 @@ def _percent(share: float) -> str:
     return f"{100 * share:.1f} %" if share >= 0.0005 or not share else f"{100 * share:.2f} %"
 
 
-def _standbys(row: Played) -> str:
-    return f"{row.standbys} standby{'s' if row.standbys != 1 else ''}"
-
-
 def _losses(row: Played) -> dict[str, float]:
     """Return the lost time of the run by source, if it can be seen at all."""
     return {source: share for source, share in row.lost.items() if share >= 0.00005}
@@ -180,9 +177,9 @@ def render(run: PlannedRun, advice: Advice, *, width: int) -> str:
     best, span = advice.best, f"{_percent(advice.best.low)} to {_percent(advice.best.high)}"
     files = f"checkpoint.durable.interval_steps: {advice.durable_steps}" if advice.durable_steps else "no files"
     head = (
-        f"Keep {_standbys(best)} for {run.nodes} nodes, with mode: {best.mode}, checkpoint.interval_steps: "
-        f"{advice.capture_steps or 'auto'} and {files}. Expect a goodput of {_percent(best.goodput)}: nine of ten runs "
-        f"of {run.days:g} days get {span}."
+        f"Keep {counted(best.standbys, 'standby')} for {counted(run.nodes, 'node')}, with mode: {best.mode}, "
+        f"checkpoint.interval_steps: {advice.capture_steps or 'auto'} and {files}. Expect a goodput of "
+        f"{_percent(best.goodput)}: nine of ten runs of {counted(run.days, 'day')} get {span}."
     )
     rows = [["standbys", "mode", "goodput", "bad run", "work of all hosts", "waits for a standby", "run ends"]]
     for row in advice.rows:
@@ -192,7 +189,7 @@ def render(run: PlannedRun, advice: Advice, *, width: int) -> str:
     lost = ", ".join(f"{source} {_percent(share)}" for source, share in _losses(best).items())
     notes = (
         "* With this number, all hosts together do the most work in a bad run. One run in twenty is worse than that.",
-        f"Lost on average with {_standbys(best)}: {lost or 'nothing'}.",
+        f"Lost on average with {counted(best.standbys, 'standby')}: {lost or 'nothing'}.",
         f"Assumed: {advice.faults_per_day:.3g} faults a day, steps of {run.step_s:g} s, {run.state_gib:g} GiB of state "
         f"for each worker, restarts of {run.restart_s:.3g} s.",
     )
@@ -207,7 +204,9 @@ def _plot(run: PlannedRun, advice: Advice) -> str:
         parts = {"idle standbys": 1 - active, **{source: active * share for source, share in _losses(row).items()}}
         found.append(Bar(label=str(row.standbys), parts=parts, is_best=row is advice.best))
     return bars(
-        f"Time of all hosts that is not used for training, {run.nodes} nodes", "standbys (bold: recommended)", found
+        f"Time of all hosts that is not used for training, {counted(run.nodes, 'node')}",
+        "standbys (bold: recommended)",
+        found,
     )
 
 

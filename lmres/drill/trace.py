@@ -21,6 +21,7 @@ from lmres.drill.outages import Outage
 from lmres.errors import ConfigError
 from lmres.policy.load import read_text
 from lmres.policy.messages import listed, shown
+from lmres.system.words import counted
 
 SHIPPED = Path(__file__).parent / "data" / "fault_trace.csv"
 COLUMNS = ("node", "start_days", "end_days", "level", "kind", "description")
@@ -104,7 +105,8 @@ def _rows(lines: list[str], first: int, separator: str) -> Iterator[_Row]:
             if not label or is_total or _names(values) == names:
                 continue
             if len(values) < width or any(values[width:]):
-                raise _BadLine(line, f"found {len(values)} values; expected {width}: {separator.join(names[:width])}")
+                found = counted(len(values), "value")
+                raise _BadLine(line, f"found {found}; expected {width}: {separator.join(names[:width])}")
             yield line, cells
     except csv.Error as error:
         raise _BadLine(first + reader.line_num, str(error)) from error

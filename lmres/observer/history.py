@@ -16,6 +16,7 @@ from lmres.rendezvous.protocol.levels import steps_made
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.trail import Point
 from lmres.rendezvous.protocol.view import View
+from lmres.system.words import counted
 
 MAX_NUMBER = 10**11
 """A larger time or step is damage."""
@@ -136,7 +137,7 @@ def _corners(view: View, incident: Incident, found: Interruption) -> list[Point]
 
 
 def lost_text(steps: int) -> str:
-    return f"{steps} step{'s' * (steps != 1)} lost"
+    return f"{counted(steps, 'step')} lost"
 
 
 def duration_text(seconds: float) -> str:

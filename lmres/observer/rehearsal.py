@@ -20,6 +20,7 @@ from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Declined, Rehearsal
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import Compare, Put
+from lmres.system.words import counted
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +120,7 @@ def result_of(view: View, request: Rehearsal, run_id: str) -> RehearsalResult | 
         message = f"{who} restarted at step {plans[0].recovery_step} and came back {how}"
         message += f" in {total_s:.1f} s" if total_s is not None else ""
         message += f", at attempt {attempts} (see lmres incidents)" if attempts > 1 else ""
-        message += f"; {lost} steps are repeated" if lost else ""
+        message += f"; {counted(lost, 'step is', 'steps are')} repeated" if lost else ""
         message += f"; the resume is proved, by {worst.proved_by}" if worst.proved_by else ""
         message += f": {worst.reason}" if worst.reason else ""
         found = _restarted(run_id, plans[:attempts], worst.reason, message)

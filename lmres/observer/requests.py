@@ -34,6 +34,7 @@ from lmres.rendezvous.protocol.planner.vacancies import assign, missing
 from lmres.rendezvous.protocol.records import Finished, Hold, Member, StopRequest
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import Compare, Put
+from lmres.system.words import counted
 
 Kind = Literal["drain", "readmit"]
 _POLL_S = 0.25
@@ -211,8 +212,8 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
     if run_is_over(view):
         message = f"the run has already {state.name} ({state.reason})"
     elif changed:
-        ending = "exit with code 1, since the training is not finished"
-        message = f"the run is being stopped: its {len(live)} agents stop their workers and {ending}"
+        agents = counted(len(live), "agent stops its workers and exits", "agents stop their workers and exit")
+        message = f"the run is being stopped: its {agents} with code 1, since the training is not finished"
     else:
         message = f"the run is already being stopped ({why})"
     return StopResult(

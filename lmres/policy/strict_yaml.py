@@ -30,6 +30,7 @@ from lmres.errors import ConfigError
 from lmres.policy.messages import allowed, nearest_name, shown
 from lmres.policy.values import is_nothing, meant
 from lmres.policy.webhook_url import without_urls
+from lmres.system.words import counted
 
 MAX_CHARS = 256 * 1024
 MAX_EVENTS = 20_000
@@ -147,7 +148,7 @@ class _Reader:
 
     def message(self, source: str) -> str:
         found = sorted(self.problems, key=lambda problem: problem[0])
-        head = f"{source}: {len(found)} problem{'s' if len(found) != 1 else ''}"
+        head = f"{source}: {counted(len(found), 'problem')}"
         lines = [f"  line {line}: {text}" for line, text in found[:MAX_REPORTED]]
         if len(found) > MAX_REPORTED:
             lines.append(f"  and {len(found) - MAX_REPORTED} more; correct these first")

@@ -16,6 +16,7 @@ from lmres.errors import ConfigError
 from lmres.policy.messages import allowed, nearest_name, shown
 from lmres.policy.schema import Policy
 from lmres.policy.strict_yaml import MAX_REPORTED
+from lmres.system.words import counted
 
 _FOLDER, _FLUSH = "checkpoint.disk_folder", "checkpoint.disk_flush_interval"
 COUNTERPARTS: Final = {
@@ -80,7 +81,7 @@ def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
     if "schema_version" not in given:
         problems.insert(0, "schema_version: missing; add 'schema_version = 1' above the first table")
     if problems:
-        head = f"policy {source}: {len(problems)} problem{'s' if len(problems) > 1 else ''}"
+        head = f"policy {source}: {counted(len(problems), 'problem')}"
         raise ConfigError("\n  ".join([head, *problems[:MAX_REPORTED]]))
     notes = [
         f"no counterpart for {', '.join(name for name in given if INSTEAD.get(name) == how)}: {how}"

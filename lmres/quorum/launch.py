@@ -24,7 +24,7 @@ def check_nodes(options: AgentOptions, quorum: Quorum) -> None:
         )
     most = (nodes if quorum.world == "fixed" else options.max_nodes) // size
     if quorum.min_replicas > most:
-        raise ConfigError(f"quorum.min_replicas: found {quorum.min_replicas}, but --nnodes allows only {most} replicas")
+        raise ConfigError(f"quorum.min_replicas: found {quorum.min_replicas}, but --nnodes allows at most {most}")
 
 
 def replica_env(options: AgentOptions, policy: Policy, address: str, group: int) -> dict[str, str]:

@@ -43,6 +43,7 @@ from typing import Literal, NamedTuple
 from lmres.scout.hangs.report import WORK_PHASES, RankPace
 from lmres.scout.slow_links import Measured, SlowLink, slow_links
 from lmres.scout.stages import equals
+from lmres.system.words import counted
 
 WINDOW_STEPS = 10
 WINDOW_MS = 1_000
@@ -263,7 +264,8 @@ class StragglerJudge:
         others = "the others" if tracks[0].equals == len(self._last) - 1 else "the others of the same stage"
         detail = (
             f"{name} works {work / 1000:.1f} ms per step, {others} {usual / 1000:.1f} ms{times}, "
-            f"in {min(t.streak for t in tracks)} windows in a row; the extra time is spent on {_ACTIVITY[cause]}"
+            f"in {counted(min(t.streak for t in tracks), 'window')} in a row; "
+            f"the extra time is spent on {_ACTIVITY[cause]}"
         )
         return FoundStraggler(
             node_id=node_id,
@@ -279,8 +281,8 @@ class StragglerJudge:
 def _slow_link(node_id: str, link: SlowLink, windows: int) -> FoundStraggler:
     trips = ", ".join(f"{us / 1000:.1f} ms with {other}" for other, us in sorted(link.round_trips_us.items()))
     detail = (
-        f"the link of node {node_id} is slow, in {windows} windows in a row: a round trip takes {trips}, and "
-        f"{link.usual_us / 1000:.2f} ms between other nodes"
+        f"the link of node {node_id} is slow, in {counted(windows, 'window')} in a row: a round trip takes {trips}, "
+        f"and {link.usual_us / 1000:.2f} ms between other nodes"
     )
     fastest_us = min(link.round_trips_us.values())
     return FoundStraggler(

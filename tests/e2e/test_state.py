@@ -141,7 +141,7 @@ def test_files_of_another_topology_are_refused_to_an_exact_job(tmp_path: Path) -
     with running(tmp_path / "second", "cycle.py", nnodes="1:1", policy=policy, run_id="shape") as run:
         node = run.cluster.start("a")
         assert node.wait_exit() == 64
-        assert "2 ranks as 2 nodes of 1" in node.log and "1 ranks as 1 nodes of 1" in node.log
+        assert "2 ranks as 2 nodes of 1" in node.log and "1 rank as 1 node of 1" in node.log
 
 
 # -- never wrongly ----------------------------------------------------------------------------------------------------

@@ -69,7 +69,7 @@ def test_dropped_lines_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         kill_rank(run, 1)
         for node in run.cluster.nodes.values():
             node.wait_event("training_resumed", generation=2)
-        wait_until("both agents say it", lambda: pipe.read().count(b"stdout were dropped") == 2)
+        wait_until("both agents say it", lambda: pipe.read().count(b"stdout, because nothing read it") == 2)
         (tmp_path / "gate").unlink()
         wait_until("the agents end", lambda: pipe.read() and have_ended(run))
         assert_restored_once(run)

@@ -60,7 +60,7 @@ def sights(world: World) -> set[str]:
             found.add("name in use")
         if "taken over" in process.end_reason:
             found.add("name taken over")
-        if "agents at most" in process.end_reason:
+        if "at most (--nnodes)" in process.end_reason:
             found.add("too many")
     found |= {f"etcd: {observation}" for observation in world.cluster.sights}
     if world.oracle.epoch > 1:

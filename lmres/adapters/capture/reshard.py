@@ -31,6 +31,7 @@ from lmres.adapters.capture.tensors import REPLICATE, spec_of
 from lmres.errors import CaptureError, ReshardRefused
 from lmres.gemini.protocol.inventory import Copy, Key, donor_of
 from lmres.gemini.reading import StepSource
+from lmres.system.words import counted
 
 Spec = dict[str, Any]
 
@@ -90,7 +91,7 @@ class Resharding:
     def refusal(self, why: str) -> ReshardRefused:
         return ReshardRefused(
             f"{self.change}, and the state of step {self._source.key.step} cannot be resharded: {why}. Start the job"
-            f" with {self.old_count} ranks, or give it another directory"
+            f" with {counted(self.old_count, 'rank')}, or give it another directory"
         )
 
     @contextlib.contextmanager

@@ -132,7 +132,7 @@ class _Restore:
             ("generators", state.generators),
         ):
             if len(meta[what]) != len(here):
-                self.differences.append(f"{len(meta[what])} {what} were captured, but {len(here)} are here")
+                self.differences.append(f"the number of {what} was {len(meta[what])}, but is {len(here)} here")
         if self.differences:
             return
         shards = sharded_parameters(state.roots)

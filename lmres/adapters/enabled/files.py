@@ -49,6 +49,7 @@ from lmres.gemini.memory import MemoryRefused, Segment, digest_of, host_room
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, donor_of
 from lmres.gemini.reading import FilesSource
 from lmres.gemini.wire.loop import lower_priority
+from lmres.system.words import counted
 
 T = TypeVar("T")
 RUN = "enable"
@@ -89,7 +90,7 @@ class Found(NamedTuple):
 
 
 def _topology(ranks: int) -> str:
-    return "1 rank" if ranks == 1 else f"{ranks} ranks"
+    return counted(ranks, "rank")
 
 
 def _is_damage(error: LmresError) -> bool:

@@ -32,6 +32,7 @@ from lmres.errors import ReshardRefused
 from lmres.policy.messages import listed
 from lmres.system.log_output import say
 from lmres.system.torch_names import describe
+from lmres.system.words import counted
 
 
 def resharding(captured: Captured, source: Any, settings: ResumeSettings, report: Reporter) -> Resharding:
@@ -41,7 +42,7 @@ def resharding(captured: Captured, source: Any, settings: ResumeSettings, report
     if settings.exact_only:
         raise ReshardRefused(
             f"{made.change}, so the run would not continue exactly. Set workers.resume: auto, or start it with"
-            f" {made.old_count} ranks"
+            f" {counted(made.old_count, 'rank')}"
         )
     captured.loaded = made.loaded
     return made

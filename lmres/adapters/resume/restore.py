@@ -127,9 +127,8 @@ def put(
         if lacking and captured.has_graph and any(each is not MISSING for each in found["optimizers"]):
             lacking = [at for at in lacking if _is_held(captured.graph, f"{BESIDE}{kind} {at}")]
         if lacking:
-            problem = (
-                f"{len(kept) + len(lacking)} {kind.replace('roots', 'models')} were captured, but {len(kept)} are here"
-            )
+            what = kind.replace("roots", "models")
+            problem = f"the number of {what} was {len(kept) + len(lacking)}, but is {len(kept)} here"
             if resharding is not None and kind == "optimizers":  # such as one that is sharded only now
                 raise ReshardRefused(f"{resharding.change}, and the optimizers are others than before")
             if left_out is None or (kind == "roots" and not kept):

@@ -9,6 +9,7 @@ from typing import Any
 
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.system.log_output import say
+from lmres.system.words import counted
 
 CAPTURED_EVERY_S = 1.0
 CAPTURED_AT_ONCE = 3
@@ -115,7 +116,7 @@ class Reporter:
 
     def replays(self, covered: int, modules: int, reason: str) -> None:
         """Report how many modules can be replayed, and why the rest cannot."""
-        parts = [f"replay: {covered} of {modules} modules"] if covered else ["replay"]
+        parts = [f"replay: {covered} of {counted(modules, 'module')}"] if covered else ["replay"]
         detail = reason[:2000] or "all modules that were called"
         self._send({"kind": "protection", "armed": covered > 0, "adapter": "pytorch", "parts": parts, "reason": detail})
 

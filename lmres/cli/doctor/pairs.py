@@ -20,6 +20,7 @@ from lmres.rendezvous.options import parse_endpoint
 from lmres.rendezvous.protocol.plan import plain_text, some_names
 from lmres.scout.health.pairs import PairCheck
 from lmres.system.addresses import advertised_address, is_local_endpoint, resolve
+from lmres.system.words import counted
 
 if TYPE_CHECKING:
     from torch.distributed import Store
@@ -117,7 +118,7 @@ def _summary(verdicts: list[_Verdict]) -> CheckResult:
         return CheckResult(
             "fail", found, "check the switches, the firewall and NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME"
         )
-    found = f"{count} hosts have passed"
+    found = f"{counted(count, 'host has', 'hosts have')} passed"
     if results:
         speeds, backend = [each.bytes_per_s / 1e6 for each in results], "NCCL" if results[0].devices else "gloo"
         found += f"; all-reduces in pairs ran at {min(speeds):.0f} to {max(speeds):.0f} MB/s with {backend}"

@@ -24,6 +24,7 @@ from lmres.policy.messages import listed
 from lmres.policy.schema import Policy, policy_digest
 from lmres.rendezvous.protocol.records import RunConfig, VaultSummary
 from lmres.rendezvous.versions import versions
+from lmres.system.words import counted
 
 HERE = "this host"
 CONNECT_TIMEOUT_S = 3.0
@@ -78,7 +79,7 @@ def check_versions(nodes: Sequence[NodeStatus]) -> CheckResult:
     if different:
         advice = "install the same versions on all hosts; others may compute other results, or be slower"
         return CheckResult("warn", "\n".join(different), advice)
-    return CheckResult("ok", f"{len(nodes)} nodes and {HERE} have the same versions of {', '.join(here)}")
+    return CheckResult("ok", f"{counted(len(nodes), 'node')} and {HERE} have the same versions of {', '.join(here)}")
 
 
 def differences(values: Mapping[str, str]) -> str:
@@ -105,7 +106,8 @@ def check_clocks(ahead_s: Mapping[str, float]) -> CheckResult:
             f"the clock of {clean(last)} is {apart_s:.1f} s ahead of that of {clean(first)}",
             "synchronize the clocks (chrony or ntpd); training continues, but logs and incidents show wrong times",
         )
-    return CheckResult("ok", f"the clocks of {len(ahead_s)} nodes and {HERE} agree within {MAX_CLOCK_DIFFERENCE_S:g} s")
+    clocks = f"the clocks of {counted(len(ahead_s), 'node')} and {HERE}"
+    return CheckResult("ok", f"{clocks} agree within {MAX_CLOCK_DIFFERENCE_S:g} s")
 
 
 def check_ports(nodes: Sequence[NodeStatus]) -> CheckResult:
@@ -117,7 +119,7 @@ def check_ports(nodes: Sequence[NodeStatus]) -> CheckResult:
     if problems:
         advice = "allow TCP between all hosts of the run, or name the open ports (ports=29400-29440 in --rdzv-conf)"
         return CheckResult("fail", "\n".join(problems), advice)
-    return CheckResult("ok", f"this host reaches the agents of {len(nodes)} nodes")
+    return CheckResult("ok", f"this host reaches the agents of {counted(len(nodes), 'node')}")
 
 
 def check_bandwidth(bytes_per_s: Mapping[str, int]) -> CheckResult:
@@ -146,7 +148,7 @@ def check_budgets(states: Mapping[str, VaultSummary]) -> CheckResult:
             return CheckResult(status, f"{clean(listed(nodes))}: {text}", clean(known[nodes[0]].shortage))
     most = max(known.values(), key=lambda state: state.memory_bytes)
     used = f"{size_text(most.memory_bytes)} of {size_text(most.memory_limit_bytes)}"
-    return CheckResult("ok", f"everything fits into the vaults of {len(known)} nodes; the largest uses {used}")
+    return CheckResult("ok", f"everything fits into {counted(len(known), 'vault')}; the largest uses {used}")
 
 
 def _refusal(node: NodeStatus) -> str:

@@ -24,6 +24,8 @@ from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
+from lmres.system.words import counted
+
 PART_NAMES = ("shared", "own", "log")
 Place = Literal["memory", "durable"]
 Trust = Literal["unverified", "verified"]
@@ -206,8 +208,12 @@ class Holdings:
 
 
 def topology_text(*, nodes: int, local_world_size: int) -> str:
-    """Return the shape of the group as text."""
+    """Return the shape of the group as it is stored. Messages use ``topology_words``."""
     return f"{nodes * local_world_size} ranks as {nodes} nodes of {local_world_size}"
+
+
+def topology_words(topology: str) -> str:
+    return re.sub(r"\b(\d+) (rank|node)s\b", lambda found: counted(int(found[1]), found[2]), topology)
 
 
 class GroupShape(NamedTuple):

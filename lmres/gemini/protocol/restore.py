@@ -32,6 +32,7 @@ from lmres.gemini.protocol.inventory import (
     donor_of,
     group_shape,
     newest_first,
+    topology_words,
     whole_in_files,
 )
 
@@ -126,8 +127,9 @@ def choose(
         found = {} if why else _find(stock, step, homes)
         missing = {rank: f.missing for rank, f in found.items() if f.missing}
         if not why and not missing and other is not None:
-            held = f"the newest state that is held, {_key_text(other.key)}, is of {other.topology}"
-            reason = f"{held}; this group is of {topology}, which only the earlier {_key_text(key)} fits"
+            held = f"the newest state that is held, {_key_text(other.key)}, is of {topology_words(other.topology)}"
+            fits = f"which only the earlier {_key_text(key)} fits"
+            reason = f"{held}; this group is of {topology_words(topology)}, {fits}"
             return NothingToRestore(reason=reason, lost=True, refused=True)
         if not why and not missing:
             is_resized = homes is not slots
@@ -465,7 +467,7 @@ def _choice(
     refused: list[str],
     other_topology: str,
 ) -> RestoreChoice:
-    key, saved_by = step.key, f"saved by {other_topology}; " if other_topology else ""
+    key, saved_by = step.key, f"saved by {topology_words(other_topology)}; " if other_topology else ""
     by_source = {name: [s for s in source if source[s] == name] for name in _FARTHEST}
     origins = ", ".join(f"{_WORDS[n]}: slot{'s' * (len(s) > 1)} {_spans(s)}" for n, s in by_source.items() if s)
     newer = f"; {_first_few(refused)}" if refused else ""
@@ -487,8 +489,8 @@ def _nothing(stock: Stock, topology: str, refused: list[str]) -> NothingToRestor
     problems = f" ({_first_few(stock.problems)})" if stock.problems else ""
     if others and not refused:
         newest = max(c.key for copies in stock.copies.values() for c in copies)
-        held = f"the newest state that is held, {_key_text(newest)}, is of {_first_few(others)}"
-        reason = f"{held}; this group is of {topology}"
+        held = f"the newest state that is held, {_key_text(newest)}, is of {topology_words(_first_few(others))}"
+        reason = f"{held}; this group is of {topology_words(topology)}"
         return NothingToRestore(reason=reason, lost=True, refused=True)
     if not stock.ever:
         reason = _first_few(refused) or "no state has been captured yet"

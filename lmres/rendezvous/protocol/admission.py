@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from lmres.policy.schema import diff_policies
 from lmres.rendezvous.protocol.records import RunConfig
+from lmres.system.words import counted
 
 
 def config_difference(mine: RunConfig, theirs: RunConfig | None) -> str:
@@ -51,8 +52,8 @@ def name_in_use(node_id: str, holder: str) -> str:
 def too_many(limit: int, names: Iterable[str]) -> str:
     """Return why an agent is refused by a run that is full."""
     return (
-        f"this run takes {limit} agents at most (--nnodes) and already has {', '.join(names)}. End one of them, or "
-        f"start the run with a larger MAX in --nnodes=MIN:MAX"
+        f"this run takes {counted(limit, 'agent')} at most (--nnodes) and already has {', '.join(names)}. "
+        f"End one of them, or start the run with a larger MAX in --nnodes=MIN:MAX"
     )
 
 

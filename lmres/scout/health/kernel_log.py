@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from lmres.scout.health.verdict import EVENT_STANDS_MS, Reading, one_line
 from lmres.scout.health.xids import read_gpu_message
+from lmres.system.words import counted
 
 CHECK = "kernel"
 
@@ -52,7 +53,7 @@ def judge_lines(lines: Iterable[str], checks: Collection[str]) -> LogFinding:
     elif notes:
         reading = Reading(check=CHECK, found=notes[0], warning=notes[0])
     else:
-        reading = Reading(check=CHECK, found=f"nothing of concern in {count} new lines")
+        reading = Reading(check=CHECK, found=f"nothing of concern in {counted(count, 'new line')}")
     return LogFinding(reading=reading, killed=tuple(killed))
 
 

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from lmres.scout.health.xids import RECOVERY_ACTIONS
+from lmres.system.words import counted
 
 Status = Literal["fit", "unfit", "skipped"]
 
@@ -257,7 +258,7 @@ def gpu_reading(before: Iterable[Gpu], now: Iterable[Gpu]) -> Reading:
     old = [f"{d.uncorrected} on GPU {d.index}" for d in devices if d.uncorrected]
     warning = f"uncorrectable memory errors from before this run: {', '.join(old)}" if old else ""
     warning = warning or next((f"GPU {d.index} cannot be read fully: {d.unread}" for d in devices if d.unread), "")
-    return Reading(check="gpu", found=f"{len(devices)} GPUs without new faults ({names})", warning=warning)
+    return Reading(check="gpu", found=f"{counted(len(devices), 'GPU')} without new faults ({names})", warning=warning)
 
 
 def gpu_base(before: Iterable[Gpu], now: Iterable[Gpu]) -> tuple[Gpu, ...]:
@@ -278,7 +279,7 @@ def _gpu_fault(device: Gpu, before: Gpu | None) -> str:
         return f"does not answer: {device.lost}"
     new = _rise(before.uncorrected if before is not None else None, device.uncorrected)
     if new:
-        return f"{new} new uncorrectable memory errors"
+        return counted(new, "new uncorrectable memory error")
     if device.remap_failed:
         return "a faulty memory row could not be replaced"
     if device.remap_pending:

@@ -30,7 +30,7 @@ class ExitCodes(Invariant):
             return bool(self.world.states.files)
         if "does not fit the program" in end.reason:
             return "rather than" in end.reason
-        if "agents at most" in end.reason:
+        if "at most (--nnodes)" in end.reason:
             return len(self.world.processes) > self.world.scenario.max_nodes
         return sum(p.node_id == process.node_id for p in self.world.processes) > 1
 

@@ -180,10 +180,10 @@ def with_other_optimizer(program: kit.Program) -> None:
 
 
 MISFITS: dict[str, tuple[Any, str]] = {
-    "no root": (lambda p: State(), "1 roots were captured, but 0 are here"),
+    "no root": (lambda p: State(), "the number of roots was 1, but is 0 here"),
     "scheduler": (
         lambda p: setattr(p, "scheduler", torch.optim.lr_scheduler.StepLR(p.optimizer, 1)),
-        "0 schedulers were captured, but 1 are here",
+        "the number of schedulers was 0, but is 1 here",
     ),
     "missing": (
         lambda p: delattr(p.model, "last"),
@@ -216,7 +216,7 @@ MISFITS: dict[str, tuple[Any, str]] = {
         "shares its memory with '.*' here, but was a separate tensor before",
     ),
     "extra": (lambda p: p.average.pop("scale"), "extra tensors that were captured, but are missing here: 'scale'"),
-    "generator": (lambda p: State(roots=(p.model,), optimizers=(p.optimizer,)), "1 generators were captured, but 0"),
+    "generator": (lambda p: State(roots=(p.model,), optimizers=(p.optimizer,)), "generators was 1, but is 0"),
 }
 
 

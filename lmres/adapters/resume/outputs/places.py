@@ -144,7 +144,7 @@ def complete(engine: Memory, names: Mapping[str, str], then: Sequence[str], now:
     tensorboard.follow(engine, pairs)
     if copied:
         old, new = min(pairs.items())
-        say(f"lmres: the program writes to a new place: {copied} earlier files were copied, from {old} to {new}")
+        say(f"lmres: the program writes to a new place: earlier files were copied ({copied}), from {old} to {new}")
 
 
 def _pairs(names: Mapping[str, str], then: Sequence[str], now: Sequence[str]) -> Iterator[tuple[Path, Path]]:

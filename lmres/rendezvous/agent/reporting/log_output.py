@@ -23,6 +23,7 @@ from collections.abc import Callable
 from typing import Any, TextIO
 
 from lmres.rendezvous.agent.rank_lines import OneRankForAll
+from lmres.system.words import counted
 
 MAX_QUEUED_BYTES = 4 << 20
 STALLED_S = 2.0
@@ -77,7 +78,7 @@ class QueuedOutput(io.RawIOBase):
         with self._changed:
             lines, self._dropped = self._dropped, 0
         if lines:
-            log.warning("%d lines of this agent's %s were dropped, because nothing read them", lines, self.name)
+            log.warning("dropped %s of this agent's %s, because nothing read it", counted(lines, "line"), self.name)
             self.on_dropped(self.name, lines)
 
     def wait_until_written(self) -> None:

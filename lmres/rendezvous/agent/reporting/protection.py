@@ -14,6 +14,7 @@ from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.plan import plain_text
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import VaultSummary
+from lmres.system.words import counted
 
 log = logging.getLogger("lmres")
 
@@ -67,8 +68,8 @@ class ProtectionLine:
         durable = self._policy.checkpoint.durable
         if durable.directory is None:
             return "no files (set checkpoint.durable.directory)"
-        intervals = ((durable.interval_steps, "steps"), (durable.interval_s, "s"))
-        every = " or ".join(f"{count:.10g} {unit}" for count, unit in intervals if count)
+        steps, time_s = durable.interval_steps, durable.interval_s
+        every = " or ".join(text for text in (steps and counted(steps, "step"), time_s and f"{time_s:.10g} s") if text)
         return f"files go to {durable.directory} {f'every {every}' if every else 'when the job ends'}"
 
     def _cost(self, keeping: VaultSummary, replicas: int) -> str:
@@ -76,7 +77,7 @@ class ProtectionLine:
             return f"if one of the {replicas} replicas fails, the others lose no step"
         interval = self._policy.checkpoint.interval_steps
         if isinstance(interval, int):
-            lost = str(max(interval, keeping.lag_steps or 0))
+            lost = counted(max(interval, keeping.lag_steps or 0), "step")
         else:
             lost = f"{MAX_LOSS_S + (keeping.safe_after_s or 0):.0f} s"
         return f"a failure costs a restart, the current step and up to about {lost} more"

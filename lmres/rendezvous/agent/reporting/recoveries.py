@@ -24,6 +24,7 @@ from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continua
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Participation, Recovered, Stepped
 from lmres.scout.failures import CLASSES, traits_of
+from lmres.system.words import counted
 
 log = logging.getLogger("lmres")
 
@@ -177,7 +178,7 @@ class Recoveries:
         self._context.events.emit("resume_degraded", plan.generation, **fields)
         where = LEVELS[now.level].continues_from.format(now.step)
         remedy = f". {REMEDY}" if plan.fallback.failures and now.level not in RESTORED else ""
-        steps = f"{now.steps_lost} step{'s' * (now.steps_lost != 1)}"
+        steps = "its steps" if now.steps_lost is None else counted(now.steps_lost, "step")
         log.warning("the program continues from %s and repeats %s: %s%s", where, steps, now.reason, remedy)
 
     def _complete(self, attempt: Attempt, marks: Marks) -> None:

@@ -30,6 +30,7 @@ import signal
 from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode
+from lmres.gemini.protocol.inventory import topology_words
 from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan, Streak
 from lmres.rendezvous.protocol.planner.blame import device_origin
 from lmres.scout.failures import traits_of
@@ -93,7 +94,8 @@ def next_fallback(
         # The agent has banned that state. The older one gets all attempts.
         return uncounted(head)
     if is_refusal(cause) and head.recovery_step:
-        reason = f"the state of step {head.recovery_step} fits only {head.recovery_topology}: {in_full(cause)}"
+        shape = topology_words(str(head.recovery_topology))
+        reason = f"the state of step {head.recovery_step} fits only {shape}: {in_full(cause)}"
         return uncounted(head, reason)
     follows_restores = streak.after_restore and streak.is_late and not is_from_outside(cause)
     is_repeated = follows_restores and streak.count >= max(2, limit - 1)

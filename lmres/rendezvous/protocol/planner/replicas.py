@@ -47,6 +47,7 @@ from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, assign, candidates, empty_slot, missing
 from lmres.rendezvous.protocol.records import Begun, Declined, Done, Epoch, LeaveRequest, Stepped
 from lmres.rendezvous.protocol.view import View
+from lmres.system.words import counted
 
 Decisions: TypeAlias = dict[int | None, Decision]
 """The decision for the whole run under None, and what each group needs under its number. A ``Wait`` without a reason
@@ -365,7 +366,8 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
                 found[n] = replace(run.of(n), taken=taken).start_again(why)
                 taken |= _taken_by(run, found[n])
             return _together(run, found)
-    reason = f"{len(ended) - len(late) * has_result} of {len(views)} replicas ended the program with exit code 0"
+    replicas = counted(len(views), "replica")
+    reason = f"{len(ended) - len(late) * has_result} of {replicas} ended the program with exit code 0"
     if has_result and is_fixed and (left_out := sorted((*late, *absent))):
         reason += (
             f"; replica {some_names(left_out)} was not there at the end, so what only its ranks do then is not done"
@@ -420,7 +422,8 @@ def _recover(run: _Run, head: Plan) -> Decisions:
             decision = replace(decision, plan=run_plan(run.view, {group: decision.plan}, group, joins_at=step))
         found[group] = decision
     is_steady = not run.view.problems and all(isinstance(d, Wait) and d.is_steady for d in found.values())
-    wait = Wait(reason=f"{len(training(run.view))} of {len(views)} replicas train", is_steady=is_steady)
+    train = counted(len(views), "replica trains", "replicas train")
+    wait = Wait(reason=f"{len(training(run.view))} of {train}", is_steady=is_steady)
     return {None: _with_rehearsal(run, head, wait), **found}
 
 

@@ -19,6 +19,7 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Known, Resume
 from lmres.rendezvous.protocol.records import Done, Rollback, RollbackDeclined
 from lmres.rendezvous.protocol.view import View
+from lmres.system.words import counted
 
 _MAX_LISTED = 20
 
@@ -82,7 +83,7 @@ def refusal(found: dict[Key, str], step: int, known: Known) -> str:
     """Return why the run does not go back to this step, with the steps to which it can."""
     why = next((why or "not all ranks have it" for key, why in found.items() if key.step == step), "")
     steps = sorted({key.step for key, problem in found.items() if not problem and key.step != step}, reverse=True)
-    more = f" and {len(steps) - _MAX_LISTED} older ones" if len(steps) > _MAX_LISTED else ""
+    more = f" and {counted(len(steps) - _MAX_LISTED, 'older one')}" if len(steps) > _MAX_LISTED else ""
     kept = f"kept are the steps {', '.join(map(str, steps[:_MAX_LISTED]))}{more}" if steps else "no other step is kept"
     unread = next((f"; {node} has not read the files ({text})" for node, text in known.stock.unlisted.items()), "")
     return f"step {step} {f'can not be used, because {why}' if why else 'is not kept'}{unread}; {kept}"

@@ -81,7 +81,7 @@ def try_product(devices: int) -> dict[str, object]:
         for dtype in (torch.float32, torch.float16, torch.bfloat16) if count else (torch.float32,):
             found = torch.matmul(left.to(device, dtype).repeat(tiles, 1), right.to(device, dtype).repeat(1, tiles))
             if wrong := int((found != known.to(device, dtype).repeat(tiles, tiles)).sum()):
-                return {"wrong": f"a matrix product on {device} has {wrong} wrong values of {found.numel()} ({dtype})"}
+                return {"wrong": f"a matrix product on {device} has wrong values: {wrong} of {found.numel()} ({dtype})"}
     return {"devices": count}
 
 
@@ -101,7 +101,7 @@ def try_collective(store: dist.Store, rank: int, devices: int) -> dict[str, obje
             values[0].item()  # waits for the GPU
             times.append(time.perf_counter() - began_s)
             if wrong := int((values != 3).sum()):
-                return {"error": f"an all-reduce on {device} has {wrong} wrong values"}
+                return {"error": f"an all-reduce on {device} has wrong values: {wrong}"}
         slowest_s = max(slowest_s, min(times))
     return {"seconds": slowest_s}
 
