@@ -10,8 +10,9 @@ from lmres.adapters.resume.pace import waiting_share
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.history import History, history_of
-from lmres.observer.progress import current_state, current_step
+from lmres.observer.progress import current_state, current_step, last_step, unwritten, without_steps
 from lmres.observer.run import (
+    OVER,
     ReplicaState,
     RoleName,
     RunSnapshot,
@@ -36,11 +37,11 @@ from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner import growth
 from lmres.rendezvous.protocol.planner.corruption import why_not_compared
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.planner.vacancies import missing
+from lmres.rendezvous.protocol.planner.vacancies import differences, missing
 from lmres.rendezvous.protocol.records import Epoch, Member, Participation, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
-Health = Literal["ok", "warning", "failed"]
+Health = Literal["ok", "warning", "stopped", "failed"]
 
 MAX_LOCAL_WORLD_SIZE = 4096
 MAX_NAMED = 3
@@ -71,7 +72,8 @@ class NodeStatus:
     """One node. ``state``: what its vault keeps. What is not known is None, 0 or empty.
 
     ``taken_out``: it is drained or quarantined, and gets no slot until it is readmitted. ``unprotected``: why its
-    workers train without captures that can be restored.
+    workers train without captures that can be restored. ``differences``: from the packages, the GPU driver and the
+    RDMA ports of most active nodes.
     """
 
     node_id: str
@@ -101,6 +103,7 @@ class NodeStatus:
     unprotected: str = ""
     replica: int | None = None
     replica_state: ReplicaState | None = None
+    differences: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,6 +147,7 @@ class RunStatus:
     their replica was missing, None if the number of replicas is not fixed. ``untrained_share``: of all batches.
 
     ``health`` is ``ok`` only if the run has succeeded, or trains and has no ``warnings``: these say what is missing.
+    ``restorable_step``: the newest one in memory; once the run is over, the newest one in files.
     ``waiting_share``: the measured share of the time in which a rank waits for captures and replays, on the rank where
     it is highest. Protection costs more than that; the rest can only be measured beside a run without it.
     """
@@ -178,6 +182,7 @@ class RunStatus:
     warnings: tuple[str, ...] = ()
     waiting_share: float | None = None
     history: History = field(default_factory=History)
+    restorable_step: int | None = None
 
 
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
@@ -200,6 +205,12 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         )
         for n in nodes
     ]
+    kept, is_over = [n.state for n in nodes if n.state is not None], state.name in OVER
+    restorable = max(filter(None, (k.durable_step if is_over else k.safe_step for k in kept)), default=None)
+    if is_over:  # the last heartbeats are older than the last plan, and the memory is given up
+        restorable = last_step(view) or restorable
+        step = step or restorable
+        nodes = [replace(n, state=n.state and without_steps(n.state)) for n in nodes]
     nodes.sort(key=lambda n: (n.slot is None or n.role == "gone", n.role, n.slot or 0, n.node_id))
     standbys = sum(n.role == "standby" for n in nodes)
     budget = policy.checkpoint if policy is not None and policy.checkpoint.interval_steps == AUTO else None
@@ -227,11 +238,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         nodes=tuple(nodes),
         findings=tuple(finding for own in groups for finding in _findings(own)),
         refused=view.refused(),
-        not_covered=(
-            *_unprotected(nodes),
-            *_not_covered(policy, nodes),
-            *total_losses(policy, snapshot.store_host),
-        ),
+        not_covered=(*_unprotected(nodes), *_not_covered(policy, nodes), *total_losses(policy, snapshot.store_host)),
         unreadable=unreadable(snapshot),
         way_back=worst_way_back([way_back(own) for own in groups]) if can_return else WayBack(level="none"),
         lag=_lag(nodes),
@@ -243,13 +250,17 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         replayed_share=_replayed_share(nodes),
         waiting_share=max(map(waiting_share, costs), default=None),
         history=history_of(snapshot, step),
+        restorable_step=restorable,
     )
     return _judged(status, view, policy)
 
 
 def _judged(status: RunStatus, view: View, policy: Policy | None) -> RunStatus:
     """Return the status with its health. Every view takes its colour and its warnings from here."""
-    if status.state in ("succeeded", "failed"):
+    if status.state == "stopped":
+        warnings = tuple(_named(unwritten(view)))
+        return replace(status, health="warning" if warnings else "stopped", warnings=warnings)
+    if status.state in OVER:
         return replace(status, health="ok" if status.state == "succeeded" else "failed")
     warnings = tuple(filter(None, _warnings(status, view, policy))) if status.plan is not None else ()
     return replace(status, health="ok" if status.state == "running" and not warnings else "warning", warnings=warnings)
@@ -271,6 +282,8 @@ def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[
     yield from _not_covered(policy, nodes, only_missing=True)
     late_s = INTERVALS * heartbeat_interval_s(view)
     yield from _named([(n.node_id, trouble) for n in nodes for trouble in _troubles(n, late_s) if trouble])
+    odd = ((n.node_id, some_names(n.differences)) for n in nodes if n.differences)
+    yield from _named([(node_id, f"differs from most active nodes ({how})") for node_id, how in odd])
     yield tried.unsought
     if tried.level == "failed" or (tried.level in LEVELS and not LEVELS[tried.level].is_restored):
         yield f"the last resume did not restore the state ({tried.level}): {tried.reason}"
@@ -414,6 +427,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
         state_dir=member.state_dir,
         unprotected=exposed.reason if exposed is not None else "",
         replica=own.group,
+        differences=differences(view).get(member.node_id, ()),
     )
 
 

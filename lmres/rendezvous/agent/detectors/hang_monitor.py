@@ -49,6 +49,8 @@ from lmres.scout.hangs.report import (
 from lmres.scout.hangs.timeout import History, timeout_ms
 from lmres.scout.slow_links import Measured
 from lmres.scout.straggler import FoundStraggler, StragglerJudge
+from lmres.system.stacks import OURS
+from lmres.system.stacks import innermost
 
 log = logging.getLogger("lmres")
 
@@ -212,7 +214,7 @@ class HangMonitor:
         if seen.steps or not seen.watched or channel is None or seen.quiet.quiet_ms < seen.next_word_ms:
             return
         seen.next_word_ms *= 4
-        frames = [each for each in read_stacks(seen.worker.training_pid, *channel) if "/lmres/" not in each]
+        frames = [each for each in read_stacks(seen.worker.training_pid, *channel) if not OURS.search(each)]
         where = ", called from ".join(frames[::-1][:SHOWN_FRAMES]) or "a place that is not known"
         text = "rank %d has shown no progress for %d s before its first step, and is at %s"
         log.info(text, rank, seen.quiet.quiet_ms // 1000, where, extra=of_rank(self.generation, rank))
@@ -360,7 +362,7 @@ def _cuts(hang_report: HangReport) -> Iterator[HangReport]:
             return replace(g, recent=g.recent[-marks:], ranks=g.ranks if ranks else ())
 
         def of_worker(w: WorkerObservation) -> WorkerObservation:
-            stack = tuple(line[:300] for line in w.stack[-lines:]) if lines else ()
+            stack = tuple(line[:300] for line in innermost(w.stack, lines)) if lines else ()
             return replace(w, groups=tuple(map(of_group, w.groups)) if groups else (), stack=stack)
 
         return replace(hang_report, workers=tuple(map(of_worker, hang_report.workers)))
