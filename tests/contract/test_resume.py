@@ -107,3 +107,10 @@ def test_nothing_is_computed_for_earlier_steps(nursery: Nursery, tmp_path: Path)
     ledger = tmp_path / "operators"
     Trial(nursery, tmp_path, "counts_work.py", env={"LEDGER": str(ledger)}).is_exact(40)
     assert ledger.read_text() == ""
+
+
+@pytest.mark.parametrize(("first", "second"), [(3, 6), (30, 32)])
+def test_a_restored_process_counts_what_it_takes_from_a_stream(nursery, tmp_path, first, second):
+    trial = Trial(nursery, tmp_path, str(Path(__file__).parents[1] / "corpus/programs/sources.py"), "epochs")
+    recorded = trial.recorded(first)
+    assert trial.resumed(first, keep=[second]).last_words == trial.resumed(second).last_words == recorded.last_words

@@ -25,7 +25,7 @@ from lmres.adapters.resume.loaders.sources import Taken
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.outputs import bars, places
 from lmres.adapters.resume.progress import Head
-from lmres.adapters.resume.source import Loop
+from lmres.adapters.resume.source import Loop, function_of
 from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables import compare, frames, nodes, opaque, views
@@ -221,6 +221,8 @@ class ProgramWriter:
         """Move a loop whose iterator cannot be seen into: take its items up to the captured one, without its body.
         Return why it is not at its place, or an empty text."""
         graph, node, slots = self._captured.graph, self._scope(frame), flow_of(frame.f_code).iterators(frame.f_lasti)
+        around = [each for each in function_of(frame).loops if each.target and each.has(loop.statement.first)]
+        slots = slots[: len(around)]  # after a round, the frame may still be in an inner loop
         if self._other is not None and node is not None:
             iterator = node.items[len(slots) - 1] if loop.target and 0 < len(slots) <= len(node.items) else None
             self._other.at_head(Head(loop, node, iterator))

@@ -20,24 +20,26 @@ class Counted:
         """The completed steps when the count began, at a forward. -1: the count says nothing about its place."""
         self.taken = self.at_forward = self.first_batch = 0
         self.feeds: list[Counted] = []
-        """The counted iterators from which this one takes its items directly."""
+        """The counted iterators from which this one may take its items directly, past their stand-ins."""
 
     def __iter__(self) -> Counted:
         return self
 
     def __next__(self) -> Any:
-        return self._count(next(self.source))
+        before = [each.taken for each in self.feeds]
+        item = next(self.source)
+        return self._count(item, [each for each, taken in zip(self.feeds, before, strict=True) if each.taken == taken])
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return self._count(type(self.source).get(self.source, *args, **kwargs))
+        return self._count(type(self.source).get(self.source, *args, **kwargs), self.feeds)
 
     def send(self, value: Any) -> Any:
         if value is not None:  # to read it again would need these values
             self.since = -1
-        return self._count(self.source.send(value))
+        return self._count(self.source.send(value), self.feeds)
 
-    def _count(self, item: Any) -> Any:
-        for each in (self, *self.feeds) if threading.get_ident() == _MAIN else ():
+    def _count(self, item: Any, feeds: list[Counted]) -> Any:
+        for each in (self, *feeds) if threading.get_ident() == _MAIN else ():
             each.taken += 1
         return item
 

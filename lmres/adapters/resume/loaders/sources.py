@@ -133,7 +133,12 @@ class Sources:
         known = {
             id(found.objects[twins[each.node]]): each for each in taken if each.node in placed and each.node in twins
         }
+        places = {id(each): at for at, each in enumerate(found.objects)} if self._counted else {}
         for key, counted in self._counted.items():
+            if key in places and found.graph[places[key]].kind is Kind.ITERATOR:  # the restore has made it anew
+                inner = (found.objects[at] for at, _ in opaque.inside(found.graph, [places[key]]) if at != places[key])
+                iterators = (each for each in inner if hasattr(type(each), "__next__"))
+                counted.feeds = [self._counted[id(each)] for each in iterators if id(each) in self._counted]
             _, counted.since, counted.taken, counted.at_forward, counted.first_batch = known.get(key, (0, -1, 0, 0, 0))
 
 
