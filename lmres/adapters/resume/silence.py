@@ -22,6 +22,7 @@ from typing import Any
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.names import REPORTERS
 from lmres.adapters.variables.scopes import module_of, stack
+from lmres.system.thread_frames import current_frames
 
 SETTLE_S = 2.0
 """How long the threads that a round has started may take to come to a wait."""
@@ -84,7 +85,7 @@ class Silence(contextlib.ExitStack):
         """Wait until the new threads have ended or wait themselves, but at most ``SETTLE_S``."""
         end_s = time.monotonic() + SETTLE_S
         while time.monotonic() < end_s:
-            tops = sys._current_frames()
+            tops = current_frames()
             new = (tops.get(each.ident or 0) for each in set(threading.enumerate()) - self._threads)
             if all(top is None or module_of(top).startswith(_WAITING) for top in new):
                 return

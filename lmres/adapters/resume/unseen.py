@@ -16,6 +16,7 @@ from types import FrameType
 
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.scopes import is_program, module_of
+from lmres.system.thread_frames import current_frames
 
 _HAND_OVER = frozenset({"start", "submit", "_check_running"})
 """They start a thread, or give work to an executor or a pool."""
@@ -41,7 +42,7 @@ def begins_with(frame: FrameType) -> bool:
 
 def has_program_thread() -> bool:
     """Return whether another thread is in the program's own code."""
-    others = (top for ident, top in sys._current_frames().items() if ident != threading.get_ident())
+    others = (top for ident, top in current_frames().items() if ident != threading.get_ident())
     return any(map(_has_program_frame, others))
 
 

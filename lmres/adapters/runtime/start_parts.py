@@ -9,8 +9,9 @@ from __future__ import annotations
 import _thread
 import json
 import signal
-import sys
 import time
+
+from lmres.system.thread_frames import current_frames
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -103,7 +104,7 @@ class StartParts:
         last_s = self._began_s
         while not self._is_over and last_s < self._began_s + MAX_S:
             time.sleep(max(MIN_PAUSE_S, PAUSE_SHARE * (last_s - self._began_s)))
-            part, now_s = part_of(sys._current_frames().get(self._main)), time.monotonic()
+            part, now_s = part_of(current_frames().get(self._main)), time.monotonic()
             self._spent[part], last_s = self._spent.get(part, 0.0) + now_s - last_s, now_s
 
     def at_step(self) -> None:
