@@ -13,6 +13,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.nccl import NcclGroup
 from lmres.quorum.collectives.works import FutureWork
 from lmres.system.time_limit import TimeLimit
 
@@ -35,10 +36,13 @@ class Background:
         """Run a collective once for each of ``calls``, which are its arguments."""
         gpus = list({each.device for each in tree_leaves(calls) if isinstance(each, torch.Tensor) and each.is_cuda})
         future: torch.futures.Future[Any] = torch.futures.Future(devices=gpus)
-        stream = torch.cuda.current_stream(gpus[0]) if gpus else None
+        stream, is_launched = torch.cuda.current_stream(gpus[0]) if gpus else None, threading.Event()
 
         def launch() -> list[Any]:
-            return [self.group.start(collective, *arguments) for arguments in calls]
+            try:
+                return [self.group.start(collective, *arguments) for arguments in calls]
+            finally:
+                is_launched.set()
 
         def run(works: list[Any] | None = None) -> None:
             limit, failure = TimeLimit(limit_s), None
@@ -61,6 +65,9 @@ class Background:
             threading.Thread(target=functools.partial(run, works), name="lmres-transfer", daemon=True).start()
         else:
             self._calls.put(run)
+            uses_nccl = gpus and collective == "allreduce" and isinstance(self.group, NcclGroup)
+            if uses_nccl and not TimeLimit(limit_s).wait(is_launched.wait):  # before the caller's next use of NCCL
+                self.abort(_timed_out(limit_s))
         return FutureWork(future, lambda waited_s: self.abort(_timed_out(waited_s)))
 
     def abort(self, why: str) -> None:
@@ -70,12 +77,16 @@ class Background:
 
     def close(self) -> None:
         """Leave the group. The other members may still finish what this one has finished."""
+        self.stop()
+        self.group.let_go()
+
+    def stop(self) -> None:
+        """End the thread, and the group too if a collective still runs."""
         if self._open:
             self.abort("it was closed during a collective")
         self._calls.put(None)
         if threading.current_thread() is not self._thread:  # a callback of a future may close it
             self._thread.join(_END_S)
-        self.group.let_go()
 
     def _work(self) -> None:
         while (run := self._calls.get()) is not None:

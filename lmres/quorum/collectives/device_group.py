@@ -1,7 +1,7 @@
 """A group of replicas that also takes the tensors of a GPU.
 
-A collective is launched only when this process's GPU has computed its inputs. A thread waits for that, so the backward
-goes on meanwhile. Three things follow:
+A collective is launched only when this process's GPU has computed its inputs. For gloo a thread waits for that, so the
+backward goes on meanwhile. Three things follow:
 
 * *Who waits for whom is known.* To wait for other replicas counts as progress (``gloo.on_wait``), to wait for the own
   GPU does not. So a GPU that hangs raises the alarm of its own agent, and of no other.

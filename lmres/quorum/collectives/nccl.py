@@ -3,7 +3,10 @@
 NCCL may not notice a death, and an aborted collective ends as if it had succeeded. Its wrong values may even reach a
 member that has not aborted yet. So a gloo group of the same members carries everything else:
 
-* *Abort.* When the gloo group is cut, a thread aborts the communicator, and its kernels end.
+* *Order.* NCCL may deadlock unless all ranks launch on their communicators in the same order. So the thread that calls
+  launches, once its GPU has computed the input (``device_group.py`` says why not before).
+* *Abort.* When the gloo group is cut, a thread aborts the communicator, and its kernels end. NCCL allows that at any
+  time only if the communicator does not block.
 * *Gate.* The host waits until the kernels have ended, then for a barrier of gloo. A member aborts only after it has cut
   its connections. So if the barrier ends, no member had aborted, and the optimizer may use the result.
 * *Stuck.* A GPU may hang within a kernel of NCCL. Then all members wait alike. So if all have launched a kernel and it
@@ -14,7 +17,6 @@ member that has not aborted yet. So a gloo group of the same members carries eve
 from __future__ import annotations
 
 import contextlib
-import functools
 import logging
 import os
 import threading
@@ -28,7 +30,7 @@ import torch.distributed as dist
 
 from lmres.errors import LmresError
 from lmres.quorum.collectives.device import aside, behind
-from lmres.quorum.collectives.device_group import Deferred, DeviceGroup
+from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.gloo import FOREVER, GroupBroken, as_wait, reducing
 from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
@@ -40,6 +42,7 @@ ABORT_S = 60.0
 STUCK_S, STUCK_BYTES_PER_S = 60.0, 1e7
 """A kernel that all members have launched is stuck after ``STUCK_S`` more than a very slow network needs for it."""
 _LAUNCH_S = 1.0
+_TURN_S = 0.1
 _POLL_S = 0.0001
 _WATCHDOG = (
     "ASYNC_ERROR_HANDLING",
@@ -75,7 +78,7 @@ class Communicator:
 
     def __init__(self, store: dist.Store, rank: int, size: int, device: torch.device) -> None:
         options = dist.ProcessGroupNCCL.Options()
-        options._timeout = FOREVER
+        options._timeout, options.config.blocking = FOREVER, 0
         with _only_reporting():
             self._group = dist.ProcessGroupNCCL(store, rank, size, options)
         self._stream = torch.cuda.Stream(device)
@@ -112,12 +115,9 @@ class NcclUse:
     def __init__(self) -> None:
         self.is_possible = True
         """False after a start of NCCL has failed. Each further one could delay the training for ``START_S``."""
-        if not dist.is_nccl_available():
-            return
-        # Else NCCL connects within later collectives, and waits there for a dead member.
-        os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
-        # Else the program's own first group ends the process, minutes after an error of any other group.
-        os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
+        if dist.is_nccl_available():
+            # Else torch lets the program's first group end the process, minutes after an error of a group here.
+            os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
 
 
 def _in_daemon(work: Callable[[], None], name: str) -> None:
@@ -152,13 +152,15 @@ class NcclGroup(DeviceGroup):
         if communicator is None:
             return super().start(collective, *args)
         (tensor,), options = args
-        launch = functools.partial(self._all_reduce, communicator, tensor, options.reduceOp)
         if tensor.is_cuda:
             with behind(tensor.device) as stream:
-                work: Any = self._defer(Deferred(launch, tensor.device, stream.record_event()))
-        else:
-            work = launch()
-            self._running.append(work)
+                computed = stream.record_event()
+            while not computed.query() and not self._cut.wait(_POLL_S):
+                self._told_s = time.monotonic()  # the own GPU is late, so this is no wait for other replicas
+                self._while_waiting(NO_LIMIT, None)
+        with aside(tensor.device):  # else NCCL would wait for what other threads add to the stream
+            work = self._all_reduce(communicator, tensor, options.reduceOp)
+        self._running.append(work)
         self._kernels.append(work)
         return work
 
@@ -231,13 +233,15 @@ class NcclGroup(DeviceGroup):
         errors: list[Exception] = []
 
         def serve(communicator: Communicator) -> None:
-            """Connect, which blocks if a member dies. Abort here too: one abort may wait for that of another group."""
+            """Connect, which waits if a member dies. Abort here too: one abort may wait for that of another group."""
             try:
                 with aside(device):
                     first.append(communicator.all_reduce(torch.zeros(1, device=device), dist.ReduceOp.SUM))
             except Exception as error:
                 errors.append(error)
-            self._cut.wait()
+            while not self._cut.wait(_TURN_S):
+                if self._launching.locked() and self.is_broken:  # a launch may connect, and wait for the dead member
+                    self.cut()
             if self._launching.acquire(timeout=_LAUNCH_S):  # a launch that is stuck needs the abort
                 self._launching.release()
             with aside(device):

@@ -20,8 +20,7 @@ from tests.messages import mentions
 def sums(kind: type, monkeypatch: pytest.MonkeyPatch) -> list[list[float]]:
     """Return what two replicas get as the sum of 1 and 2."""
     monkeypatch.setattr(nccl, "Communicator", kind)
-    for name in ("NCCL_RUNTIME_CONNECT", "TORCH_NCCL_DUMP_ON_TIMEOUT"):  # else they would stay set for other tests
-        monkeypatch.setenv(name, "0")
+    monkeypatch.setenv("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")  # else it would stay set for other tests
 
     def work(slot: int, rank: int) -> list[float]:
         membership, replicas = members.create(slot)
