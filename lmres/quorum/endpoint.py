@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import logging
 import math
@@ -164,7 +163,9 @@ def connect_replica(
         )
     address = os.environ.get(ADDRESS, address)
     options = parse_options(endpoint=endpoint, run_id=run, min_nodes=1, max_nodes=2, local_addr=address, config=config)
-    folder = prepare_state_dir(default_state_dir(run_id=run, node_id="replicas"))
+    folder = default_state_dir(run_id=run, node_id="replicas")
+    if options.is_host is not False:  # the store may write there; all processes of this host share it, so it stays
+        folder = prepare_state_dir(folder)
     try:
         found = connect(options, client_id=uuid.uuid4().hex, state_dir=folder, heartbeat_timeout_s=None)
     except StoreLost:
@@ -172,9 +173,6 @@ def connect_replica(
             why = f"no lighthouse has answered at {lighthouse} within {options.timeout_s:g} s"
             raise NoLighthouse(f"{why}: start lmres lighthouse there, or correct the address") from None
         raise
-    if found.server is None and (found.supervisor is None or options.is_host is False):  # else the store writes there
-        with contextlib.suppress(OSError):
-            folder.rmdir()
     settings = settings_of(found.store, lighthouse) if lighthouse else None
     if settings is not None:
         timeout_s = max(_LEAST_SILENCE_S, min(timeout_s, settings.heartbeat_timeout_ms / 1000))
