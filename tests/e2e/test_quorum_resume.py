@@ -127,3 +127,14 @@ def test_a_trainer_comes_back_with_its_own_data(tmp_path: Path, trainer: str, is
         run.end(*lost)
     notes = [note for rank in range(2) for note in run.notes(rank) if whole < note["step"] <= whole + epoch]
     assert sorted(row for note in notes for row in note["rows"]) == list(range(ROWS))
+
+
+@pytest.mark.parametrize("env", [{}, {"ONE_GROUP": "1"}], ids=["own groups", "one group"])
+def test_a_replica_returns_into_a_later_fold(tmp_path: Path, env: dict[str, str]) -> None:
+    with training(tmp_path, "a", "b", program="quorum_folds.py", env=env) as run:
+        other, victim = run.pid(0), run.pid(1)
+        os.kill(victim, signal.SIGKILL)
+        run.wait_back(1, victim)
+        run.end()
+        assert {note["pid"] for note in run.notes(0)} == {other}
+        assert {note["fold"] for note in run.notes(1) if note["pid"] != victim} == {1, 2}

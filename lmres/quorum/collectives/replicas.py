@@ -14,12 +14,14 @@ import logging
 import os
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NoReturn
 
 import torch
 
+from lmres.adapters.variables.scopes import is_program, module_of
 from lmres.errors import ProgramError
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import CONNECT_S, NOT_FIT, POLL_S, Connector, EpochSource
@@ -299,7 +301,7 @@ class Replicas:
             raise ProgramError(
                 f"quorum mode supports {MAX_GROUPS} process groups of all replicas, the program wants more"
             )
-        self.units.append(Units(self, len(self.units)))
+        self.units.append(Units(self, len(self.units), _calls()))
         return self.units[-1]
 
     def connected(self, units: Units) -> GlooGroup:
@@ -635,3 +637,11 @@ class Replicas:
                 log.warning("this new replica waits for the state of the others: %s", why)
 
         return exchange(control, mine, say_why if holds in (Holds.NOTHING, Holds.INITIAL, Holds.STORED) else None)
+
+
+def _calls() -> str:
+    """Return the calls from the program's own code to here, without those of lmres."""
+    stack = [each for each in traceback.walk_stack(None) if not module_of(each[0]).startswith("lmres.")]
+    while stack and not is_program(stack[-1][0].f_code.co_filename):
+        stack.pop()
+    return " > ".join(f"{frame.f_code.co_name}:{line}" for frame, line in reversed(stack))

@@ -91,11 +91,12 @@ class UnitOwner(Protocol):
 
 
 class Units:
-    """The units of one process group of the program. ``writes``: the tensors that the present unit fills."""
+    """The units of one process group of the program. ``writes``: the tensors that the present unit fills.
+    ``origin``: the calls that have created the group."""
 
-    def __init__(self, replicas: UnitOwner, group: int) -> None:
+    def __init__(self, replicas: UnitOwner, group: int, origin: str = "") -> None:
         self.replicas = replicas
-        self.group = group
+        self.group, self.origin = group, origin
         self.begun = 0
         self.finished = 0
         self.writes: list[torch.Tensor] = []

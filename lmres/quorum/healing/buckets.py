@@ -38,13 +38,11 @@ def create_hidden(roots: Iterable[Any]) -> None:
 
 
 def put_orders(found: Mapping[int, Any]) -> None:
-    """Follow the ``orders`` of another replica. Raises ValueError if this program has other modules."""
-    modules = ddp_modules()
-    for group, order in found.items():
-        if group not in modules and order is not None:
-            raise ValueError("the others have a DDP module that this program's set-up has not made")
+    """Follow the ``orders`` of another replica. It may have more modules, from earlier rounds of its loops."""
+    for group, ddp in ddp_modules().items():
+        order = found.get(group)
         if order:
-            ddp_buckets.restore_bucket_order(modules[group], order)
-            ddp_buckets.move_gradients_into_buckets(modules[group])
+            ddp_buckets.restore_bucket_order(ddp, order)
+            ddp_buckets.move_gradients_into_buckets(ddp)
         elif order is not None:  # any order will do, since all take that of the first rank
-            modules[group].reducer._push_all_rebuilt_params()
+            ddp.reducer._push_all_rebuilt_params()

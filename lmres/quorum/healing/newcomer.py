@@ -49,7 +49,7 @@ from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.gradients import ddp_modules
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.epoch import StateLost
-from lmres.quorum.healing import buckets
+from lmres.quorum.healing import buckets, groups
 from lmres.quorum.healing.donor import Donor, EarlierLife, Taken, Unchanged
 from lmres.quorum.healing.own_variables import OwnVariables
 from lmres.quorum.healing.receiver import HealReceiver
@@ -338,9 +338,8 @@ class Newcomer:
                         state[0] = None
         restore.put_internals(captured, found)
         if answer is not None and answer.orders is not None:
+            groups.renumber(self._replicas, answer.groups)
             buckets.put_orders(answer.orders)
-            if (mine := len(self._replicas.units)) < answer.groups:
-                raise ResumeError(f"the others have {answer.groups} process groups, but the set-up has made {mine}")
 
     def _take_part(self, captured: Captured, restored: Restored, began_s: float, *, is_at_forward: bool) -> None:
         engine, verdict = self._engine, self._parts.verdict

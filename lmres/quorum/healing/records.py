@@ -18,7 +18,7 @@ class ForNewcomer(NamedTuple):
     """``image``: the own and the shared part of the sender's state after ``step``. ``left_out``: the items that it
     lacks. If it ``is_whole``, the newcomer has equal ones and takes part. Else it has only the variables.
     ``state_bytes``: the size of the whole state. ``update_bytes``, ``repeatable_bytes``: see ``updates.py``.
-    ``orders``: see ``buckets.py``; None with a stored state. ``groups``: how many process groups join the replicas."""
+    ``orders``: see ``buckets.py``; None with a stored state. ``groups``: see ``groups.py``."""
 
     step: int
     image: tuple[Any, ...]
@@ -28,7 +28,7 @@ class ForNewcomer(NamedTuple):
     update_bytes: int = 0
     repeatable_bytes: int = 0
     orders: dict[int, Any] | None = None
-    groups: int = 0
+    groups: tuple[tuple[str, bool], ...] = ()
 
     def as_restored(self) -> Restored:
         own, shared = map(memory_of, self.image)

@@ -21,7 +21,7 @@ from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.transport import Joined
 from lmres.quorum.epoch import MemberProgress
-from lmres.quorum.healing import buckets
+from lmres.quorum.healing import buckets, groups
 from lmres.quorum.healing.digests import digests, large_tensors, without_items
 from lmres.quorum.healing.own_variables import OwnVariables
 from lmres.quorum.healing.precopy import PreCopySender
@@ -158,7 +158,7 @@ class HealSender:
             self._replicas.step, tuple(map(Joined, in_pieces(sent, plan_layout(sent)))), not far, left_out
         )
         if not far:
-            return answer._replace(orders=buckets.orders(), groups=len(self._replicas.units))
+            return answer._replace(orders=buckets.orders(), groups=groups.origins(self._replicas))
         self._tell_route(is_asked=True)
         return answer._replace(
             state_bytes=plan_layout(whole).total_bytes,

@@ -1,0 +1,46 @@
+"""Give the process groups of a new replica the numbers that they have in the others.
+
+Groups are numbered in the order in which the program creates them. A new replica leaves out the earlier rounds of its
+loops, such as the folds of a cross-validation, and so the groups of those rounds. Its own groups then stand for the
+newest ones that the others have created at the same places of the program.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch.distributed import distributed_c10d
+
+from lmres.errors import ResumeError
+from lmres.quorum.collectives.gradients import GradientGroup, ddp_modules
+from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.units import Units
+
+Origins = tuple[tuple[str, bool], ...]
+"""For each group where it was created, and whether a new replica must have a group from there."""
+
+
+def origins(replicas: Replicas) -> Origins:
+    """Return those of this process. A program destroys its own groups, but just drops an earlier DDP module."""
+    living = (each for each in distributed_c10d._world.pg_map if isinstance(each, ProgramGroup))
+    needed = {each.units.group for each in living if not isinstance(each, GradientGroup)}
+    needed.update(sorted(ddp_modules())[-1:])
+    return tuple((units.origin, units.group in needed) for units in replicas.units)
+
+
+def renumber(replicas: Replicas, theirs: Origins) -> None:
+    """Follow the ``origins`` of another replica. Raises ResumeError."""
+    mine: Sequence[Units] = replicas.units
+    if len(mine) >= len(theirs):  # no round was left out, and the script may have been edited
+        return
+    places = {units.origin for units in mine}
+    if lacking := [origin for origin, is_needed in theirs if is_needed and origin not in places]:
+        raise ResumeError(f"the others have a process group or DDP module that this one has not created: {lacking[0]}")
+    left = {place: [units for units in mine if units.origin == place] for place in places}
+    found = [left[origin].pop() if left.get(origin) else Units(replicas, 0, origin) for origin, _ in reversed(theirs)]
+    if any(left.values()):
+        raise ResumeError("it has created a process group or DDP module that the others do not have")
+    replicas.units[:] = reversed(found)
+    for number, units in enumerate(replicas.units):
+        units.group = number
