@@ -12,11 +12,16 @@ not begun. So two replicas differ by at most one unit.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
+
+NEWCOMER_S = 45.0
+"""How long a newcomer waits for a member out of its reach. If its own network fails, the others remove it first."""
+STOPPED_S = 1800.0
+"""How long replicas without the newest state wait for the stopped process that has it."""
 
 # -- the next epoch ----------------------------------------------------------------------------------------------------
 
@@ -84,6 +89,16 @@ def watched_by(epoch: Epoch, life: str) -> EpochMember | None:
     return epoch.members[(index + 1) % len(epoch.members)] if index is not None and len(epoch.members) > 1 else None
 
 
+def newcomer_patience_s(*, has_state: bool, is_reached: bool, has_equal: bool) -> float:
+    """Return how long a member may be silent before one that does not train removes it, if that is longer than usual.
+
+    ``has_state``: the silent one has trained. ``is_reached``: its host takes connections, so its process is stopped.
+    ``has_equal``: another member that has trained answers."""
+    if not is_reached:
+        return NEWCOMER_S
+    return STOPPED_S if has_state and not has_equal else 0.0
+
+
 def players(slots: Sequence[int], size: int) -> tuple[int, ...]:
     """Return for each of ``size`` slots the index of the member that plays it: its own member, or the next living
     one."""
@@ -134,7 +149,7 @@ class MemberProgress:
     program has made its set-up alone. ``is_far``: it asks only for the program's variables.
     ``digests``: those of its tensors after a pre-copy, by name; only the sender gets them.
     ``batches``, ``missed``: see ``Participation``; a newcomer counts on from those of its sender.
-    ``compares_every``: the interval of the search for corruption.
+    ``compares_every``: the interval of the search for corruption. ``patience_ms``: see ``sender_patience_s``.
     """
 
     holds: Holds
@@ -144,6 +159,7 @@ class MemberProgress:
     is_in_loop: bool = False
     is_far: bool = False
     compares_every: int = 1
+    patience_ms: int = 0
     precopy: PreCopy = PreCopy.NONE
     batches: int = 0
     missed: int = 0
@@ -185,6 +201,28 @@ def is_divided(progress: Sequence[MemberProgress]) -> bool:
     because the others' set-up needs them."""
     are_in_loop = {each.is_in_loop for each in progress}
     return len(are_in_loop) > 1 and all(each.holds is not Holds.TRAINED for each in progress)
+
+
+def is_overtaken(progress: Sequence[MemberProgress]) -> bool:
+    """Return whether a ``Manager`` has come with a later step than the members that train. Those began without it.
+
+    The stored state of an unchanged program does not count: the others may have gone back on purpose."""
+    trained = [each.step for each in progress if each.holds is Holds.TRAINED]
+    come = (each.step for each in progress if each.holds in (Holds.INITIAL, Holds.ALIKE))
+    return bool(trained) and max(come, default=0) > max(trained)
+
+
+def is_replaceable(holders: Collection[str], newest: Epoch) -> bool:
+    """Return whether a member may give up a hand-over. ``holders``: the lives of the others that had the state."""
+    return any(member.life in holders for member in newest.members)
+
+
+def sender_patience_s(progress: Sequence[MemberProgress], least_s: float) -> float:
+    """Return how long the sender's program may take to return its state, before another member takes its place.
+
+    A state may be slow on all replicas. So a newcomer asks for twice the time after each try, and a member for twice
+    the time of the last state that it has handed over."""
+    return min(STOPPED_S, max(least_s, *(each.patience_ms / 1000 for each in progress)))
 
 
 def agree(progress: Sequence[MemberProgress]) -> Agreement:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import logging
-import os
 import threading
 import zlib
 from collections.abc import Callable
@@ -20,8 +19,7 @@ import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link as attached
 from lmres.errors import ConfigError, ProgramError
-from lmres.quorum.checkpointing import CheckpointTransport
-from lmres.quorum.collectives.connector import NOT_FIT
+from lmres.quorum.checkpointing import CheckpointTransport, PGTransport
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.nccl import NcclUse
@@ -30,10 +28,11 @@ from lmres.quorum.collectives.program_group import in_backward
 from lmres.quorum.collectives.reductions import Reduction, Reductions
 from lmres.quorum.collectives.works import LaterWork, with_default
 from lmres.quorum.endpoint import connect_replica, leave
-from lmres.quorum.epoch import Holds, MemberProgress
+from lmres.quorum.epoch import Holds
 from lmres.quorum.kept_state import KeptState
-from lmres.quorum.manager_arguments import WorldSizeMode, check_supported, name_needless, place_of, seconds
+from lmres.quorum.manager_arguments import WorldSizeMode, check_supported, is_usable, name_needless, place_of, seconds
 from lmres.quorum.manager_state import ManagerState
+from lmres.quorum.manager_transport import GivenTransport
 from lmres.quorum.process_group import TIMEOUT, ProcessGroup, own_timeout, uses_nccl
 
 log = logging.getLogger("lmres")
@@ -74,7 +73,8 @@ class Manager:
         min_replica_size: Without so many replicas, training waits. The lighthouse may ask for more.
         use_async_quorum: Must be False for ``DiLoCo``. Either way a step begins only when the replicas are known.
         timeout: How long a replica may be silent before the others continue without it. With a lighthouse, its
-            ``heartbeat_timeout_ms`` counts if that is shorter.
+            ``heartbeat_timeout_ms`` counts if that is shorter. Without agents, also how long its ``state_dict`` may
+            take before another replica sends the state.
         quorum_timeout: The default of ``start_quorum``'s timeout.
         connect_timeout: How long the lighthouse may take to answer at first; a minute by default.
         rank: The place of this process within its replica; ``RANK`` by default.
@@ -87,7 +87,8 @@ class Manager:
         port: Not needed, and a warning says so: there is no server in a replica.
         hostname: Where the other replicas reach this process.
         heartbeat_interval: Not needed, and a warning says so.
-        checkpoint_transport: Not needed, and a warning says so: the state goes over the replicas' own connections.
+        checkpoint_transport: Sends the state to a new replica; by default the replicas' own connections do. Each call
+            gets ``timeout``, and one second more for each 10 MB.
         init_sync: All replicas start with the state of the first.
         max_retries: ``should_commit`` raises if more steps than this are skipped in a row.
         quorum_retries: Not needed, and a warning says so: a replica tries until its timeout.
@@ -126,12 +127,7 @@ class Manager:
         quorum_retries: int = 0,
     ) -> None:
         check_supported(pg, world_size_mode, checkpoint_transport)
-        name_needless(
-            port=port,
-            heartbeat_interval=heartbeat_interval,
-            checkpoint_transport=checkpoint_transport,
-            quorum_retries=quorum_retries or None,
-        )
+        name_needless(port=port, heartbeat_interval=heartbeat_interval, quorum_retries=quorum_retries or None)
         _leave_state_to_replicas()
         self._pg, self._max_retries, self._skipped = pg, max_retries, 0
         self._timeout_s = seconds("TORCHFT_TIMEOUT_SEC", timeout) or 5.0
@@ -152,7 +148,8 @@ class Manager:
         lighthouse = self._connection.lighthouse
         self._least = max(min_replica_size, lighthouse.min_replicas if lighthouse is not None else 1)
         self._join_s = max(JOIN_S, lighthouse.join_timeout_ms / 1000 if lighthouse is not None else 0)
-        self.replicas.hand_over.state = self._give
+        self._transport = checkpoint_transport
+        self._prepare_hand_over()
         self._kept: KeptState | None = None
         self.replicas.nccl = NcclUse() if uses_nccl(pg) else None
         self._units = self.replicas.new_group()
@@ -169,6 +166,19 @@ class Manager:
         """Assigns the samples, if the program's sampler knows this manager."""
         self._limit_waits(own_timeout(pg))
         atexit.register(self.shutdown)
+
+    def _prepare_hand_over(self) -> None:
+        def give_way(error: Exception) -> None:
+            log.warning("%s, so this one skips its step; the next one begins with the newest state", error)
+            self._error = error
+
+        replicas, given, hand_over = self.replicas, self._transport, self.replicas.hand_over
+        hand_over.state, replicas.on_outdated = lambda newcomer, far: self._state.save(), give_way
+        if attached.current() is None:  # an agent would restart a replica that is removed
+            replicas.connector.may_return, hand_over.state_s = True, self._timeout_s
+        if given is not None and is_usable(given):
+            pg = given.pg if isinstance(given, PGTransport) else self._pg
+            hand_over.carrier = GivenTransport(given, pg, hand_over, self._timeout_s)
 
     def _limit_waits(self, timeout: timedelta | None) -> None:
         def skip(error: Exception) -> None:
@@ -218,14 +228,13 @@ class Manager:
         """Set the counters from a checkpoint."""
         self._state.set_counters(state_dict)
 
-    def _give(self, newcomer: MemberProgress, far: bool) -> object:
-        """Return the state for a new replica. If that has a newer one, this replica has begun before it came, and ends.
-        A lead of one step is no proof: the newcomer may have stored the step that this replica is about to finish."""
-        step = self._state.step
-        if self._kept is not None and newcomer.step > step + 1:
-            log.error("a new replica has step %d, so this one ends at step %d, to get that", newcomer.step, step)
-            os._exit(NOT_FIT)
-        return self._state.save()
+    def _load(self, received: object) -> None:
+        """Load the state of another replica. If that takes too long, this replica skips the step like a late one."""
+        self._deciding.release()
+        try:
+            self._state.load(received)
+        finally:
+            self._deciding.acquire()
 
     # -- a step --------------------------------------------------------------------------------------------------------
 
@@ -248,22 +257,23 @@ class Manager:
             raise ProgramError("this Manager has been shut down: create a new one to take part again")
         limit_s = self._quorum_s if timeout is None else timeout.total_seconds()
         with self._deciding:
-            if not self._has_joined or self._timed_out is not None or self._share_error()[0]:
+            has_failed = not self._has_joined or self._timed_out is not None or bool(self._share_error()[0])
+            if has_failed:
                 self._error = self._timed_out = None
             self.replicas.contributors.begin_step()
             try:
                 with self.replicas.connector.within(limit_s, f"a quorum, which needs {self._least} replicas"):
-                    self._begin_step() if self._has_joined else self._join()
+                    self._begin_step(has_failed=has_failed) if self._has_joined else self._join()
             except TimeoutError as error:
                 self._timed_out = error
                 raise
 
-    def _begin_step(self) -> None:
+    def _begin_step(self, *, has_failed: bool) -> None:
         replicas = self.replicas
-        if replicas.holds is not Holds.TRAINED:
+        if has_failed and replicas.holds is not Holds.TRAINED:
             replicas.step = self._state.step
             if (received := replicas.come_back()) is not None:
-                self._state.load(received)
+                self._load(received)
             elif replicas.connector.is_last:
                 log.warning(
                     "the other replicas have finished, so this one goes on alone from step %d", self._state.step
@@ -296,7 +306,7 @@ class Manager:
             received = self.replicas.enter(epoch.number, holds, least=self._least)
         self._has_joined = True
         if received is not None:
-            self._state.load(received)
+            self._load(received)
         elif len(self.replicas.slots) == 1:  # the others may have finished the training while this one was away
             log.warning("no other replica trains, so this one begins with its own state, at step %d", self._state.step)
         if self._kept is not None:
@@ -484,6 +494,8 @@ class Manager:
             self._membership.close()
             self.replicas.stop()
         self._connection.close()
+        if self._transport is not None:
+            self._transport.shutdown(wait=wait)
 
 
 def _leave_state_to_replicas() -> None:

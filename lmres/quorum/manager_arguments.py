@@ -7,15 +7,16 @@ import os
 import re
 from datetime import timedelta
 from enum import Enum
+from typing import Any
 
 import torch.distributed as dist
 
 from lmres.errors import ConfigError
 from lmres.policy.messages import shown
 from lmres.policy.values import number
-from lmres.quorum.checkpointing import CheckpointTransport
+from lmres.quorum.checkpointing import CheckpointTransport, PGTransport
 from lmres.quorum.endpoint import RankPlace
-from lmres.quorum.process_group import ProcessGroup
+from lmres.quorum.process_group import ProcessGroup, ProcessGroupGloo, unwrapped
 
 log = logging.getLogger("lmres")
 
@@ -34,18 +35,21 @@ def check_supported(pg: object, world_size_mode: WorldSizeMode, transport: objec
     if WorldSizeMode(world_size_mode) is not WorldSizeMode.DYNAMIC:
         raise ConfigError("world_size_mode must be DYNAMIC: all living replicas count")
     if transport is not None and not isinstance(transport, CheckpointTransport):
-        raise ConfigError(
-            f"checkpoint_transport {type(transport).__name__} can not be used: the replicas send the state themselves"
-        )
+        raise ConfigError(f"checkpoint_transport {type(transport).__name__} must be a CheckpointTransport")
+
+
+def is_usable(transport: CheckpointTransport[Any]) -> bool:
+    """Return whether this transport can reach the other replicas, and warn if not."""
+    if isinstance(transport, PGTransport) and not isinstance(unwrapped(transport.pg), ProcessGroupGloo):
+        log.warning("Manager does not use checkpoint_transport: its group is no ProcessGroupGloo or ProcessGroupNCCL")
+        return False
+    return True
 
 
 def name_needless(**given: object) -> None:
     """Warn of the arguments that have no effect."""
     if names := [name for name, value in given.items() if value is not None]:
-        log.warning(
-            "Manager does not use %s: the replicas watch each other, and send the state over their own connections",
-            ", ".join(names),
-        )
+        log.warning("Manager does not use %s: the replicas watch each other, and need no server", ", ".join(names))
 
 
 def seconds(variable: str, given: timedelta | None) -> float | None:

@@ -33,6 +33,8 @@ class ManagerState:
 
     def load(self, state: Any) -> None:
         """Set what ``save`` has returned. Formats 8 and older have no rates. Raises ConfigError."""
+        if isinstance(state, dict):
+            raise ConfigError("another replica has a checkpoint_transport, but this one has none: give all the same")
         counters, parts, *rates = state
         if missing := self.parts.keys() - parts.keys():
             raise ConfigError(f"the state that this replica takes over has only {sorted(parts)}, not {sorted(missing)}")

@@ -1,15 +1,17 @@
 """Process groups that report their errors and can be configured again, under torchft's names.
 
-Given to a ``Manager``, a group only says which backend joins the replicas. By itself it has torch's collectives.
+Given to a ``Manager``, a group says which backend joins the replicas, and serves its ``checkpoint_transport``.
+By itself it has torch's collectives.
 """
 
 from __future__ import annotations
 
 import atexit
+import contextlib
 import json
 import socket
 import uuid
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Protocol
@@ -374,17 +376,33 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
 
 def uses_nccl(pg: ProcessGroup | None) -> bool:
     """Return whether a ``Manager`` with this group reduces the tensors of GPUs with NCCL."""
-    return torch.cuda.is_available() if pg is None else isinstance(_unwrapped(pg), ProcessGroupNCCL)
+    return torch.cuda.is_available() if pg is None else isinstance(unwrapped(pg), ProcessGroupNCCL)
 
 
 def own_timeout(pg: ProcessGroup | None) -> timedelta | None:
     """Return the timeout of a group, if the program has chosen one."""
-    inner = _unwrapped(pg)
+    inner = unwrapped(pg)
     return inner.timeout if isinstance(inner, ProcessGroupGloo) and inner.timeout is not TIMEOUT else None
 
 
-def _unwrapped(pg: ProcessGroup | None) -> ProcessGroup | None:
-    return _unwrapped(pg.parent) if isinstance(pg, ProcessGroupWrapper) else pg
+@contextlib.contextmanager
+def lent(pg: ProcessGroup | None, group: GlooGroup) -> Iterator[None]:
+    """Let ``pg`` have the members of ``group`` within the block."""
+    inner = unwrapped(pg)
+    if not isinstance(inner, ProcessGroupGloo):
+        yield
+        return
+    before, background = (inner._background, inner._place), Background(group)
+    inner._background, inner._place = background, (group.rank, group.size)
+    try:
+        yield
+    finally:
+        inner._background, inner._place = before
+        background.stop()
+
+
+def unwrapped(pg: ProcessGroup | None) -> ProcessGroup | None:
+    return unwrapped(pg.parent) if isinstance(pg, ProcessGroupWrapper) else pg
 
 
 class _Unavailable:

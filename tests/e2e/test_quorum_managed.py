@@ -67,7 +67,8 @@ def test_a_replica_that_began_without_the_newest_state_gives_way(tmp_path: Path)
         again = wait_until("a step of replica 1", lambda: [note for note in run.notes(1) if note["pid"] != victim])
         assert again[0]["step"] > 85
         (gates / "slow").unlink()
-        run.wait_back(0, first["pid"])
+        wait_until("replica 0 at the newest step", lambda: run.notes(0)[-1]["step"] > again[0]["step"])
+        assert {note["pid"] for note in run.notes(0)} == {first["pid"]}
         run.stop()
         assert [node.wait_exit() for node in run.agents.nodes.values()] == [0, 0]
         assert run.notes(0)[-1]["digest"] == run.notes(1)[-1]["digest"]

@@ -19,7 +19,8 @@ class PGTransport(CheckpointTransport[T]):
     """Sends with ``send`` and ``recv``, so both sides must call at about the same time.
 
     Args:
-        pg: A configured group that takes tensors of the CPU, such as one of ``lmres.quorum.process_group``.
+        pg: A configured group that takes tensors of the CPU, such as one of ``lmres.quorum.process_group``. A
+            ``Manager`` connects one of those itself.
         timeout: The most that one part of a state may take. That of each call is for the whole.
         device: Where the received tensors go.
         state_dict: Returns a state whose tensors get the received values, where key, shape and type are the same.
@@ -32,18 +33,18 @@ class PGTransport(CheckpointTransport[T]):
         device: torch.device | str = "cpu",
         state_dict: Callable[[], object] | None = None,
     ) -> None:
-        self._pg, self._timeout, self._device, self._own = pg, timeout, device, state_dict
+        self.pg, self._timeout, self._device, self._own = pg, timeout, device, state_dict
 
     def metadata(self) -> str:
         return "<n/a>"
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
-        packed, link = transport.pack((step, state_dict)), _Link(self._pg, timeout, self._timeout)
+        packed, link = transport.pack((step, state_dict)), _Link(self.pg, timeout, self._timeout)
         for rank in dst_ranks:
             transport.send(link, rank, packed)
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
-        sent, state = transport.receive(_Link(self._pg, timeout, self._timeout), src_rank)
+        sent, state = transport.receive(_Link(self.pg, timeout, self._timeout), src_rank)
         if sent != step:
             raise RuntimeError(f"rank {src_rank} has sent the state of step {sent}, but step {step} was asked for")
         own = dict(pytree.tree_leaves_with_path(self._own())) if self._own is not None else {}

@@ -9,7 +9,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import NoReturn, Protocol
@@ -22,8 +22,9 @@ from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.reconfigure import Reconfiguration
 from lmres.quorum.collectives.threads import Threads
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Holds, has_lost, newcomers
+from lmres.quorum.epoch import STOPPED_S, Holds, MemberProgress, has_lost, newcomers
 from lmres.quorum.membership.heartbeat import is_alive
+from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.system.time_limit import TimeLimit
 
@@ -36,26 +37,10 @@ POLL_S = 0.02
 RETRY_S = 0.5
 NOT_FIT = 75
 """Exit code of a process that must not continue, because its state may differ from that of the others."""
+RETURNS = 5
+"""How often in a row a replica tries to come back with its state, if the others remove it each time."""
 LEFT_OUT_S = 1.5
 """The agents get so long to name a frozen rank, before the exit of a healthy one looks like the cause."""
-
-
-class EpochSource(Protocol):
-    """Where this process learns of epochs. Any thread may call it. ``is_new``: this replica does not take part yet."""
-
-    is_new: bool
-
-    def next(self, after: int) -> Epoch:
-        """Wait for an epoch newer than ``after``, and return the newest."""
-
-    def renew(self, number: int) -> None:
-        """Ask for a new epoch with the same members, unless there is one already."""
-
-    def remove(self, replica: EpochMember, reason: str) -> None:
-        """Ask for a new epoch without this member."""
-
-    def leave(self, *, has_finished: bool) -> None:
-        """End this replica's part. It learns of no more epochs."""
 
 
 class Member(Protocol):
@@ -86,7 +71,7 @@ class Connector:
         me: EpochMember,
         rank: int,
         *,
-        epochs: EpochSource,
+        epochs: Membership,
         open_store: Callable[[str], RunStore],
         threads: Threads,
     ) -> None:
@@ -100,9 +85,14 @@ class Connector:
         self.gives_up = ""
         """Why the program waits no longer (see ``within``)."""
         self.hands_over = False
-        """Whether the members send each other results or a state, which has time limits of its own."""
+        """Whether results or a state are on their way, which has time limits of its own."""
         self.has_left = False
         """Whether another rank of this replica has ended the program, and the replica is no member any more."""
+        self.may_return = self.is_out = False
+        """Whether this process keeps its state and joins again if it is removed, and whether it is removed now.
+        Otherwise it ends, as agents expect."""
+        self._returns_left = 0
+        self._deserted: TimeLimit | None = None
 
     @property
     def slot(self) -> int:
@@ -114,12 +104,27 @@ class Connector:
         """Let the program's groups be those of an epoch of this process alone."""
         self.now = _alone(replace(self._me, slot=self.slot))
 
+    def note_taking_part(self) -> None:
+        self._returns_left, self._deserted = RETURNS if self.may_return else 0, None
+
+    def awaits_stopped(self, progress: Sequence[MemberProgress]) -> bool:
+        """Return whether the training must not begin again yet, because a replica that was removed may return with a
+        later step. Meanwhile the program would overwrite its checkpoints with older ones."""
+        if not self.may_return or any(each.holds is Holds.TRAINED for each in progress):
+            return False
+        if not self._epochs.is_left_behind(max(each.step for each in progress), self.met.epoch):
+            return False
+        if self._deserted is None:
+            self._deserted = TimeLimit(STOPPED_S, turn_s=CONNECT_S)
+            log.warning("a stopped replica may have a newer state, so this one waits; end it to go on without it")
+        return not self._deserted.is_over()
+
     def await_entry(self, limit_s: float) -> None:
         """Wait, at most so long, until the ranks have agreed on the step at which they enter the newest epoch."""
 
         def is_settled() -> bool:
             newest = self.newest
-            if self.seen <= max(self._awaited, self.met.epoch.number) or self.is_last or self.gives_up:
+            if self.seen <= max(self._awaited, self.met.epoch.number) or self.is_last or self.is_out or self.gives_up:
                 return True
             return newest.epoch.number >= self.seen and newest.entry is not None and newest.entry.is_settled
 
@@ -218,7 +223,15 @@ class Connector:
                 if self.has_left:  # this rank may still save its results, which needs no other replica
                     self.met.cut()
                     return
-                self.end_unfit()
+                self._returns_left -= not self.is_out
+                if self._returns_left < 0:
+                    self.end_unfit()
+                with self._threads.changed:
+                    self.is_out = True
+                    self.met.cut()
+                    self.newest.cut()
+                continue
+            self.is_out = False
             if len(epoch.members) >= self._member.least or epoch.is_last:
                 self._threads.start(functools.partial(self._prepare, epoch), "lmres-prepare")
 

@@ -131,7 +131,7 @@ class GlooGroup:
         published = store.multi_get([f"0/{i}" for i in range(size)]) if size > 1 else []
         self._connections = _connections({_address(each) for each in published})
         self._inodes = {os.fstat(each.fileno()).st_ino for each in self._connections}
-        self._closings = select.poll()
+        self._closings, self._polling = select.poll(), threading.Lock()
         for each in self._connections:
             each.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(_LINK_S * 1000))
             self._closings.register(each, select.POLLRDHUP)
@@ -141,7 +141,8 @@ class GlooGroup:
     @property
     def is_broken(self) -> bool:
         """Whether a member has closed its connections."""
-        return self._is_being_cut or bool(self._closings.poll(0))
+        with self._polling:  # Python refuses two polls at a time
+            return self._is_being_cut or bool(self._closings.poll(0))
 
     def outlast_stops(self) -> None:
         """Let ``wait`` find a failed link, instead of the kernel. The kernel also ends the connection to a stopped

@@ -77,7 +77,7 @@ def exchange(
     counts = [mine.batches, mine.missed, *mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
     place = mine.holds, mine.can_give, mine.step, mine.is_in_loop
     row = torch.tensor(
-        [*place, mine.is_far, mine.precopy, mine.compares_every, *counts],
+        [*place, mine.is_far, mine.precopy, mine.compares_every, mine.patience_ms, *counts],
         dtype=torch.int64,
         device="cpu",  # the program may have made a GPU the default
     )
@@ -92,9 +92,12 @@ def exchange(
             is_far=bool(is_far),
             precopy=PreCopy(precopy),
             compares_every=every,
+            patience_ms=patience,
             batches=counts[0],
             missed=counts[1],
             finished=tuple(counts[2:]),
         )
-        for holds, can_give, step, is_in_loop, is_far, precopy, every, *counts in (t.tolist() for t in everyone)
+        for holds, can_give, step, is_in_loop, is_far, precopy, every, patience, *counts in torch.stack(
+            everyone
+        ).tolist()
     )

@@ -24,7 +24,7 @@ import torch
 from lmres.adapters.variables.scopes import is_program, module_of
 from lmres.errors import ProgramError
 from lmres.quorum.collectives import gloo
-from lmres.quorum.collectives.connector import CONNECT_S, NOT_FIT, POLL_S, Connector, EpochSource
+from lmres.quorum.collectives.connector import CONNECT_S, NOT_FIT, POLL_S, Connector
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
@@ -44,10 +44,12 @@ from lmres.quorum.epoch import (
     agree,
     has_lost,
     is_divided,
+    is_overtaken,
     leavers,
     newcomers,
 )
 from lmres.quorum.membership.heartbeat import Heartbeat
+from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import Epoch, EpochMember, Participation
 from lmres.system.auth import Secret
 from lmres.system.time_limit import TimeLimit
@@ -60,6 +62,10 @@ STAND_IN_S = 1.0
 """How long the program may take to enter a new epoch by itself, once the last one is over."""
 SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
 _REFUSAL = "refusal"
+
+
+class Outdated(RuntimeError):
+    """The others have gone on without this replica, or another one has a newer state."""
 
 
 class Replicas:
@@ -76,7 +82,7 @@ class Replicas:
         self,
         me: EpochMember,
         size: int,
-        epochs: EpochSource,
+        epochs: Membership,
         open_store: Callable[[str], RunStore],
         *,
         rank: int = 0,
@@ -84,7 +90,7 @@ class Replicas:
         secret: Secret | None = None,
         heartbeat: Heartbeat | None = None,
     ) -> None:
-        self.me, self.rank, self.local = me, rank, local
+        self.me, self.size, self.rank, self.local = me, size, rank, local
         self.least = 1
         """The number of members without which training waits."""
         self.enters_every = 1
@@ -95,7 +101,6 @@ class Replicas:
         """Called between two steps, before the members meet a replica that does not take part yet."""
         self.nccl: NcclUse | None = None
         """Set if the tensors of GPUs are reduced with NCCL."""
-        self.size = size
         self.units: list[Units] = []
         self.contributors = Contributors()
         self.step = 0
@@ -109,6 +114,8 @@ class Replicas:
         """Called with the number of an epoch before this process waits for its members."""
         self.on_begin_again: Callable[[], None] = lambda: None
         """Called before all replicas begin again."""
+        self.on_outdated: Callable[[Outdated], None] = lambda error: None
+        """Called when this process has given up its step, as after ``skip_step``."""
         self.participation = Participation()
         self.on_participation: Callable[[Participation], None] = lambda participation: None
         self.steps_made: Callable[[], int] = lambda: 0
@@ -127,9 +134,8 @@ class Replicas:
         self.connector = Connector(self, me, rank, epochs=epochs, open_store=open_store, threads=self.threads)
         self.hand_over = HandOver(self.connector, epochs, self.threads, secret)
         self.ranks = OwnRanks(local, self.presence, self._meet_if_over)
-        self._epochs = epochs
+        self._epochs, self._heartbeat = epochs, heartbeat
         self._finishing: TimeLimit | None = None
-        self._heartbeat = heartbeat
         self._watched: list[Reconfiguration] = []
         """Epochs in which this process was not present."""
         self._place: MemberProgress | None = None
@@ -199,7 +205,7 @@ class Replicas:
         if self._skips or self.holds is not Holds.TRAINED:
             return
         met = self.connector.met
-        self._skips, self.holds = True, Holds.INITIAL
+        self._skips, self.holds, self._epochs.is_new = True, Holds.INITIAL, True
         self.connector.leave(met)
         met.takes_part = False
         self.connector.go_aside()
@@ -267,7 +273,7 @@ class Replicas:
                     control.wait([control.start("barrier")], limit)
                     break
                 except GroupBroken:  # a member has died, and others may repeat their last unit
-                    if limit.is_over():
+                    if limit.is_over() or self._skips:
                         break
                     self.meet()
         if self.local is not None:  # this replica leaves as soon as one of its ranks does
@@ -348,9 +354,9 @@ class Replicas:
         if entry is not None and entry.forget_if_missed(step):  # else a newcomer would wait there for ever
             self.threads.start(lambda: self._epochs.renew(newest.epoch.number), "lmres-renew")
         with self.presence:
-            if self._is_reconfiguring:  # the last call has ended with a TimeoutError
-                self.meet()
-            self.can_give = is_due and self.connector.met is met
+            if self._is_reconfiguring or self.connector.is_out:  # the first: the last call has raised TimeoutError
+                self._meet_unless_aside()
+            self.can_give = is_due and self.connector.met is met and not self._skips
             if self.can_give:
                 if len(newest.epoch.members) > len(self.slots):
                     self.before_giving(step)
@@ -366,7 +372,7 @@ class Replicas:
                 self.can_give = True
                 self.hand_over.cut_link()  # a pre-copy needs steps
                 self.before_giving(step)
-                self.meet()
+                self._meet_unless_aside()
             self.contributors.slots = self.slots
 
     def refuse(self, why: str) -> None:
@@ -409,7 +415,8 @@ class Replicas:
         if self.least == 1 or step % self.enters_every:
             return False
         are_few = self.connector.now.takes_part and len(self.slots) < self.least
-        return any(self.ranks.max_of(are_few and not self.connector.is_last))
+        waits, skips = self.ranks.max_of(are_few and not self.connector.is_last, self._skips)
+        return bool(waits and not skips)
 
     def _stand_in(self, met: Reconfiguration) -> None:
         """Leave ``met`` for the program if it is over and the program does not come. It may wait in a group of torch's
@@ -445,6 +452,19 @@ class Replicas:
     def meet(self, after: int = 0) -> Any:
         """Enter the newest epoch: hand on finished units and receive those that this process lacks. A newcomer gets
         what another member hands on. ``after``: an epoch that is too old."""
+        try:
+            return self._meet(after)
+        except Outdated as error:
+            self._is_reconfiguring = False
+            self.skip_step()
+            self.on_outdated(error)
+            return None
+
+    def _meet_unless_aside(self) -> None:
+        if not self._skips:  # a thread may have stepped aside for the program
+            self.meet()
+
+    def _meet(self, after: int) -> Any:
         self._is_reconfiguring = True
         after = max(after, self.connector.met.epoch.number)
         while True:
@@ -488,8 +508,15 @@ class Replicas:
             step = self.step if place else max(self.step, self.steps_made())
             batches, missed = (place.batches, place.missed) if place else self.participation.counts(step)
             self._report(step=step, replicas=self.size, absent=absent, batches=batches, missed=missed)
+            self._note_holders(self.connector.met)
         self._is_reconfiguring = False
         return result.received
+
+    def _note_holders(self, met: Reconfiguration) -> None:
+        self.connector.note_taking_part()
+        if met.control.rank == met.present[0]:
+            heartbeats = [met.epoch.members[i].heartbeat(self.rank) for i in met.present]
+            self.threads.start(functools.partial(self._epochs.holders.note, heartbeats, self.step), "lmres-holders")
 
     def _report(self, **changes: int) -> None:
         self.participation = replace(self.participation, **changes)
@@ -531,12 +558,16 @@ class Replicas:
     def _enter_newer(self, after: int) -> None:
         said_s = time.monotonic() + SAY_AFTER_S
         while True:
+            if self._skips and self.connector.is_out:
+                self._epochs.join()
             with self.threads.changed:
                 self.threads.changed.wait_for(
                     lambda: self.connector.gives_up or self.connector.newest.epoch.number > after, timeout=RENEW_S
                 )
                 if self.connector.gives_up:
                     raise TimeoutError(self.connector.gives_up)
+                if self.connector.is_out and self.holds is Holds.TRAINED:
+                    raise Outdated("the other replicas have gone on without this one")
                 if self.connector.newest.epoch.number > after:
                     self.connector.met = self.connector.newest
                     return
@@ -560,6 +591,8 @@ class Replicas:
         self.on_reconfiguration(now.epoch.number)
         if self.holds is not Holds.TRAINED and (link := self.hand_over.link) is not None:
             self.hand_over.end_link(link)  # of a reconfiguration that another rank has missed
+        if self.holds is Holds.TRAINED and len(now.epoch.members) > len(self.slots):
+            self.threads.start(functools.partial(self._check_newcomers, now, self.step), "lmres-newcomers")
         progress = self._exchange_progress(control, self.holds)
         now.is_skipped = any(each.holds is Holds.SKIPPING for each in progress)
         if now.epoch.is_last and not self._skips and all(each.holds < Holds.TRAINED for each in progress):
@@ -569,16 +602,32 @@ class Replicas:
             if self.is_in_loop:
                 raise StateLost("the other replicas begin the program again, so this one does too")
             raise GroupBroken("a member has to begin its program again")
+        if is_overtaken(progress):
+            if self.holds is Holds.TRAINED:
+                raise Outdated(f"a replica has come with step {max(each.step for each in progress)}")
+            raise GroupBroken("the members that train have an older state")
+        if self.connector.awaits_stopped(progress):
+            raise GroupBroken("a stopped replica may have a newer state")
         self.connector.hands_over = True
         try:
             return self._carry_out(now, agree(progress), progress)
         finally:
             self.connector.hands_over = False
 
+    def _check_newcomers(self, now: Reconfiguration, step: int) -> None:
+        """Ask for a new epoch if the training stands still after this meeting has begun. A process whose threads all
+        hang still has its heartbeat, but it can not connect again, and is removed for that."""
+        limit = TimeLimit(2 * CONNECT_S)
+        while not self.threads.leaving.wait(limit.next_turn_s()) and self.connector.met is now and self.step == step:
+            if limit.is_over():
+                self._epochs.renew(now.epoch.number)
+                return
+
     def _carry_out(
         self, now: Reconfiguration, agreed: Agreement, progress: tuple[MemberProgress, ...]
     ) -> ReconfigurationResult:
         control = now.control
+        self.hand_over.begin(now, agreed, progress)
         self.hand_over.pass_results(now, agreed, self.units)
         now.present = agreed.present
         now.takes_part = control.rank in agreed.present
@@ -617,6 +666,7 @@ class Replicas:
             is_in_loop=self.is_in_loop,
             is_far=self.is_far,
             compares_every=self.compares_every,
+            patience_ms=round(self.hand_over.patience_s * 1000),
             precopy=offer if holds is Holds.TRAINED else self.hand_over.precopy,
             batches=batches,
             missed=missed,

@@ -17,7 +17,7 @@ import mmap
 import pickle
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeAlias
 
@@ -39,6 +39,8 @@ LARGE_BYTES = 1 << 26
 """Larger tensors are sent in parts, each with its own time limit."""
 PART_S = 30.0
 """How long one part may take."""
+FIRST_S = 1800.0
+"""How long the sender may take to begin. It may serve others before."""
 PARTS_AHEAD = 4
 
 _Place: TypeAlias = tuple[int, Sequence[int], torch.dtype]
@@ -209,7 +211,7 @@ class IncomingObject:
         sender: int,
         secret: Secret | None = None,
         memory: torch.Tensor | None = None,
-        within_s: float = math.inf,
+        within_s: float = FIRST_S,
     ) -> None:
         self._group, self._sender, self._within_s = group, sender, within_s
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
@@ -261,11 +263,13 @@ def receive(
     secret: Secret | None = None,
     memory: torch.Tensor | None = None,
     *,
-    within_s: float = math.inf,
+    within_s: float = FIRST_S,
     what: str = "",
+    on_begin: Callable[[], None] = lambda: None,
 ) -> Any:
     """Return what another member sends, once it is complete. ``what`` names it in the log. See ``IncomingObject``."""
     incoming = IncomingObject(group, sender, secret, memory, within_s)
+    on_begin()
     began_s = time.monotonic()
     incoming.wait()
     if what:

@@ -22,9 +22,9 @@ from lmres.quorum.membership.heartbeat_main import INTERVAL_S, SIGN
 from lmres.system.daemon import signals_blocked
 from lmres.system.listen import ANY, Ports, listen_on
 from lmres.system.oom_score import VITAL, set_score
+from lmres.system.sockets import LISTEN_BACKLOG
 from lmres.system.time_limit import TimeLimit
 
-_BACKLOG = 64
 _OWN_ERRORS = errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM
 _PROGRAM = Path(__file__).with_name("heartbeat_main.py")
 
@@ -33,7 +33,7 @@ class Heartbeat:
     """Shows to others that this process is alive. ``address`` is where they connect: ``host port``."""
 
     def __init__(self, host: str, ports: Ports = ANY) -> None:
-        with listen_on(host, ports, backlog=_BACKLOG) as listener, signals_blocked():
+        with listen_on(host, ports, backlog=LISTEN_BACKLOG) as listener, signals_blocked():
             self.address = f"{host} {listener.getsockname()[1]}"
             number = str(listener.fileno())
             self._process = subprocess.Popen(
@@ -50,20 +50,33 @@ class Heartbeat:
         self._process.wait()
 
 
+def _connect(address: str, limit_s: float = 4 * INTERVAL_S) -> socket.socket:
+    host, _, port = address.partition(" ")
+    return socket.create_connection((host, int(port)), limit_s)
+
+
 def is_alive(address: str) -> bool:
     """Return whether the process with this heartbeat runs now."""
-    host, _, port = address.partition(" ")
     try:
-        with socket.create_connection((host, int(port)), 4 * INTERVAL_S) as connection:
+        with _connect(address) as connection:
             return set(connection.recv(64)) == set(SIGN)  # another service may have the port by now
     except OSError:
         return False
 
 
+def exists(address: str) -> bool:
+    """Return whether the process with this heartbeat runs or is stopped. The kernel takes the connection for both."""
+    try:
+        with _connect(address):
+            return True
+    except OSError:
+        return False
+
+
 class HeartbeatWatch:
-    """Watches one process and calls ``on_death`` with the reason if it ends or is silent for ``timeout_s``, or longer
-    if ``patience_s`` returns more. Errors of this host, such as too many open files, are no sign of its death,
-    and time in which this process was stopped does not count."""
+    """Watches one process and calls ``on_death`` with the reason if it ends, and each time that it has been silent for
+    ``timeout_s``, or longer if ``patience_s`` returns more. Errors of this host, such as too many open files, are no
+    sign of its death, and time in which this process was stopped does not count."""
 
     def __init__(
         self,
@@ -86,13 +99,12 @@ class HeartbeatWatch:
                 self._connection.shutdown(socket.SHUT_RDWR)
 
     def _watch(self) -> None:
-        host, _, port = self.address.partition(" ")
         silence, reason = TimeLimit(self._timeout_s), ""
         silent_s = 0.0  # of the limits that have ended since the last sign
         while not reason and not self._is_over:
             try:
                 with silence.running():
-                    connection = socket.create_connection((host, int(port)), self._timeout_s)
+                    connection = _connect(self.address, self._timeout_s)
                 with connection:
                     self._connection, signs = connection, select.poll()
                     signs.register(connection, select.POLLIN)
@@ -110,9 +122,9 @@ class HeartbeatWatch:
                 if not isinstance(error, TimeoutError):
                     time.sleep(INTERVAL_S)
             if not reason and silence.is_over():
-                silence.restart()
                 silent_s += self._timeout_s
-                if silent_s >= self._patience_s():
-                    reason = f"its process has not answered for {silent_s:.1f} s"
+                if silent_s >= self._patience_s() and not self._is_over:
+                    self._on_death(f"its process has not answered for {silent_s:.1f} s")  # it may come back
+                silence.restart()
         if not self._is_over:
             self._on_death(reason)

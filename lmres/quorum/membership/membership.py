@@ -17,8 +17,9 @@ from functools import partial
 from typing import NoReturn
 
 from lmres.errors import ConfigError, ExitCode, RecordError, StoreError, StoreLost, StoreUnavailable
-from lmres.quorum.epoch import is_outdated, joined, renewed, watched_by, without
-from lmres.quorum.membership.heartbeat import HeartbeatWatch, is_alive
+from lmres.quorum.epoch import STOPPED_S, is_outdated, joined, newcomer_patience_s, renewed, watched_by, without
+from lmres.quorum.membership.heartbeat import HeartbeatWatch, exists, is_alive
+from lmres.quorum.membership.holders import Holders
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.store.api import Compare, DeletePrefix, Get, Put, Store, Txn, TxnResult
@@ -29,8 +30,6 @@ log = logging.getLogger("lmres")
 _REQUEST_MS = 5_000
 _WAIT_MS = 10_000
 _RETRY_S = 0.5
-NEWCOMER_S = 45.0
-"""How long a newcomer waits for a silent member. If its own network fails, the others remove it before."""
 KEPT_EPOCHS = 16
 """A member may still connect in an older epoch than the newest."""
 
@@ -66,7 +65,8 @@ class Membership:
         self._deletes, self._groups = deletes, groups
         self._lost_after_s = lost_after_s
         self.is_new = False
-        """Whether this replica does not take part in the training yet."""
+        """Whether this replica does not take part in the training now."""
+        self.holders = Holders(store, f"{groups}holders/{rank}")
         self._watch: HeartbeatWatch | None = None
         self._watched: EpochMember | None = None
         self._changed = threading.Condition()
@@ -116,6 +116,15 @@ class Membership:
             return False
         others = (each for each in (epoch.members if epoch is not None else ()) if each.slot != self._me.slot)
         return not any(is_alive(each.heartbeat(self._rank)) for each in others)
+
+    def is_left_behind(self, step: int, epoch: Epoch) -> bool:
+        """Return whether a process exists that is not in this epoch, and has reached this step. It comes back when it
+        runs again. True if the store does not tell."""
+        members = {each.heartbeat(self._rank) for each in epoch.members}
+        try:
+            return any(at >= step and each not in members and exists(each) for each, at in self.holders.read().items())
+        except StoreError:
+            return True
 
     def leave(self, *, has_finished: bool) -> None:
         """End this replica's part. ``has_finished``: it has completed the training, and newcomers have nothing to do.
@@ -241,13 +250,25 @@ class Membership:
             self._watch.close()
         self._watch, self._watched = None, neighbour
         if neighbour is not None:
-            on_death = partial(self.remove, neighbour)
-            self._watch = HeartbeatWatch(neighbour.heartbeat(self._rank), self._timeout_s, on_death, self._patience_s)
+            heartbeat, on_death = neighbour.heartbeat(self._rank), partial(self.remove, neighbour)
+            self._watch = HeartbeatWatch(heartbeat, self._timeout_s, on_death, partial(self._patience_s, heartbeat))
             if self._over.is_set():  # ``leave`` has not seen this watch
                 self._watch.close()
 
-    def _patience_s(self) -> float:
-        return NEWCOMER_S if self.is_new else 0.0
+    def _patience_s(self, silent: str) -> float:
+        if not self.is_new:
+            return 0.0
+        assert self._newest is not None
+        try:
+            holders = self.holders.read()
+        except StoreError:  # nor could the members change
+            return STOPPED_S
+        members = (each.heartbeat(self._rank) for each in self._newest.members if each.life != self._me.life)
+        return newcomer_patience_s(
+            has_state=silent in holders,
+            is_reached=exists(silent),
+            has_equal=any(each != silent and each in holders and is_alive(each) for each in members),
+        )
 
     def _commit_surely(self, change: Callable[[Epoch | None], Epoch | None]) -> None:
         """Commit a change as soon as the store answers. If it is lost, this process ends, because its replicas can not

@@ -1,5 +1,6 @@
 """The list of the living replicas stays right when processes, requests or the store fail."""
 
+import contextlib
 import errno
 import os
 import queue
@@ -127,26 +128,26 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
     assert mentions(reasons.get(timeout=30), "process", "ended")
 
 
-def test_a_newcomer_removes_a_silent_member_only_after_the_others_could_have_removed_it(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Else a replica with a bad network could remove the only one that has the training state."""
-    with socket.create_server((HOST, 0)) as silent:
-        pulses = (f"{HOST} {silent.getsockname()[1]}",)
-        store = MemoryStore()
-        write(store, joined(None, EpochMember(slot=1, life="silent", pulses=pulses)))
+@pytest.mark.parametrize("holders", ["none", "only the silent one", "another one too"])
+def test_a_newcomer_removes_a_stopped_member_unless_only_that_has_the_state(holders: str) -> None:
+    with socket.create_server((HOST, 0)) as silent, contextlib.ExitStack() as connections:
+        store, address, other = MemoryStore(), f"{HOST} {silent.getsockname()[1]}", Heartbeat(HOST)
+        first = joined(None, EpochMember(slot=1, life="silent", pulses=(address,)))
+        write(store, joined(first, EpochMember(slot=2, life="other", pulses=(other.address,))))
         here = Membership(
-            store.clone(), "/epoch", EpochMember(slot=0, life="here", pulses=pulses), rank=0, timeout_s=0.1
+            store.clone(), "/epoch", EpochMember(slot=0, life="here", pulses=("",)), rank=0, timeout_s=0.1
         )
+        here.holders.note({"none": [], "only the silent one": [address]}.get(holders, [address, other.address]), 7)
         here.is_new = True
         number = here.join().number
-        connections = [silent.accept() for _ in range(3)]
-        assert here.next(0).slots == (0, 1)
-        here.is_new = False
-        assert here.next(number).slots == (0,)
+        if holders == "only the silent one":
+            silent.settimeout(30)
+            for _ in range(6):
+                connections.enter_context(silent.accept()[0])
+            assert here.next(0).slots == (0, 1, 2)
+            here.is_new = False
+        wait_until("the silent one is removed", lambda: here.next(number - 1).slots == (0, 2))
         here.leave(has_finished=True)
-        for connection, _ in connections:
-            connection.close()
 
 
 class Lossy(MemoryStore):
