@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -13,6 +14,10 @@ if TYPE_CHECKING:
     from tests.sim.process import Process
     from tests.sim.quorum.replicas import Replica
     from tests.sim.quorum.world import QuorumWorld
+
+
+STALLS_EVERY = 4
+"""In each so many seeds hand-overs stall."""
 
 
 def crash_host(world: QuorumWorld) -> None:
@@ -63,6 +68,22 @@ def freeze_worker(world: QuorumWorld) -> None:
 def _stop(world: QuorumWorld, replica: Replica, for_ms: int) -> None:
     replica.is_stopped = True
     world.after(for_ms, lambda: setattr(replica, "is_stopped", False))
+
+
+def stall_hand_overs(world: QuorumWorld) -> None:
+    """Every other sender is stopped, or its program blocks. Its agent does not end it."""
+    chance = random.Random(f"hand-overs of {world.seed}")
+
+    def stalls(sender: Replica) -> bool:
+        if world.calm or chance.random() < 0.5:
+            return False
+        how, for_ms = chance.choice(("is_stopped", "is_blocked")), chance.choice((1_000, 12_000, 55_000))
+        world.log(f"FAULT replica {sender.life} {how} for {for_ms} ms while it hands its state over")
+        setattr(sender, how, True)
+        world.after(for_ms, lambda: setattr(sender, how, False))
+        return True
+
+    world.program.at_hand_over = stalls
 
 
 def suspend(world: QuorumWorld, durations_ms: tuple[int, ...] = (2_000, 8_000, 15_000)) -> None:
@@ -176,6 +197,8 @@ def schedule(world: QuorumWorld) -> None:
     s, rng = world.scenario, world.rng
     if s.theme == "suspended":
         world.after(rng.randint(6_000, 12_000), lambda: suspend(world, (4_000, 8_000, 70_000)))
+    if s.faults and world.seed % STALLS_EVERY == 0:
+        stall_hand_overs(world)
     weights = [f.weight * (THEME_FACTOR if f.theme == s.theme else 1) for f in ALL]
     for _ in range(s.faults):
         fault = rng.choices(ALL, weights=weights)[0]

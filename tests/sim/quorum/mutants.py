@@ -47,6 +47,10 @@ PLANTED: dict[str, tuple[Patch, str, int]] = {
     "replicas_count_their_stop": (_patch(Silence, "is_over", _on_plain_clock), "stops_are_no_silence", 29),
     "agents_count_their_stop": (_patch(LeaseTable, "_forgive_gap", lambda *_, **__: None), "stops_are_no_silence", 99),
     "latecomer_trains_alone": (_patch(Epoch, "is_last", False), "one_result", 261),
+    "newcomer_removes_the_last": (_patch(epoch, "STOPPED_S", epoch.NEWCOMER_S), "newest_state_wins", 60),
+    "the_last_sender_gives_up": (_patch(epoch, "is_replaceable", lambda *_: True), "newest_state_wins", 32),
+    "sender_has_no_limit": (_patch(epoch, "sender_patience_s", lambda *_: 1e9), "hand_overs_end", 12),
+    "newcomer_spares_any_sender": (_patch(epoch, "newcomer_patience_s", lambda **_: 45.0), "hand_overs_end", 16),
 }
 """Name to patch, invariant, and the seed at which the search begins: the one that found the bug last time."""
 MUTANTS = {name: patch for name, (patch, _, _) in PLANTED.items()}

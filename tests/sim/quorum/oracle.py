@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class QuorumInvariant(Invariant):
-    """A property of the whole run, with two more hooks."""
+    """A property of the whole run, with more hooks."""
 
     world: QuorumWorld
     oracle: RunOracle
@@ -29,6 +29,12 @@ class QuorumInvariant(Invariant):
 
     def leaves(self, replica: Replica) -> None:
         """A replica leaves the training, because it was asked to."""
+
+    def gives_up(self, sender: Replica) -> None:
+        """A replica leaves the epoch, because its program does not return its state."""
+
+    def waits_for(self, replica: Replica, sender: Replica) -> None:
+        """A replica with the state has waited one more tick for the hand-over of another."""
 
 
 class GroupOracle(Oracle):

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 NOT_FIT = 75
 LAST_MS = 5_000
 CONNECT_MS = 30_000
-NEWCOMER_MS = 45_000
+STATE_MS = 5_000
 Phase = Literal["set-up", "to the loop", "member", "finishing", "left", "ended"]
 
 
@@ -38,7 +38,8 @@ Phase = Literal["set-up", "to the loop", "member", "finishing", "left", "ended"]
 class Replica:
     """One start of the workers of a group. ``is_stopped``: by SIGSTOP. ``due_ms``: when its phase is over.
     ``unheard_ms``: how long its neighbour has truly been silent while this one ran. ``result``: the state with which
-    it has completed the training."""
+    it has completed the training. ``is_blocked``: its program does not return its state. ``awaited_ms``: how long
+    the others have waited for that hand-over in this epoch."""
 
     name: Group
     group: int
@@ -51,6 +52,8 @@ class Replica:
     step: int = 0
     state: str = "new"
     is_stopped: bool = False
+    is_blocked: bool = False
+    awaited_ms: int = 0
     watched: EpochMember | None = None
     silence: Silence | None = None
     unheard_ms: int = 0
@@ -82,6 +85,10 @@ class Replicas:
         self.all: dict[str, Replica] = {}
         self.present: list[Replica] = []
         self.at_the_end: Callable[[], None] | None = None
+        self.at_hand_over: Callable[[Replica], bool] = lambda sender: False
+        """Returns whether it stalls."""
+        self._stalled: tuple[Epoch, Replica, set[str], float] | None = None
+        """The last epoch, the sender, the other replicas with the state, and the limit in seconds."""
         self._by_workers: dict[Workers, Replica] = {}
         self._running: list[Replica] = []
         self._captured: dict[tuple[int, Key], str] = {}
@@ -156,6 +163,8 @@ class Replicas:
                 self._watch(replica)
                 if self._has_store:
                     self._go_on(replica)
+        if self._stalled is not None and self._has_store:
+            self._await_sender(*self._stalled)
         if self._epoch is not None and self._epoch != self._met and self._has_store:
             self._meet(self._epoch)
         self._make_step()
@@ -245,9 +254,8 @@ class Replicas:
         if watched is None:
             return
         if watched != replica.watched or replica.silence is None:
-            limit_ms = self.world.scenario.timeout_ms if replica.holds is Holds.TRAINED else NEWCOMER_MS
             replica.watched, replica.unheard_ms = watched, 0
-            replica.silence = Silence(limit_ms=limit_ms, turn_ms=STEP_MS, looked_ms=now_ms)
+            replica.silence = Silence(limit_ms=self.world.scenario.timeout_ms, turn_ms=STEP_MS, looked_ms=now_ms)
         other = self.all[watched.life]
         if not other.is_whole or other.phase == "ended":
             if self._has_store:
@@ -257,15 +265,39 @@ class Replicas:
             replica.unheard_ms = 0
         else:
             replica.unheard_ms += STEP_MS
-            if replica.silence.is_over(now_ms) and self._has_store:
+            if replica.silence.is_over(now_ms) and self._has_store and not self._spares(replica, other):
                 self.world.oracle.tell("found_silent", replica, other)
                 self._without(other)
+
+    def _spares(self, watcher: Replica, silent: Replica) -> bool:
+        has_equal = any(r.runs and self._epoch.index(r.life) is not None for r in self.with_state())  # type: ignore[union-attr]
+        patience_s = rules.newcomer_patience_s(has_state=silent.has_state, is_reached=True, has_equal=has_equal)
+        return watcher.holds is not Holds.TRAINED and watcher.unheard_ms < patience_s * 1000
+
+    def _await_sender(self, last: Epoch, sender: Replica, holders: set[str], limit_s: float) -> None:
+        epoch = self._epoch
+        if epoch is None or epoch.index(sender.life) is None or not (sender.is_stopped or sender.is_blocked):
+            self._stalled = None
+            return
+        others = [self.all[member.life] for member in epoch.members if member.life != sender.life]
+        if not all(r.runs and r.phase == "member" and r.name[0] == self.world.oracle.epoch for r in others):
+            sender.awaited_ms = 0
+            return
+        sender.awaited_ms = sender.awaited_ms + STEP_MS if epoch == last else 0
+        self._stalled = epoch, sender, holders, limit_s
+        if sender.runs and sender.awaited_ms >= limit_s * 1000 and rules.is_replaceable(holders, epoch):
+            self.world.oracle.tell("gives_up", sender)
+            self._without(sender)
+        for replica in (r for r in others if r.life in holders):
+            self.world.oracle.tell("waits_for", replica, sender)
 
     # -- all together -------------------------------------------------------------------------------------------------
 
     def _meet(self, epoch: Epoch) -> None:
         members = [self.all[member.life] for member in epoch.members]
         if not members or not all(r.runs and r.phase == "member" for r in members) or self._stands(members):
+            return
+        if any(r.is_blocked for r in members):
             return
         if absent := [r for r in members if len(members) < r.least and not epoch.is_last]:
             self._miss(absent, members)
@@ -288,6 +320,11 @@ class Replicas:
             return
         first = members[agreed.sender if agreed.sender is not None else agreed.present[0]]
         is_start = first.holds < Holds.TRAINED
+        if agreed.receivers and not is_start and self.at_hand_over(first):
+            holders = {r.life for r in members if r.has_state and r is not first}
+            self._stalled = epoch, first, holders, rules.sender_patience_s(progress, STATE_MS / 1000)
+            self._met, self.present, first.awaited_ms = None, [], 0
+            return
         for replica in (members[i] for i in (*agreed.receivers, *agreed.far)):
             if not is_start and not replica.is_in_loop and self.world.quorum.world == "fixed":
                 self._end(replica, NOT_FIT)  # it has waited to begin together, but the others train already

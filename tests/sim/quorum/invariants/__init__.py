@@ -3,7 +3,9 @@
 from tests.sim import invariants as known
 from tests.sim.oracle import Invariant
 from tests.sim.quorum.invariants.groups_apart import GroupsApart
+from tests.sim.quorum.invariants.hand_overs_end import HandOversEnd
 from tests.sim.quorum.invariants.last_state_stays import LastStateStays
+from tests.sim.quorum.invariants.newest_state_wins import NewestStateWins
 from tests.sim.quorum.invariants.one_result import OneResult
 from tests.sim.quorum.invariants.quiet_standbys import QuietStandbys
 from tests.sim.quorum.invariants.state_is_newest import StateIsNewest
@@ -23,6 +25,8 @@ OF_RUN: tuple[type[Invariant], ...] = (
     LastStateStays,
     StopsAreNoSilence,
     OneResult,
+    NewestStateWins,
+    HandOversEnd,
 )
 OF_GROUP: tuple[type[Invariant], ...] = (
     known.CommittedFirst,

@@ -1,0 +1,15 @@
+"""The only replica that has the training state stays a member while it lives: no newcomer removes it for its silence,
+and it does not give up a hand-over that takes long."""
+
+from tests.sim.quorum.oracle import QuorumInvariant
+from tests.sim.quorum.replicas import Replica
+
+
+class NewestStateWins(QuorumInvariant):
+    def found_silent(self, watcher: Replica, silent: Replica) -> None:
+        if self.world.program.with_state() == [silent]:
+            self.fail(f"{watcher.life} removes {silent.life}, and no other has the training state")
+
+    def gives_up(self, sender: Replica) -> None:
+        if self.world.program.with_state() == [sender]:
+            self.fail(f"{sender.life} gives up its hand-over, and no other has the training state")
