@@ -1,5 +1,6 @@
 """The living replicas go on, whatever happens to one that joins."""
 
+import contextlib
 import itertools
 import os
 import struct
@@ -115,6 +116,23 @@ def test_a_newcomer_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_e
         join(others, newcomer)
         assert has_ended.wait(30)
         wait_until("the others go on without it", lambda: members.next(0).slots == (0,))
+
+
+def test_a_newcomer_whose_threads_all_hang_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has agreed on the step, but never comes to the meeting. Its heartbeat goes on."""
+    monkeypatch.setattr(connector, "CONNECT_S", 1.0)
+    monkeypatch.setattr(replicas_module, "CONNECT_S", 0.25)
+    with Members() as both:
+        (members, here), (others, newcomer) = both.create(0), both.create(1)
+        here.enter(members.join().number, Holds.ALIKE, least=1)
+        epochs = [others.join()]
+        monkeypatch.setattr(others, "next", lambda after: epochs.pop() if epochs else sys.exit())
+        monkeypatch.setattr(newcomer, "training_step", lambda: None)
+        with contextlib.suppress(SystemExit):
+            newcomer.connector._follow()
+        steps = itertools.count(1)
+        wait_until("the meeting is over", lambda: here.at_boundary(next(steps)) or here.epoch > 1)
+        assert here.slots == (0,)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

@@ -1,5 +1,6 @@
 """Managers that meet at a lighthouse mean what torchft's do. Each replica is a thread here."""
 
+import queue
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,7 @@ import torch.distributed as dist
 from lmres import quorum
 from lmres.cli.main import main
 from lmres.errors import ConfigError
+from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.coordination import LighthouseClient, LighthouseServer
 from tests.e2e.cluster import free_port
 
@@ -36,16 +38,8 @@ def on_replicas(count, work, ranks=1, pg=None, **settings):
         replica, rank = divmod(number, ranks)
         state = torch.zeros(1)
         place = {"rank": rank, "world_size": ranks, "store_addr": "127.0.0.1", "store_port": stores[replica].port}
-        manager = quorum.Manager(
-            pg,
-            state.copy_,
-            state.clone,
-            replica_id=str(replica),
-            timeout=LONG,
-            quorum_timeout=LONG,
-            **place,
-            **settings,
-        )
+        timeouts = {"timeout": LONG, "quorum_timeout": LONG}
+        manager = quorum.Manager(pg, state.copy_, state.clone, replica_id=str(replica), **place, **timeouts | settings)
         try:
             return work(manager, state, replica, rank)
         finally:
@@ -226,6 +220,121 @@ def test_the_others_go_on_without_a_replica_that_hangs_and_it_comes_back(lightho
     merged = {step: value for states in found for step, value in states.items()}
     assert all(states.items() <= merged.items() and states[max(merged)] == 3 for states in found), found
     assert hung_at[0] + 2 not in found[-1]
+
+
+def train_until(manager, state, has_ended):
+    """Make steps until ``has_ended`` is true for a step of all replicas. Return the state after each."""
+    states = {}
+    while True:
+        manager.start_quorum()
+        ends = torch.tensor(manager.replicas.ranks.max_of(has_ended(), meets=False))
+        manager.allreduce(ends, reduce_op=dist.ReduceOp.MIN).wait()
+        if manager.should_commit():
+            states[manager.current_step()] = float(state.add_(1))
+            if ends:
+                return states
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize("lighthouse", [1], indirect=True)
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_replicas_that_have_begun_give_way_to_a_newer_state(lighthouse, ranks):
+    have_begun = threading.Event()
+
+    def work(manager, state, replica, _):
+        def has_ended():
+            if manager.num_participants() == 2:
+                have_begun.set()
+            return manager.current_step() > 50_000 and manager.num_participants() == 3
+
+        if replica == 2:
+            manager.load_state_dict({"step": 50_000, "batches_committed": 0})
+            state += 50_000
+            assert have_begun.wait(60)
+        return max(train_until(manager, state, has_ended).items())
+
+    (last,) = set(on_replicas(3, work, ranks))
+    assert last[0] == last[1] > 50_000
+
+
+@pytest.mark.parametrize("lighthouse", [1], indirect=True)
+def test_all_ranks_of_a_sender_that_blocks_come_back(lighthouse):
+    have_begun, have_gone_on, blocked = threading.Event(), threading.Event(), []
+
+    def work(manager, state, replica, rank):
+        def block():
+            if replica == 0 and rank == 1 and have_begun.is_set() and not blocked:
+                blocked.append(manager.current_step())
+                assert have_gone_on.wait(60)
+
+        def has_ended():
+            if replica == 0 and manager.num_participants() == 2:
+                have_begun.set()
+            if blocked and manager.current_step() > blocked[0] + 3:
+                have_gone_on.set()
+            return have_gone_on.is_set() and manager.num_participants() == 3
+
+        manager.register_state_dict_fn("blocks", lambda state: None, block)
+        assert replica < 2 or have_begun.wait(60)
+        return max(train_until(manager, state, has_ended).items())
+
+    (last,) = set(on_replicas(3, work, 2, timeout=timedelta(seconds=2)))
+    assert last[0] == last[1]
+
+
+@pytest.mark.parametrize("lighthouse", [1], indirect=True)
+def test_a_newcomer_times_out_while_the_only_sender_blocks_and_then_gets_its_state(lighthouse):
+    has_begun, has_timed_out = threading.Event(), threading.Event()
+
+    def work(manager, state, replica, _):
+        manager.register_state_dict_fn("blocks", lambda state: None, lambda: has_timed_out.wait(60))
+        if replica == 1:
+            assert has_begun.wait(60)
+            with pytest.raises(TimeoutError):
+                manager.start_quorum(timeout=timedelta(seconds=3))
+            has_timed_out.set()
+        return train_until(manager, state, lambda: has_begun.set() or manager.num_participants() == 2)
+
+    first, second = on_replicas(2, work, timeout=timedelta(seconds=2))
+    assert 1 not in second and second.items() <= first.items()
+
+
+class Noting(CheckpointTransport):
+    """Serves replicas in one process, and fails so often first."""
+
+    def __init__(self, failures):
+        self.calls, self._failures, self._offers = [], failures, queue.Queue()
+
+    def metadata(self):
+        return "here"
+
+    def send_checkpoint(self, dst_ranks, step, state_dict, timeout):
+        self.calls.append(("send", dst_ranks, step))
+        self._offers.put(state_dict)
+
+    def recv_checkpoint(self, src_rank, metadata, step, timeout):
+        state = self._offers.get(timeout=timeout.total_seconds())
+        self.calls.append(("recv", src_rank, metadata, step))
+        self._failures -= 1
+        if self._failures >= 0:
+            raise ConnectionError("planted")
+        return {**state, "user": {"default": state["user"]["default"] + 100}}
+
+    def disallow_checkpoint(self):
+        self.calls.append("disallow")
+
+    def shutdown(self, wait=True):
+        self.calls.append("shutdown")
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+def test_the_state_takes_the_transport_that_is_given(lighthouse, failures):
+    def work(manager, state, *_):
+        return train_until(manager, state, lambda: True)
+
+    given = Noting(failures)
+    assert on_replicas(2, work, checkpoint_transport=given) == [{1: 1.0}, {1: 101.0}]
+    assert given.calls == [("send", [1], 0), ("recv", 0, "here", 0), "disallow"] * (1 + failures) + ["shutdown"] * 2
 
 
 def test_no_replica_skips_a_step_while_all_are_away(lighthouse):
