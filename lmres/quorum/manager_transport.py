@@ -79,6 +79,6 @@ class GivenTransport:
             with self._hand_over.or_leaving(now, "checkpoint_transport", limit_s), lent(self._pg, now.control):
                 yield
         except Exception as error:
-            log.warning("checkpoint_transport has not handed the state over: %r", error)
+            log.warning("checkpoint_transport has not handed the state over: %s", repr(error))  # not its frames
             now.control.cut()
             raise GroupBroken(repr(error)) from error

@@ -66,7 +66,8 @@ class Background:
         else:
             self._calls.put(run)
             uses_nccl = gpus and collective == "allreduce" and isinstance(self.group, NcclGroup)
-            if uses_nccl and not TimeLimit(limit_s).wait(is_launched.wait):  # before the caller's next use of NCCL
+            waits = uses_nccl and threading.current_thread() is not self._thread  # a callback of a future may call
+            if waits and not TimeLimit(limit_s).wait(is_launched.wait):  # before the caller's next use of NCCL
                 self.abort(_timed_out(limit_s))
         return FutureWork(future, lambda waited_s: self.abort(_timed_out(waited_s)))
 

@@ -181,7 +181,7 @@ class Connector:
             try:
                 result: GlooGroup | Exception = create(dist.PrefixStore(name, now.store), rank, size, GROUP_S)
             except RuntimeError as error:
-                result = error
+                result = GroupBroken(str(error))  # its frames would keep the parts of the group
             with self._threads.changed:
                 made.append(result)
                 self._threads.changed.notify_all()

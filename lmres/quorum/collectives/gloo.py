@@ -281,7 +281,10 @@ def _create(store: dist.Store, rank: int, size: int, timeout: timedelta) -> Any:
         return dist.ProcessGroupGloo(store, rank, size, timeout=timeout)
     options = dist.ProcessGroupGloo._Options()
     options._timeout, options._devices = timeout, [dist.ProcessGroupGloo.create_device(hostname=local_address)]
-    return dist.ProcessGroupGloo(store, rank, size, options)
+    try:
+        return dist.ProcessGroupGloo(store, rank, size, options)
+    finally:
+        del options  # else an error would keep the device, whose thread polls
 
 
 def stop_connecting(threads: Iterable[threading.Thread]) -> None:
