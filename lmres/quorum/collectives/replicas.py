@@ -457,7 +457,7 @@ class Replicas:
         except Outdated as error:
             self._is_reconfiguring = False
             self.skip_step()
-            self.on_outdated(error.with_traceback(None))  # its frames would keep the old groups
+            self.on_outdated(Outdated(str(error)))  # its frames and its context would keep the old groups
             return None
 
     def _meet_unless_aside(self) -> None:
