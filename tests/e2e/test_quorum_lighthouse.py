@@ -76,6 +76,7 @@ def test_eight_managers_start_at_once_on_one_host(tmp_path: Path) -> None:
     rounds, server = 200 if THOROUGH in os.environ else 25, LighthouseServer("127.0.0.1:0", 1)
     arguments = [str(PROGRAMS / "quorum_starts.py"), str(tmp_path / "store"), "8", str(rounds)]
     env, log = {**os.environ, "OMP_NUM_THREADS": "1", "LIGHTHOUSE": server.address()}, tmp_path / "log"
+    env["XDG_RUNTIME_DIR"] = str(tmp_path)  # a host on which no store has run
     with log.open("ab") as file:
         processes = [
             start_python(arguments, env, file.fileno(), file.fileno(), imported=("lmres.quorum.manager",))

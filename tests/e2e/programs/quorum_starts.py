@@ -13,7 +13,7 @@ from lmres.quorum import Manager
 def slow_down(event, arguments):
     """Let the processes overtake each other at the folders of lmres, as on a host with many cores."""
     if event == "open" and f"lmres-{os.geteuid()}-" in str(arguments[0]):
-        time.sleep(random.uniform(0, 0.05))
+        time.sleep(random.uniform(0, 0.02))
 
 
 sys.addaudithook(slow_down)
