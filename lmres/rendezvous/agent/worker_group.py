@@ -431,11 +431,7 @@ class WorkerGroup:
             case "lasting" if isinstance(files := message.get("files"), list):
                 reported.lasting = frozenset(number for number in files if isinstance(number, int))
             case "last_words" if isinstance(fd := message.get("fd"), int):
-                try:
-                    reported.last_words = LastWords(worker.training_pid, fd)
-                except OSError as error:
-                    text = "if rank %d aborts, its message will not be known: %s"
-                    log.info(text, worker.place.rank, error, extra=of_rank(worker.place.generation, worker.place.rank))
+                _open_last_words(worker, fd)
             case "watch":
                 _note_watch(worker, message)
             case "seeks":
@@ -688,6 +684,14 @@ def _abort_message(worker: WorkerProcess, status: int) -> str:
 def _is_printing(worker: WorkerProcess) -> bool:
     """Return whether a failed worker is still printing its traceback."""
     return worker.reported.failed and not worker.reported.holding and worker.exit_status() is None
+
+
+def _open_last_words(worker: WorkerProcess, fd: int) -> None:
+    try:
+        worker.reported.last_words = LastWords(worker.training_pid, fd)
+    except OSError as error:
+        text = "if rank %d aborts, its message will not be known: %s"
+        log.info(text, worker.place.rank, error, extra=of_rank(worker.place.generation, worker.place.rank))
 
 
 def _note_watch(worker: WorkerProcess, message: dict[str, Any]) -> None:

@@ -49,8 +49,7 @@ from lmres.scout.hangs.report import (
 from lmres.scout.hangs.timeout import History, timeout_ms
 from lmres.scout.slow_links import Measured
 from lmres.scout.straggler import FoundStraggler, StragglerJudge
-from lmres.system.stacks import OURS
-from lmres.system.stacks import innermost
+from lmres.system.stacks import OURS, innermost
 
 log = logging.getLogger("lmres")
 
