@@ -9,7 +9,7 @@ from lmres.system.thread_frames import current_frames
 from tests.repository import ROOT
 
 PROGRAM = """
-import gc, threading, time
+import gc, os, threading, time
 from lmres.adapters.runtime import start_parts
 
 class Garbage:
@@ -31,6 +31,7 @@ for allocations in list(range(6)) * 10:  # after so many more, the next collecti
     gc.set_threshold(gc.get_count()[0] + allocations)
     pause()
     gc.set_threshold(700)
+os._exit(0)  # a finalizer cannot start its thread while Python ends
 """
 
 

@@ -13,6 +13,7 @@ TESTS = (
     "contract/test_resizing.py::test_fsdp2_from_4_ranks_to_3_and_back_with_failures_between",
     "contract/test_export_groups.py",
     "contract/test_exits.py",
+    "contract/test_jumps.py",
     *(
         f"corpus/test_all.py::test_a_row_is_as_good_as_expected[{row}]"
         for row in ("small/cycle x2", "small/averages x2", "effects/bucket buffer")

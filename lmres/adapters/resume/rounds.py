@@ -91,7 +91,7 @@ class Rounds:
             if self._on_over(running) and running[-1][0] is frame and running[-1][1].loop.has(frame.f_lineno):
                 loop = running[-1][1].loop
                 if frame.f_lasti != loop.head and _head_line(frame, loop) > loop.statement.last:
-                    _jump(frame, loop, _head_line(frame, loop))
+                    _jump(frame, _head_line(frame, loop))
                 self._seeker.seek_again(frame, loop, is_at_head=True)
                 return
             self._outermost = running[0][1]
@@ -99,9 +99,13 @@ class Rounds:
             return
         if frame.f_code is not self._outermost.code:
             raise _Back
-        loop, self._outermost = self._outermost.loop, None
+        loop = self._outermost.loop
         if loop.has(frame.f_lineno):  # else it was the loop's last round
-            _jump(frame, loop, _head_line(frame, loop), loop.statement.first)
+            for line in (_head_line(frame, loop), loop.statement.first):  # a direct jump could end behind the loop
+                if not _is_between_statements(frame):
+                    return  # the next line tries again
+                _jump(frame, line)
+        self._outermost = None
         self._seeker.seek_again(frame, loop, is_at_head=False)
 
     def _is_over(self, frame: FrameType) -> bool:
@@ -184,19 +188,33 @@ def _head_line(frame: FrameType, loop: Loop) -> int:
     return flow.lines[flow.index(loop.head)]
 
 
-def _jump(frame: FrameType, loop: Loop, *lines: int) -> None:
-    """Leave the ``with`` blocks in the loop's body, and jump to these lines one after the other.
-
-    Of the places of a line, Python takes the one with the deepest stack that fits. So the way to the loop's first line
-    leads over its head: else it could end behind the loop."""
-    flow = flow_of(frame.f_code)
-    slots = range(flow.depths[flow.index(loop.head)], flow.depths[flow.index(frame.f_lasti)])
-    held = [frames.on_stack(frame, slot) for slot in slots]
-    for at, each in reversed(list(enumerate(held))):
+def _open_blocks(frame: FrameType) -> dict[int, Callable[..., object]]:
+    """Return the ``__exit__`` of each ``with`` block that this frame is in, by its slot on the stack."""
+    flow, found = flow_of(frame.f_code), {}
+    held = [frames.on_stack(frame, slot) for slot in range(flow.depths[flow.index(frame.f_lasti)])]
+    for at, each in enumerate(held):
         if getattr(each, "__name__", "") == "__exit__":  # since Python 3.14 its object has a slot of its own
-            each(*(() if hasattr(each, "__self__") else held[at + 1 : at + 2]), None, None, None)
-    with warnings.catch_warnings():
+            found[at] = each if hasattr(each, "__self__") else functools.partial(each, held[at + 1])
+    return found
+
+
+def _is_between_statements(frame: FrameType) -> bool:
+    """Return whether the stack has only what loops and unfinished ``with`` blocks keep there. From other places Python
+    3.10 jumps with a wrong stack, and 3.12 to the end of the loop."""
+    flow, blocks = flow_of(frame.f_code), _open_blocks(frame)
+    depth = flow.depths[flow.index(frame.f_lasti)]
+    kept = len(flow.iterators(frame.f_lasti)) + len(blocks) * (2 if sys.version_info >= (3, 14) else 1)
+    is_leaving_block = any(slot >= flow.depths[flow.lines.index(frame.f_lineno)] for slot in blocks)
+    return depth <= kept and not is_leaving_block
+
+
+def _jump(frame: FrameType, line: int) -> None:
+    """Jump to a line, and leave the ``with`` blocks on the way. Of the places of a line, Python takes the one with the
+    deepest stack that fits."""
+    flow, blocks = flow_of(frame.f_code), _open_blocks(frame)
+    with warnings.catch_warnings(), contextlib.suppress(ValueError):  # the seeker then finds the next head, or fails
         warnings.simplefilter("ignore")  # of variables that are not assigned yet
-        for line in lines:
-            with contextlib.suppress(ValueError):  # the seeker then finds the next head, or fails
-                frame.f_lineno = line  # type: ignore[misc]
+        frame.f_lineno = line  # type: ignore[misc]
+    for slot, leave in reversed(blocks.items()):
+        if slot >= flow.depths[flow.index(frame.f_lasti)]:
+            leave(None, None, None)

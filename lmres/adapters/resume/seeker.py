@@ -226,7 +226,7 @@ class _Follower:
     def forget(self, frame: FrameType, loop: Loop, *, is_inside: bool) -> None:
         """Wait for the head of this loop again, and unless ``is_inside`` also for its beginning."""
         inner = {each for each in self._inside if loop.has(each.statement.first)}
-        self._begun -= inner
+        self._begun = {each for each in self._begun if not loop.has(each.statement.first)}
         kept = self._inside.keys() - inner | ({loop} & inner if is_inside else set())
         self._inside = {each: self._seeker.site_of(frame, each) for each in self._inside if each in kept}
 

@@ -102,8 +102,10 @@ class Scope:
 def scope_of(frame: FrameType) -> Scope:
     if frame.f_code.co_flags & CO_OPTIMIZED:
         return Scope(frame)
-    names = frame.f_locals  # in Python 3.12 only a copy, once a module with a comprehension has been traced
-    return Scope(frame, frame.f_globals if frame.f_code.co_name == "<module>" and "__name__" in names else names)
+    # Once a module with a comprehension has been traced, this is a copy (3.12), or has only the comprehension's names.
+    names = frame.f_locals
+    is_module = frame.f_code.co_name == "<module>" and ("__name__" in names or not isinstance(names, dict))
+    return Scope(frame, frame.f_globals if is_module else names)
 
 
 def scopes(frame: FrameType | None, *, of_set_up: bool = False) -> dict[str, Scope]:

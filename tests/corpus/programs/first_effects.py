@@ -12,6 +12,8 @@ from pathlib import Path
 import torch
 from fault import after_step, result
 
+from lmres.system import linux
+
 
 def post(text):
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -39,7 +41,7 @@ def evaluate():
 
 
 torch.manual_seed(0)
-model, held_out, forwards = torch.nn.Linear(4, 4), torch.randn(4, 4), open(os.memfd_create(""), "wb")
+model, held_out, forwards = torch.nn.Linear(4, 4), torch.randn(4, 4), open(linux.memfd_create(""), "wb")
 model.register_forward_hook(lambda *_: forwards.write(b".") and None)
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 uploads, pool = queue.Queue(), ThreadPoolExecutor(1)
