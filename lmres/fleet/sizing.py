@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from lmres.adapters.resume.pace import CapturePace, Span
 from lmres.fleet.faults import DAY_S, OF_HOSTS, Fault
 from lmres.fleet.losses import DETECT_S, SOURCES, Times, in_quorum, restarting
 from lmres.fleet.slots import Interruption, interruptions
+from lmres.gemini.protocol.pace import CapturePace, Span
 from lmres.policy.schema import Policy
 
 WORTH_IT: Final = 0.005

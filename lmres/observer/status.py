@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from lmres.adapters.resume.pace import waiting_share
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
+from lmres.gemini.protocol.pace import waiting_share
 from lmres.observer.history import History, history_of
 from lmres.observer.progress import current_state, current_step, last_step, unwritten, without_steps
 from lmres.observer.run import (

@@ -22,13 +22,13 @@ from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.state import Item, State
 from lmres.adapters.capture.tensors import spec_of, without_replica
-from lmres.adapters.resume.checkpointer import RESERVE_EXTRA_BYTES
-from lmres.adapters.resume.meter import Meter
-from lmres.adapters.resume.pace import FIRST_OF_REPLICA, CapturePace
-from lmres.adapters.resume.pause import CanNotSave, WorkerPause
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.checkpointer import RESERVE_EXTRA_BYTES
+from lmres.adapters.snapshots.meter import Meter
+from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
 from lmres.errors import CaptureError, LmresError, StateError, VaultAway
+from lmres.gemini.protocol.pace import FIRST_OF_REPLICA, CapturePace
 
 RARELY = 10
 """All replicas wait while one captures its state, and states are needed only if all are lost. So captures are rarer

@@ -383,8 +383,8 @@ def _keep_groups(job: dict[str, Any]) -> None:
 def _attach(job: dict[str, Any], rank: int) -> Any:
 
     from lmres.adapters.bootstrap.assemble import build
-    from lmres.adapters.resume.settings import ResumeSettings
     from lmres.adapters.runtime import agent_link as worker
+    from lmres.adapters.runtime.settings import ResumeSettings
     from lmres.errors import LmresError
 
     # Else this open file would count as a log of the program, whose whole folder is copied from the earlier run.

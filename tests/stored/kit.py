@@ -11,7 +11,7 @@ import msgspec
 
 from lmres.adapters.capture.image import META
 from lmres.adapters.capture.state import FORMAT
-from lmres.adapters.resume import contents
+from lmres.adapters.snapshots import contents
 from lmres.adapters.variables import nodes
 from tests.e2e.running import clean_end, running
 from tests.stored.make import HERE, PROGRAMS, RANKS, STEP, settings

@@ -12,23 +12,23 @@ from lmres.adapters.capture import rng
 from lmres.adapters.frameworks import builtin, own
 from lmres.adapters.interpose import patches
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.resume.checkpointer import Checkpointer
-from lmres.adapters.resume.contents import ProgramContents
-from lmres.adapters.resume.engine import ResumeEngine, Return
-from lmres.adapters.resume.evidence import Evidence
-from lmres.adapters.resume.limits import Limits
-from lmres.adapters.resume.loaders.passes import Passes
-from lmres.adapters.resume.outputs import tensorboard
-from lmres.adapters.resume.outputs.trackers import Trackers
-from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
-from lmres.adapters.resume.patches import compute, steps
-from lmres.adapters.resume.pause import PAUSE_ROUNDS
-from lmres.adapters.resume.settings import ResumeSettings
-from lmres.adapters.resume.training_end import TrainingEnd
-from lmres.adapters.resume.verdict import Verdict
+from lmres.adapters.program.engine import ResumeEngine, Return
+from lmres.adapters.program.limits import Limits
+from lmres.adapters.program.loaders.passes import Passes
+from lmres.adapters.program.outputs import tensorboard
+from lmres.adapters.program.outputs.trackers import Trackers
+from lmres.adapters.program.patches import compute, steps
+from lmres.adapters.proof.evidence import Evidence
+from lmres.adapters.proof.verdict import Verdict
 from lmres.adapters.resume.way_back import Failure, WayBack
 from lmres.adapters.runtime import agent_link, graphs
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.runtime.settings import ResumeSettings
+from lmres.adapters.snapshots.checkpointer import Checkpointer
+from lmres.adapters.snapshots.contents import ProgramContents
+from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
+from lmres.adapters.snapshots.pause import PAUSE_ROUNDS
+from lmres.adapters.snapshots.training_end import TrainingEnd
 
 LIMIT_S = 30.0
 """The longest that one internal call may block the program. A large state gets more, as in a pause."""

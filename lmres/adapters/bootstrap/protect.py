@@ -28,7 +28,7 @@ RESTORE_S = 600.0
 
 def attach(text: str, session: WorkerSession, counter: StepCounter) -> None:
     """Attach to the vault. ``text``: the value of ``CHECKPOINT_VARIABLE``. Does not raise."""
-    from lmres.adapters.resume import settings as records
+    from lmres.adapters.runtime import settings as records
     from lmres.adapters.runtime.reporter import Reporter
 
     reporter = Reporter(session)

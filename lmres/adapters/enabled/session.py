@@ -27,7 +27,7 @@ from lmres.adapters.enabled.rounds import LoopRounds
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.resume import generators
+from lmres.adapters.program import generators
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.session import Session, check_addable

@@ -20,8 +20,8 @@ from typing import Any, ClassVar
 import torch
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.resume import route
-from lmres.adapters.resume.patches.wrap import shield
+from lmres.adapters.program import route
+from lmres.adapters.program.patches.wrap import shield
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Counters, Framework, Running

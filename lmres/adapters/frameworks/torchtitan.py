@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.resume.patches.wrap import shield
+from lmres.adapters.program.patches.wrap import shield
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Counters, Framework, Running
 

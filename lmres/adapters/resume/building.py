@@ -18,17 +18,18 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.resume import ranks, structure
-from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.contents import ProgramContents
-from lmres.adapters.resume.engine import ROUND_BEGAN, ResumeEngine
+from lmres.adapters.program import structure
+from lmres.adapters.program.engine import ROUND_BEGAN, ResumeEngine
+from lmres.adapters.program.route import Route, Running, Site
+from lmres.adapters.program.structure import Stretch
+from lmres.adapters.proof import ranks
+from lmres.adapters.proof.lessons import Lessons
 from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.lessons import Lessons
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.rounds import Rounds
-from lmres.adapters.resume.route import Route, Running, Site
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.resume.structure import Stretch
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import leaves
 from lmres.adapters.variables.nodes import BESIDE, Kind

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from lmres.adapters.resume.process import CLOCKS
+from lmres.adapters.program.process import CLOCKS
 from lmres.adapters.variables.compare import Description, Difference
 from lmres.adapters.variables.frames import MISSING
 

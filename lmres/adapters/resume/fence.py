@@ -37,8 +37,8 @@ from typing import Any
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.program.outputs import places
 from lmres.adapters.resume import silence
-from lmres.adapters.resume.outputs import places
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of

@@ -20,11 +20,11 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture import rng
-from lmres.adapters.resume import generators
-from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.contents import ProgramContents
-from lmres.adapters.resume.loaders.mover import Mover
+from lmres.adapters.program import generators
+from lmres.adapters.program.loaders.mover import Mover
 from lmres.adapters.resume.progress import Head
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import values
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import Kind, Node, is_node

@@ -12,22 +12,22 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.resume import process
-from lmres.adapters.resume.captured import Captured
+from lmres.adapters.program import process
+from lmres.adapters.program.clocked import Clocked
+from lmres.adapters.program.engine import Arguments
+from lmres.adapters.program.loaders.mover import IN_THREAD, Mover
+from lmres.adapters.program.loaders.passes import Place
+from lmres.adapters.program.loaders.sources import Taken
+from lmres.adapters.program.outputs import bars, places
+from lmres.adapters.program.source import Loop, function_of
+from lmres.adapters.proof.evidence import awaited, hash_of_batch
+from lmres.adapters.proof.verdict import Verdict, sentence
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.clocked import Clocked
-from lmres.adapters.resume.contents import ARGUMENTS, LEFT, ProgramContents, states_of
-from lmres.adapters.resume.engine import Arguments
-from lmres.adapters.resume.evidence import awaited, hash_of_batch
 from lmres.adapters.resume.fence import NOTHING
-from lmres.adapters.resume.loaders.mover import IN_THREAD, Mover
-from lmres.adapters.resume.loaders.passes import Place
-from lmres.adapters.resume.loaders.sources import Taken
 from lmres.adapters.resume.other_rank import OtherRank
-from lmres.adapters.resume.outputs import bars, places
 from lmres.adapters.resume.progress import Head
-from lmres.adapters.resume.source import Loop, function_of
-from lmres.adapters.resume.verdict import Verdict, sentence
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.contents import ARGUMENTS, LEFT, ProgramContents, states_of
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables import compare, frames, nodes, opaque, views
 from lmres.adapters.variables.baseline import leaves

@@ -22,10 +22,10 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, DistributedSampler
 
-from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.loaders.passes import Place, length_of, pass_of
-from lmres.adapters.resume.source import Loop
-from lmres.adapters.resume.tuning import Stretch, is_schedule
+from lmres.adapters.program.loaders.passes import Place, length_of, pass_of
+from lmres.adapters.program.source import Loop
+from lmres.adapters.program.tuning import Stretch, is_schedule
+from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables import compare
 from lmres.adapters.variables.nodes import Graph, Kind, Node, is_node
 from lmres.adapters.variables.own import own_paths

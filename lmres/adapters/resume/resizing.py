@@ -14,15 +14,15 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.contents import ProgramContents
+from lmres.adapters.program.registry import ProgramObjects
+from lmres.adapters.proof.verdict import Verdict, sentence
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.progress import Head, Progress
-from lmres.adapters.resume.registry import ProgramObjects
-from lmres.adapters.resume.settings import ResumeSettings
-from lmres.adapters.resume.verdict import Verdict, sentence
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.runtime.settings import ResumeSettings
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.compare import Difference
 from lmres.adapters.variables.nodes import Kind

@@ -17,9 +17,9 @@ from lmres.adapters.capture import restore
 from lmres.adapters.capture.program import walk
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import State
-from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.contents import ProgramContents
-from lmres.adapters.resume.registry import KINDS, ProgramObjects
+from lmres.adapters.program.registry import KINDS, ProgramObjects
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.spi.registry import managed
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.frames import MISSING

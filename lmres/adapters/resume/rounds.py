@@ -23,12 +23,12 @@ from typing import Any
 import torch
 
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.resume import loop_end
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program import loop_end
+from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.route import WITHIN_A_STEP, Route, Running, Site
+from lmres.adapters.program.source import Loop, function_of
 from lmres.adapters.resume.fence import NOTHING, nothing_for, wrap_call
-from lmres.adapters.resume.route import WITHIN_A_STEP, Route, Running, Site
 from lmres.adapters.resume.seeker import Seeker, is_loop
-from lmres.adapters.resume.source import Loop, function_of
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.scopes import stack

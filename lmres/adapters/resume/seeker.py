@@ -16,10 +16,10 @@ from typing import Any, Protocol
 
 from lmres.adapters.interpose.lines import instructions_kept
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.resume import loop_end
+from lmres.adapters.program import loop_end
+from lmres.adapters.program.route import Route, Site, calls_to
+from lmres.adapters.program.source import Loop, Text, function_of
 from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.route import Route, Site, calls_to
-from lmres.adapters.resume.source import Loop, Text, function_of
 from lmres.adapters.resume.unread import UnreadTensors
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.scopes import module_of

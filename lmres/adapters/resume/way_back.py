@@ -27,30 +27,34 @@ import torch
 
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.restore import IN_PART, OUT_OF_MEMORY
-from lmres.adapters.resume import old_formats, own_checkpoint, ranks, resizing, restore, self_stop, tuning
+from lmres.adapters.program import tuning
+from lmres.adapters.program.engine import Arguments, ResumeEngine
+from lmres.adapters.program.loaders.passes import pass_of
+from lmres.adapters.program.outputs import clearing, hiding, places, repeats
+from lmres.adapters.program.route import Route, Site
+from lmres.adapters.program.source import Loop
+from lmres.adapters.program.structure import Change, Stretch
+from lmres.adapters.proof import ranks
+from lmres.adapters.proof.evidence import Evidence
+from lmres.adapters.proof.lessons import READS_AGAIN, SKIPS_ROUNDS
+from lmres.adapters.proof.verdict import NO_ROUND, Verdict, sentence
+from lmres.adapters.resume import resizing, restore
 from lmres.adapters.resume.building import Builder
-from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.contents import FIRST_GRAPH, GRAPH, LEFT, ProgramContents, states_of
-from lmres.adapters.resume.engine import Arguments, ResumeEngine
-from lmres.adapters.resume.evidence import Evidence
 from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.lessons import READS_AGAIN, SKIPS_ROUNDS
-from lmres.adapters.resume.loaders.passes import pass_of
-from lmres.adapters.resume.old_formats import OldWriter
-from lmres.adapters.resume.outputs import clearing, hiding, places, repeats
-from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
+from lmres.adapters.resume.old import old_formats
+from lmres.adapters.resume.old.old_formats import OldWriter
 from lmres.adapters.resume.program_writer import ProgramWriter
-from lmres.adapters.resume.route import Route, Site
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.resume.self_stop import Stop
-from lmres.adapters.resume.settings import ResumeSettings
-from lmres.adapters.resume.source import Loop
-from lmres.adapters.resume.structure import Change, Stretch
 from lmres.adapters.resume.unread import UnreadTensors
-from lmres.adapters.resume.verdict import NO_ROUND, Verdict, sentence
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.runtime.settings import ResumeSettings
+from lmres.adapters.snapshots import own_checkpoint, self_stop
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.contents import FIRST_GRAPH, GRAPH, LEFT, ProgramContents, states_of
+from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
+from lmres.adapters.snapshots.self_stop import Stop
 from lmres.adapters.spi.engine import NO_REPEAT
 from lmres.adapters.spi.registry import misfits
 from lmres.adapters.variables.frames import MISSING

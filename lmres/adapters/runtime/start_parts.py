@@ -46,7 +46,7 @@ _CLEAR = {
         "torchdata.",
         "datasets.",
         "megatron.core.datasets.",
-        "lmres.adapters.resume.loaders.mover",
+        "lmres.adapters.program.loaders.mover",
     ),
     "compilation": (
         "torch._dynamo.convert_frame:",

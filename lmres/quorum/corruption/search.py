@@ -22,15 +22,15 @@ from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.equals import equals
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import quiet
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.digests import LateDigest
 from lmres.adapters.replay.player import Player
-from lmres.adapters.resume.checkpointer import Checkpointer
-from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.pace import FADES, RECENT
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.checkpointer import Checkpointer
 from lmres.gemini.protocol.certify import Replayed, part_name
+from lmres.gemini.protocol.pace import FADES, RECENT
 from lmres.policy.schema import Corruption, Policy
 from lmres.quorum.collectives.gloo import as_wait
 from lmres.quorum.collectives.replicas import Replicas

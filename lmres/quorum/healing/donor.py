@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.contents import ProgramContents
-from lmres.adapters.resume.loaders.mover import Mover
-from lmres.adapters.resume.loaders.passes import Passes, Place, is_stream, pass_of
+from lmres.adapters.program.loaders.mover import Mover
+from lmres.adapters.program.loaders.passes import Passes, Place, is_stream, pass_of
 from lmres.adapters.resume.other_rank import OtherRank, is_made_data
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import Graph, Kind, Node, is_node, same

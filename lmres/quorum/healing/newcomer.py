@@ -23,23 +23,23 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.bootstrap.assemble import Attachment
 from lmres.adapters.capture import rng
+from lmres.adapters.program.engine import Arguments
+from lmres.adapters.program.loaders.passes import pass_of
+from lmres.adapters.program.outputs import clearing, places, repeats
+from lmres.adapters.program.registry import KINDS
+from lmres.adapters.program.route import Route, Site
+from lmres.adapters.program.source import Loop
+from lmres.adapters.program.structure import Change
 from lmres.adapters.resume import restore
-from lmres.adapters.resume.captured import Captured
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.contents import ARGUMENTS, LEFT
-from lmres.adapters.resume.engine import Arguments
 from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.loaders.passes import pass_of
 from lmres.adapters.resume.other_rank import OtherRank
-from lmres.adapters.resume.outputs import clearing, places, repeats
 from lmres.adapters.resume.program_writer import ProgramWriter
-from lmres.adapters.resume.registry import KINDS
-from lmres.adapters.resume.route import Route, Site
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.resume.source import Loop
-from lmres.adapters.resume.structure import Change
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.contents import ARGUMENTS, LEFT
 from lmres.adapters.spi.registry import managed, misfits
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import scopes

@@ -24,11 +24,11 @@ from typing import Any, NamedTuple
 import msgspec
 import xxhash
 
-from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.contents import GRAPH, ProgramContents
-from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.own_checkpoint import OwnCheckpoints
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.contents import GRAPH, ProgramContents
+from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
 from lmres.adapters.variables import compare, nodes, views
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.frozen import freeze, thaw

@@ -27,7 +27,7 @@ import torch
 
 from lmres.adapters.capture.state import ProgramSnapshot
 from lmres.adapters.capture.tensors import memory_of
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.memory import host_room
 from lmres.gemini.populate import forget

@@ -6,7 +6,7 @@ import json
 from typing import Any, NamedTuple
 
 from lmres.adapters.capture.tensors import memory_of
-from lmres.adapters.resume.route import Route
+from lmres.adapters.program.route import Route
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.rendezvous.protocol import records

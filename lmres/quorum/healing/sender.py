@@ -12,9 +12,9 @@ import torch
 
 from lmres.adapters.capture.image import in_pieces, plan_layout
 from lmres.adapters.capture.state import ProgramSnapshot
-from lmres.adapters.resume.contents import FIRST_GRAPH, FIRST_RNG, GRAPH
-from lmres.adapters.resume.engine import Arguments, Moment, ResumeEngine
-from lmres.adapters.resume.route import Route
+from lmres.adapters.program.engine import Arguments, Moment, ResumeEngine
+from lmres.adapters.program.route import Route
+from lmres.adapters.snapshots.contents import FIRST_GRAPH, FIRST_RNG, GRAPH
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.gloo import GlooGroup

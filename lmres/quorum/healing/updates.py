@@ -17,7 +17,7 @@ import torch
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.tensors import quiet
-from lmres.adapters.resume.registry import WeakRegistry
+from lmres.adapters.program.registry import WeakRegistry
 from lmres.quorum.collectives.reductions import local_part
 
 EXTRA_SHARE = 0.25

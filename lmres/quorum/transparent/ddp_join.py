@@ -14,7 +14,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup
 from lmres.quorum.collectives.replicas import Replicas

@@ -12,7 +12,7 @@ from datetime import timedelta
 import msgspec
 import torch
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.errors import ConfigError
 from lmres.quorum.collectives.reductions import local_part
 from lmres.quorum.collectives.replicas import Replicas

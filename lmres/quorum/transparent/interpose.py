@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
 from lmres.quorum.collectives.program_group import ProgramGroup

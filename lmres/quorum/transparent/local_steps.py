@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from lmres.adapters.capture.tensors import bits
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing

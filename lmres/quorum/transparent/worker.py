@@ -17,16 +17,16 @@ import msgspec
 from lmres.adapters.bootstrap import crash
 from lmres.adapters.bootstrap.assemble import Attachment, build
 from lmres.adapters.bootstrap.protect import end_worker, open_vault
-from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.own_checkpoint import step_of_optimizers
-from lmres.adapters.resume.pace import FIRST_OF_REPLICA
-from lmres.adapters.resume.settings import ResumeSettings, decode
 from lmres.adapters.resume.way_back import Failure, WayBack
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.runtime.settings import ResumeSettings, decode
 from lmres.adapters.runtime.steps import StepCounter
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.own_checkpoint import step_of_optimizers
 from lmres.errors import LmresError, StateError
 from lmres.gemini.client.mapped import Restored
+from lmres.gemini.protocol.pace import FIRST_OF_REPLICA
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.desync import DesyncWatch

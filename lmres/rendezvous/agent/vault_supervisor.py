@@ -14,10 +14,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal
 
-from lmres.adapters.resume.pace import MAX_LOSS_S
 from lmres.errors import VaultError
 from lmres.gemini.client.agent import END_S, Vault
 from lmres.gemini.protocol.messages import VaultOptions
+from lmres.gemini.protocol.pace import MAX_LOSS_S
 from lmres.policy import paths
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext

@@ -23,7 +23,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import connector, gloo, transport

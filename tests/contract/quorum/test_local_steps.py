@@ -8,8 +8,8 @@ import torch._dynamo  # DDP would import it, and that keeps the default group of
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from lmres.adapters.resume.engine import ResumeEngine
-from lmres.adapters.resume.registry import WeakRegistry
+from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.registry import WeakRegistry
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.healing.sender import give
 from lmres.quorum.transparent.local_steps import LocalSteps

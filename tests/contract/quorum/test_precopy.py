@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.resume.registry import WeakRegistry
+from lmres.adapters.program.registry import WeakRegistry
 from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.healing import digests, precopy, updates

@@ -15,7 +15,7 @@ from lmres.adapters.capture.image import plan_layout
 from lmres.adapters.capture.restore import apply, read
 from lmres.adapters.capture.state import State
 from lmres.adapters.capture.tensors import DTYPES, as_bytes, bits, is_finite
-from lmres.adapters.resume.evidence import hash_of_batch
+from lmres.adapters.proof.evidence import hash_of_batch
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.walk import walk
 from lmres.adapters.variables.write_tensors import TensorWriter

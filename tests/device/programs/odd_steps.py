@@ -8,7 +8,7 @@ import torch
 from protected_steps import NOTES, WIDTH, protect
 from torch import nn
 
-from lmres.adapters.resume import checkpointer
+from lmres.adapters.snapshots import checkpointer
 
 
 def train(attachment, sizes):

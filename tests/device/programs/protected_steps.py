@@ -21,8 +21,8 @@ from torch import nn
 from train import parallel
 
 from lmres.adapters.bootstrap.assemble import build
-from lmres.adapters.resume.captured import Captured
-from lmres.adapters.resume.settings import ResumeSettings
+from lmres.adapters.runtime.settings import ResumeSettings
+from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.tensors import BUNDLED_FROM, Described
 

@@ -8,10 +8,10 @@ from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import Any
 
+from lmres.adapters.program.route import Route, Site
+from lmres.adapters.program.source import function_of
 from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.route import Route, Site
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.resume.source import function_of
 
 
 class Way:

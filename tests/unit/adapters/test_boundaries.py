@@ -1,6 +1,6 @@
 """Recognise boundaries whose state cannot be restored, because a later backward needs an older graph."""
 
-from lmres.adapters.resume.boundaries import PATIENCE, TRIES, Boundaries
+from lmres.adapters.program.boundaries import PATIENCE, TRIES, Boundaries
 
 CRITIC, MAKER = 1, 2
 

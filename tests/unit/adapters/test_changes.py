@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.resume import process
+from lmres.adapters.program import process
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.contents import command_numbers
-from lmres.adapters.resume.own_checkpoint import step_of_counters
+from lmres.adapters.snapshots.contents import command_numbers
+from lmres.adapters.snapshots.own_checkpoint import step_of_counters
 from lmres.adapters.variables.compare import Description, Difference
 from lmres.adapters.variables.frames import MISSING
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from lmres.adapters.frameworks.builtin import FRAMEWORKS
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Framework
 from lmres.adapters.variables import views

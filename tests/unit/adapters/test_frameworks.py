@@ -11,7 +11,7 @@ from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.frameworks.deepspeed import DeepSpeed
 from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.adapters.spi.framework import Framework, release
 from lmres.adapters.spi.registry import remarks, used_frameworks
 from lmres.adapters.variables.scopes import is_program

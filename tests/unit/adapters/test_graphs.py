@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, PAGE_BYTES
 from lmres.adapters.runtime.steps import StepCounter

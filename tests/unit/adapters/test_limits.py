@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from lmres.adapters.resume import limits
-from lmres.adapters.resume.limits import Limits, TookTooLong
+from lmres.adapters.program import limits
+from lmres.adapters.program.limits import Limits, TookTooLong
 
 
 @pytest.fixture(autouse=True)

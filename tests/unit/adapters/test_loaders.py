@@ -13,8 +13,8 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, dataloader
 
 from lmres.adapters.capture.rng import get_rng, kept_rng, pack, set_rng, unpack
-from lmres.adapters.resume.loaders.mover import Mover
-from lmres.adapters.resume.loaders.passes import Passes
+from lmres.adapters.program.loaders.mover import Mover
+from lmres.adapters.program.loaders.passes import Passes
 from lmres.adapters.variables import views
 from tests.unit.adapters.variables_kit import Program
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import torch
 
 from lmres.adapters.frameworks import megatron
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.adapters.spi.fit import Fit
 
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmres.adapters.resume.pace import MAX_LOSS_S, CapturePace, Span, waiting_share
+from lmres.gemini.protocol.pace import MAX_LOSS_S, CapturePace, Span, waiting_share
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from lmres.adapters.resume.pause import MAX_PAUSE_S, NEXT, PAUSE_ROUNDS, CanNotSave, WorkerPause
+from lmres.adapters.snapshots.pause import MAX_PAUSE_S, NEXT, PAUSE_ROUNDS, CanNotSave, WorkerPause
 from lmres.errors import VaultAway
 
 

@@ -2,7 +2,7 @@
 
 import time
 
-from lmres.adapters.resume import process
+from lmres.adapters.program import process
 from lmres.adapters.variables.nodes import Kind, Node
 
 

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.resume.route import LoopWatch, Route, Site
+from lmres.adapters.program.route import LoopWatch, Route, Site
+from lmres.adapters.program.source import Loop
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.resume.source import Loop
 from tests.messages import mentions
 
 NO_FENCE: Any = SimpleNamespace(WATCHED=(), excuses=0, guards=lambda frame: False, guard_call=lambda frame: None)

@@ -10,10 +10,10 @@ import pytest
 import torch
 
 import lmres
-from lmres.adapters.resume.checkpointer import Checkpointer
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.engine import ResumeEngine
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.session import Session
+from lmres.adapters.snapshots.checkpointer import Checkpointer
 
 
 class Inner:

@@ -2,8 +2,8 @@
 
 from unittest.mock import Mock
 
-from lmres.adapters.resume.boundaries import STEPLESS_FORWARDS
-from lmres.adapters.resume.engine import ResumeEngine
+from lmres.adapters.program.boundaries import STEPLESS_FORWARDS
+from lmres.adapters.program.engine import ResumeEngine
 from tests.messages import mentions
 
 

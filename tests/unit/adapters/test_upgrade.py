@@ -15,8 +15,8 @@ from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.capture.image import read
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.resume import old_loops, old_paths
-from lmres.adapters.resume.captured import Captured
+from lmres.adapters.resume.old import old_loops, old_paths
+from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables.scopes import Scope, scope_of
 from lmres.errors import CaptureError
 from tests.stored import kit

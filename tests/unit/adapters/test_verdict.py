@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 import torch
 
-from lmres.adapters.resume import ranks
-from lmres.adapters.resume.evidence import Evidence, hash_of_batch
-from lmres.adapters.resume.settings import ResumeSettings
-from lmres.adapters.resume.verdict import MAX_SHOWN, Verdict, sentence
+from lmres.adapters.proof import ranks
+from lmres.adapters.proof.evidence import Evidence, hash_of_batch
+from lmres.adapters.proof.verdict import MAX_SHOWN, Verdict, sentence
+from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.errors import NotExact, Unproved
 from tests.messages import mentions
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from lmres.adapters.resume import generators
+from lmres.adapters.program import generators
 from lmres.adapters.resume.other_rank import _keep_offset
 from lmres.adapters.variables.nodes import Kind, Node
 

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
-from lmres.adapters.resume.pace import FIRST_OF_REPLICA
+from lmres.gemini.protocol.pace import FIRST_OF_REPLICA
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.hang_monitor import UNARMED_MS
 from lmres.rendezvous.agent.reporting.protection import ProtectionLine

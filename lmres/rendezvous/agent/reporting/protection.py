@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 
-from lmres.adapters.resume.pace import MAX_LOSS_S
 from lmres.gemini.protocol.limits import size_text
+from lmres.gemini.protocol.pace import MAX_LOSS_S
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.plan import plain_text
 from lmres.rendezvous.protocol.planner.resume import Checkpointing

@@ -16,7 +16,7 @@ from common import CLASSES, FEATURES, finish, net, pace
 from torch.nn.parallel import DistributedDataParallel
 
 PARTS = {
-    "loops": ("lmres.adapters.resume.route", "LoopWatch.at_step"),
+    "loops": ("lmres.adapters.program.route", "LoopWatch.at_step"),
     "capture": ("lmres.adapters.capture.collect", "Collector.collect"),
     "vault": ("lmres.gemini.client.worker", "WorkerVault.poll_grant"),
     "restore": ("lmres.adapters.resume.way_back", "WayBack._put"),
@@ -25,7 +25,7 @@ PARTS = {
     "variables": ("lmres.adapters.resume.program_writer", "ProgramWriter.write"),
     "comparison": ("lmres.adapters.resume.program_writer", "ProgramWriter.check"),
     "settings": ("lmres.adapters.resume.way_back", "WayBack._tune"),
-    "verdict": ("lmres.adapters.resume.verdict", "Verdict.note_step"),
+    "verdict": ("lmres.adapters.proof.verdict", "Verdict.note_step"),
     "replay": ("lmres.adapters.replay.player", "Player.at_boundary"),
 }
 

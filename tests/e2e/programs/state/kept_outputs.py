@@ -6,7 +6,7 @@ import time
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.resume import checkpointer
+from lmres.adapters.snapshots import checkpointer
 from lmres.gemini.client.worker import WorkerVault
 
 checkpointer.GROWTH_S = 0.0  # as with a large state, whose memory does not come while the capture waits

@@ -1,0 +1,1 @@
+"""Follow the live program: its steps, loops, objects, data loaders and outputs. Snapshots and resumes build on it."""

@@ -1,0 +1,392 @@
+"""Count the program's steps, and call the other parts at the moments that concern them.
+
+======= ================================================================ ==========================================
+phase   ends                                                             what the program does
+======= ================================================================ ==========================================
+setup   at the first training forward, or the first loop of the route    it runs as in any start
+seek    when the state is restored                                       its first round and the heads of its loops
+                                                                         run, behind a fence
+live    with the process                                                 it trains
+======= ================================================================ ==========================================
+
+A step that a gradient scaler skips counts too, since the program counts it. With several optimizers a new step begins
+when an optimizer steps that has already stepped in the current one. After each step comes one *boundary*: at the head
+of the loop if something is due there, else at the next training forward.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from types import FrameType
+from typing import Any, Protocol
+
+from lmres.adapters.program.boundaries import CROSSED, STEPLESS, STEPLESS_FORWARDS, Boundaries
+from lmres.adapters.program.loop_end import Exit
+from lmres.adapters.program.registry import ProgramObjects
+from lmres.adapters.program.route import NO_LOOP, LoopWatch
+from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.profiling import profiled
+from lmres.adapters.runtime.steps import Rounds
+from lmres.adapters.spi.engine import Phase, Released
+from lmres.errors import ResumeError
+from lmres.system.torch_names import describe
+
+ROUND_BEGAN = "steps before the present round of the outermost loop"
+"""A key of ``learned``."""
+BLIND_STEPS = 3
+ASIDE = 1 << 30  # more than any depth of calls
+Arguments = tuple[Any, Any]
+Moment = tuple[FrameType, Arguments | None]
+"""The innermost frame at a boundary, and the arguments of the forward if the boundary is at one."""
+
+
+class Protection(Protocol):
+    """What the engine tells the ``Checkpointer``, which documents the methods."""
+
+    is_at_forwards: bool
+
+    @property
+    def states(self) -> dict[str, Any]: ...
+    def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None: ...
+    def note_difference(self, reason: str) -> None: ...
+    def at_backward(self, tensors: Sequence[Any]) -> None: ...
+    def stepped(self, step: int) -> None: ...
+    def wants_head(self, step: int) -> bool: ...
+    def at_boundary(self, step: int, moment: Moment | None) -> None: ...
+    def before_step(self, void: Sequence[int]) -> None: ...
+    def forget(self) -> None: ...
+    def release(self) -> None: ...
+
+
+class Return(Protocol):
+    """What the engine tells the ``WayBack``, until that has called ``go_on``."""
+
+    def before_module(self, module: Any) -> None: ...
+    def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None: ...
+    def stepped_in_loop(self) -> None: ...
+    def ended(self) -> None: ...
+    def starts_at_step(self) -> None: ...
+    def stop(self) -> None: ...
+
+
+class Replica(Protocol):
+    """Quorum mode. It is called at each boundary, at the head of the loop if there is one, also without protection."""
+
+    def at_boundary(self, step: int, frame: FrameType, arguments: Arguments | None) -> None: ...
+    def before_change(self, optimizer: Any) -> None: ...
+
+
+class Ending(Protocol):
+    """Is told of each training forward, and of the ends of the loops: ``training_end.TrainingEnd``."""
+
+    refusal: Callable[[], None] | None
+
+    def at_forward(self, frame: FrameType) -> None: ...
+
+    def left_loop(self, frame: FrameType, found: Exit) -> None: ...
+
+
+class _Ours:
+    """Marks code of the main thread as not the program's own while entered."""
+
+    __slots__ = ("_engine", "_main", "on_change")
+
+    def __init__(self, engine: ResumeEngine) -> None:
+        self._engine, self._main = engine, threading.get_ident()
+        self.on_change: Callable[[], None] | None = None
+
+    def __enter__(self) -> None:
+        if threading.get_ident() == self._main:
+            self._engine.inside += 1
+            if self.on_change is not None:
+                self.on_change()
+
+    def __exit__(self, *error: object) -> None:
+        if threading.get_ident() == self._main:
+            self._engine.inside -= 1
+            if self.on_change is not None:
+                self.on_change()
+
+    def changed(self) -> None:
+        if self.on_change is not None and threading.get_ident() == self._main:
+            self.on_change()
+
+
+class ResumeEngine(Released):
+    """Keeps the program's position. ``spi.engine`` describes what has no description here."""
+
+    def __init__(
+        self,
+        *,
+        resume_step: int,
+        on_step: Callable[[int], None],
+        on_problem: Callable[[str], None],
+        limit: AbstractContextManager[None] | None = None,
+    ) -> None:
+        """``on_step`` gets each new step, ``on_problem`` why protection ends. ``limit`` bounds the time of everything
+        that ``guarded`` runs."""
+        self.inside = 0
+        self.ours = _Ours(self)
+        self.phase: Phase = "setup"
+        self.resume_step = resume_step
+        self.steps = self.attempts = 0
+        self.rounds = Rounds()
+        self.evaluation_counts = False
+        """Count forwards in evaluation mode as training, because the program steps without any other forwards."""
+        self.objects = ProgramObjects()
+        self.loops = LoopWatch(self._left_loop)
+        self.loops.end.on_header = lambda: self.learned.update({ROUND_BEGAN: self.steps})
+        self.boundaries = Boundaries()
+        self.learned: dict[str, Any] = {}
+        self.lost_times: Sequence[tuple[float, float]] = []
+        """For each restart, when the restored state was captured and when the next process began (Unix seconds)."""
+        self.checkpointer: Protection | None = None
+        self.way_back: Return | None = None
+        self.replica: Replica | None = None
+        self.ending: Ending | None = None
+        self.has_left_loop = False
+        self.refused: str | None = None
+        """Why protection ends as soon as the program is live."""
+        self._limit: AbstractContextManager[None] = limit if limit is not None else nullcontext()
+        self._on_step, self._on_problem = on_step, on_problem
+        self._stepped_by: int | None = None  # the optimizer that has stepped since the last boundary
+        self._has_forward = False  # since the last step
+        self._on_aside: Callable[[], None] | None = None
+
+    @property
+    def is_protected(self) -> bool:
+        return self.checkpointer is not None
+
+    @property
+    def is_followed(self) -> bool:
+        return self.replica is not None
+
+    def outside(self) -> bool:
+        return self.inside == 0 and threading.get_ident() == self.ours._main
+
+    def is_lost(self, path: str) -> bool:
+        try:
+            written = os.stat(path).st_mtime  # noqa: PTH116
+        except OSError:
+            return False
+        return any(captured < written < began for captured, began in self.lost_times)
+
+    def protect_with(self, checkpointer: Protection) -> None:
+        self.checkpointer = checkpointer
+        self.objects.roots.on_drop = self.objects.optimizers.on_drop = checkpointer.release
+
+    def lead_with(self, way_back: Return | None) -> None:
+        """Tell ``way_back`` what the program does until it has arrived. None: it has given up."""
+        self.way_back = way_back
+
+    def end_with(self, ending: Ending) -> None:
+        self.ending = ending
+
+    def follow_with(self, replica: Replica) -> None:
+        self.replica = replica
+
+    def recall(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
+        """Take over what the earlier process knew."""
+        self.learned, self.lost_times = learned, lost_times
+
+    def aim_at(self, step: int) -> None:
+        self.resume_step = step
+
+    def count_evaluations(self, *, counts: bool) -> None:
+        self.evaluation_counts = counts
+
+    def end_set_up(self) -> None:
+        self.phase = "seek"
+
+    def go_on(self, step: int, stepped: Sequence[int] = ()) -> None:
+        """Let the program train from this step on. ``stepped``: the optimizers that have made it, by their numbers."""
+        is_judged = self.way_back is not None  # after the next step, which needs protection until then
+        self.phase, self.way_back, self.steps, self.started_at = "live", None, step, step
+        self.rounds, self._stepped_by, self._has_forward = Rounds(step, stepped), None, False
+        if not is_judged:
+            self._give_up_if_refused()
+        elif self.checkpointer is not None:
+            self.loops.watch_end()
+
+    def _give_up_if_refused(self) -> None:
+        if self.refused is not None and self.checkpointer is not None:
+            self.give_up(self.refused)
+
+    # -- called by the patches -----------------------------------------------------------------------------------------
+
+    def forward(self, module: Any, arguments: Arguments) -> None:
+        """Handle the start of a training forward of a module that the program calls. May raise ResumeError."""
+        if graphs.is_recording():
+            return
+        if self._on_aside is not None:
+            self.step_aside()
+            self._on_aside()
+            return
+        if self.ending is not None:
+            self.ending.at_forward(sys._getframe(1))
+        roots = self.objects.roots
+        is_new = module not in roots and not roots.contain(module)
+        if is_new or module in roots:
+            roots.use(module, self.steps)
+        if is_new and self.checkpointer is not None:
+            self.checkpointer.forget()
+        if not self._has_forward:
+            self._first_forward(sys._getframe(1), arguments)
+        elif not self.attempts and self.boundaries.count_stepless() >= STEPLESS_FORWARDS and self.is_protected:
+            self.give_up(STEPLESS)
+
+    def _first_forward(self, frame: FrameType, arguments: Arguments) -> None:
+        is_in_loop = bool(self.tried("its loops cannot be inspected", self.loops.at_forward, frame))
+        if self.way_back is not None:
+            self.way_back.at_forward(frame, arguments, is_in_loop=is_in_loop)
+            if self.way_back is not None:
+                return
+        elif self.phase == "setup":
+            self.go_on(self.steps)
+            self._tell_replica(frame, arguments)
+        self._has_forward = is_in_loop or self._stepped_by is not None  # else it may be one of the set-up
+        if is_in_loop and self.loops.problem == NO_LOOP and self.attempts == 1:
+            self.loops.problem = ""  # the set-up has made that step
+        self.loops.stop_tracing()
+        self._boundary(frame, arguments)
+        if self.checkpointer is not None:
+            self.checkpointer.at_forward(frame, arguments, is_in_loop=is_in_loop)
+
+    def _boundary(self, frame: FrameType, arguments: Arguments | None = None) -> None:
+        """``arguments``: those of the forward that begins, None at the head of the loop."""
+        after, self._stepped_by = self._stepped_by, None
+        if after is None:
+            return
+        self._tell_replica(frame, arguments)
+        if self.checkpointer is None:
+            return
+        # A new process can be brought to a head. It gets the state at a forward only if it cannot be.
+        may_capture = arguments is None or bool(self.loops.problem) or self.checkpointer.is_at_forwards
+        is_fit = self.boundaries.begin(self.steps, after, may_capture=may_capture)
+        if self.boundaries.hopeless:
+            self.give_up(CROSSED)
+        else:
+            self.checkpointer.at_boundary(self.steps, (frame, arguments) if is_fit else None)
+
+    def _left_loop(self, frame: FrameType, found: Exit) -> None:
+        self.has_left_loop |= not found.is_inner
+        if self.ending is not None and self.is_protected:
+            self.ending.left_loop(frame, found)
+
+    def _tell_replica(self, frame: FrameType, arguments: Arguments | None) -> None:
+        if self.replica is not None:
+            with self.ours:
+                self.replica.at_boundary(self.steps, frame, arguments)
+
+    def attempted(self, optimizer: Any) -> None:
+        """Count an outermost optimizer step, even if it changed nothing. ``optimizer`` is None when the program changes
+        its parameters without one."""
+        if graphs.is_recording() and graphs.with_replays(functools.partial(self.attempted, optimizer)):
+            self.refuse("an optimizer step is part of a CUDA graph, where the state cannot be captured")
+            return
+        self.attempts += 1
+        self.has_left_loop, watches = False, self.is_protected and self.way_back is None
+        is_in_loop = self.tried("its loops cannot be inspected", self.loops.at_step, sys._getframe(1), watches)
+        if self.way_back is not None:
+            if is_in_loop:
+                self.rounds.add(id(optimizer))
+                self.way_back.stepped_in_loop()
+            self.evaluation_counts |= self.ours.on_change is None
+            return
+        had_forward, self._has_forward = self._has_forward, False
+        self._stepped_by = -1 if optimizer is None else self.objects.optimizers.use(optimizer, self.steps)
+        if self.rounds.add(self._stepped_by):
+            self.steps = self.rounds.count
+            self.evaluation_counts = self.evaluation_counts or self.phase == "setup" or not had_forward
+            self._count()
+        if self.replica is not None or (self.checkpointer is not None and self.checkpointer.wants_head(self.steps)):
+            self.stop_at_head()
+
+    def stop_at_head(self) -> None:
+        """Let the boundary after the last step be at the head of the loop, if it is still to come."""
+        if self._stepped_by is not None and self.phase == "live" and not self.loops.problem and self.outside():
+            self.loops.stop_at_head(self._boundary)
+
+    def _count(self) -> None:
+        if self.phase == "setup" and self.checkpointer is not None and self.steps >= BLIND_STEPS:
+            self.give_up(
+                f"{self.steps} optimizer steps ran without a training forward of a module: the forward is probably"
+                " inside a compiled or transformed function. Compile the module instead, or let the program save"
+                " checkpoints"
+            )
+        if self.checkpointer is not None and self.phase == "live":
+            self.tried(f"step {self.steps} cannot be recorded", self.checkpointer.stepped, self.steps)
+            self._give_up_if_refused()
+        self._on_step(self.steps)
+
+    def before_step(self, optimizer: Any = None) -> None:
+        if self.replica is not None and self.phase == "live":
+            self.replica.before_change(optimizer)
+        if self.checkpointer is not None and not graphs.is_recording():
+            self.checkpointer.before_step(self.boundaries.take_void())
+
+    # -- whose code runs -----------------------------------------------------------------------------------------------
+
+    def guarded(self, call: Callable[..., Any], *arguments: Any) -> Any:
+        with self._limit, self.ours, profiled("lmres"):
+            return call(*arguments)
+
+    def tried(self, problem: str, call: Callable[..., Any], *arguments: Any) -> Any:
+        """Run internal code. If it fails, protection ends."""
+        try:
+            return self.guarded(call, *arguments)
+        except ResumeError:
+            raise
+        except Exception as error:
+            pass_on(error)
+            if self.checkpointer is not None:
+                self.give_up(f"{problem}: {describe(error)}")
+            return None
+
+    def as_program(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        outer, self.inside = self.inside, 0
+        self.ours.changed()
+        try:
+            return call(*args, **kwargs)
+        finally:
+            self.inside = outer
+            self.ours.changed()
+
+    # -- the end of protection -----------------------------------------------------------------------------------------
+
+    def step_aside(self) -> None:
+        """Switch all patches off for the rest of this process."""
+        self.inside, self.checkpointer, self.way_back = ASIDE, None, None
+        self.loops.end.stop()
+        self.loops.stop_tracing()
+
+    def step_aside_at_forward(self, then: Callable[[], None]) -> None:
+        """The same, when the present step is over. Nothing more is captured."""
+        self.checkpointer, self._on_aside = None, then
+
+    def ended(self) -> None:
+        """Handle the end of the program."""
+        self.objects.roots.on_drop = self.objects.optimizers.on_drop = None  # from now on Python drops everything
+        self.loops.end.stop()
+        self.loops.stop_tracing()
+        if self.way_back is not None:
+            self.way_back.ended()
+
+    def refuse(self, reason: str) -> None:
+        if self.phase == "setup":
+            self.refused = reason
+        else:
+            self.give_up(reason)
+
+    def give_up(self, reason: str) -> None:
+        if self.way_back is not None:  # the state is restored first
+            self.refused = reason
+            return
+        self.checkpointer = None
+        self._on_problem(reason)

@@ -1,0 +1,324 @@
+"""Move the iterator of a data loader to the place of a captured one.
+
+=================================================== ==================================================================
+loader                                              how it is moved
+=================================================== ==================================================================
+a map-style data set                                its pass begins again as it did, and the sampler skips the indices
+with workers                                        the same; each worker loads its last note and fetches what follows
+a stream in this process                            its generators are written like all others
+a stream that cannot be seen into, with a state     it loads its own state, and so does a loader of torchdata
+a stream of Mosaic                                  it is told its epoch, and how many samples to leave out
+a stream that cannot be seen into, without a state  it is read up to its place
+=================================================== ==================================================================
+
+A stream is also read up to its place if its state lacks its shuffle buffer, or if another way has proved wrong.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import time
+from collections import deque
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.utils import _pytree as pytree
+
+from lmres.adapters.capture import rng
+from lmres.adapters.program.loaders import streams
+from lmres.adapters.program.loaders.passes import (
+    Pass,
+    Passes,
+    Place,
+    is_stateful,
+    is_stream,
+    length_of,
+    pass_of,
+    sampled,
+)
+from lmres.adapters.program.loaders.workers import Note
+from lmres.adapters.variables import write
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.frozen import classes, thaw
+from lmres.adapters.variables.names import label_of
+from lmres.adapters.variables.nodes import Graph, Node
+from lmres.adapters.variables.opaque import hides
+from lmres.system.log_output import say
+
+PROGRESS_EVERY_S = 5.0
+FIRST_BATCHES = 64
+IN_THREAD = "the data order differs: another thread takes the batches"
+
+
+class Mover:
+    """Moves the iterators of one graph. ``is_others``: it is another rank's, so only its counts are used.
+    ``reads_again``: no state of a stream or a loader is trusted. ``has_loaded``: the program has loaded a checkpoint of
+    its own, so its streams may not begin where they did."""
+
+    def __init__(
+        self,
+        passes: Passes,
+        graph: Graph,
+        *,
+        is_others: bool = False,
+        reads_again: bool = False,
+        has_loaded: bool = False,
+    ) -> None:
+        self.has_read = self.has_set = False
+        """A stream was read up to its place; a pass has got a state instead."""
+        self._reads_again, self._has_loaded = reads_again, has_loaded
+        self.differences: list[str] = []
+        self.doubts: list[str] = []
+        self.stretch = 1.0
+        """How many batches a pass has now for each that it had."""
+        self._passes, self._graph, self._is_others = passes, graph, is_others
+        self._moved: dict[int, tuple[Any, int]] = {}
+
+    def __call__(self, node: Node, live: Any, put: write.Place) -> tuple[Any, bool]:
+        """See ``Rules.move_pass``."""
+        known, count = self._moved.get(id(node), (None, 0))
+        mine = pass_of(live)
+        loader = put("loader", mine.loader() if mine is not None else MISSING)
+        place, parts = Place(*node.data), node.parts()
+        is_trusted = not (self._is_others or self._reads_again)
+        is_written = "stream" in parts and is_trusted and not hides(self._graph, parts["stream"])
+        if known is not None and not is_written and (now := pass_of(known)) is not None and now.delivered == count:
+            return known, False
+        if loader is MISSING or place.is_in_thread:
+            self.differences.append(
+                IN_THREAD if place.is_in_thread else "the data order differs: a data loader is missing"
+            )
+            return live, False
+        iterator = known if known is not None else self._iterator(node, live, loader)
+        state = None
+        if is_written:
+            self._write_stream(iterator, place, put)
+        elif "origin" in parts:
+            origin = dict(put("origin", MISSING))
+            state = origin if is_trusted and place.batch_size and streams.can_skip(loader.dataset) else None
+            with rng.kept_rng():
+                self._move_told(iterator, loader, place, origin, skips=state is not None)
+        else:
+            lacks_buffer = is_stream(iterator) and streams.lacks_buffer(loader.dataset)
+            is_trusted = is_trusted and not (lacks_buffer and not self._has_loaded)
+            state = put("state", MISSING) if "state" in parts and is_trusted else None
+            if state is not None and lacks_buffer:
+                self.differences.append(
+                    f"the data order differs: the state of {_name(iterator)} lacks its shuffle buffer"
+                )
+            if not is_trusted and is_stream(iterator):
+                place = place._replace(notes={worker: note for worker, note in place.notes.items() if not note[0]})
+            with rng.kept_rng():
+                self.move(iterator, loader, place, state)
+        has_notes = is_stream(iterator) and any(note[0] for note in place.notes.values())
+        is_set = is_written or state is not None or has_notes
+        _pass(iterator).set_until = (place.delivered + FIRST_BATCHES) * is_set
+        self.has_set, self.has_read = self.has_set or is_set, self.has_read or (is_stream(iterator) and not is_set)
+        self._moved[id(node)] = iterator, _pass(iterator).delivered
+        return iterator, known is None or not is_written
+
+    def _iterator(self, node: Node, live: Any, loader: Any) -> Any:
+        taken = {id(each) for each, _ in self._moved.values()}
+        for each in (live, *self._passes):
+            mine = pass_of(each)
+            is_free = mine is not None and id(each) not in taken and label_of(type(each)) == node.label
+            if is_free and (_pass(each).loader() is loader or (each is live and not node.parts().get("stream"))):
+                return each
+        with rng.kept_rng():
+            return loader._get_iterator()
+
+    def _write_stream(self, iterator: Any, place: Place, put: write.Place) -> None:
+        fetcher, mine = iterator._dataset_fetcher, _pass(iterator)
+        stream = put("stream", fetcher.dataset_iter)
+        if stream is MISSING:
+            self.differences.append(f"the data order differs: {_name(iterator)} could not be set to its place")
+            return
+        fetcher.dataset_iter, fetcher.ended = stream, put("ended", MISSING)
+        _take_over(mine, place)
+        _count(iterator, place.delivered)
+
+    def move(self, iterator: Any, loader: Any, place: Place, state: Any = None) -> None:
+        """Begin the pass again in the same object, which the program holds. This draws from the generators."""
+        held = list(_pass(iterator).batches)
+        if state is not None and not loader.num_workers and is_stream(iterator):
+            self._load_later(iterator, loader, place, state)
+            return
+        if loader.num_workers:
+            iterator._shutdown_workers()
+        if not self._is_others and _is_as_set_up(place, loader, _pass(iterator)):
+            thaw(place.sampler, sampled(loader))
+        count = self._scaled(place, loader)
+        is_same = count == place.delivered and not self._is_others
+        notes = {
+            int(worker): Note(*note) for worker, note in place.notes.items() if is_same and worker < loader.num_workers
+        }
+        # Workers that persist go to the end of a pass that is over, since they carry their state into the next one.
+        runs_out = place.is_over and loader.persistent_workers and state is None and len(notes) == loader.num_workers
+        place = place._replace(is_over=False, indices=0) if runs_out else place
+        if state is not None or place.is_over:  # no worker has anything to catch up on
+            notes, skipped = {worker: Note(0, note.data) for worker, note in notes.items()}, count
+        elif is_same and loader.num_workers:
+            skipped = (
+                min(notes.get(worker, Note(0, b"")).count for worker in range(loader.num_workers)) * loader.num_workers
+            )
+        else:
+            skipped = 0 if is_stream(iterator) else max(0, count - (0 if is_same else len(held)))
+        before = dict(getattr(loader.sampler, "__dict__", {}))
+        self._begin(iterator, loader, place, state, notes, skipped)
+        if state is not None and not loader.num_workers:
+            _keep_loaded(_pass(iterator), state, loader.sampler, before)
+        self._fetch(iterator, count - skipped + runs_out, held if not is_same else [])
+        mine = _pass(iterator)
+        if mine.problem:
+            self.differences.append(
+                f"the data order differs: a loader worker could not load its state ({mine.problem})"
+            )
+        elif (
+            not self._is_others
+            and state is None
+            and not place.is_over
+            and place.indices not in (0, mine.place(iterator).indices)
+        ):
+            self.differences.append("the data order differs: a data loader gives other samples at the same place")
+
+    def _move_told(self, iterator: Any, loader: Any, place: Place, origin: dict[str, Any], *, skips: bool) -> None:
+        """Move the pass of a stream that can be told how many batches to leave out."""
+        if loader.num_workers:
+            iterator._shutdown_workers()
+        dataset, count = loader.dataset, self._scaled(place, loader)
+        if skips and loader.batch_size not in (None, place.batch_size):
+            count = place.delivered * place.batch_size // loader.batch_size
+        if place.is_over:
+            dataset.next_epoch = max(dataset.next_epoch, origin["epoch"] + 1)
+        else:
+            streams.load_after(dataset, origin, count * loader.batch_size if skips else 0)
+        self._begin(iterator, loader, place, None, {}, count * (skips or place.is_over))
+        self._fetch(iterator, count * (not (skips or place.is_over)), [])
+        _pass(iterator).origin = origin
+
+    def _scaled(self, place: Place, loader: Any) -> int:
+        """Return how many batches must count as delivered, if the pass has another length now."""
+        length = length_of(loader)
+        if not (length and place.length) or length == place.length:
+            return place.delivered
+        if self._is_others or (loader.batch_size or 0) != place.batch_size:
+            self.stretch = length / place.length
+            return min(length, max(1, (place.delivered - 1) * length // place.length + 1)) if place.delivered else 0
+        left = place.length - place.delivered  # the program may leave out the batches before its own checkpoint
+        return length - left if left < length < place.length else place.delivered
+
+    def _begin(
+        self, iterator: Any, loader: Any, place: Place, state: Any, notes: dict[int, Note], skipped: int
+    ) -> None:
+        def skip(iterator: Any) -> None:
+            mine = _pass(iterator)
+            if place.first and not self._is_others:
+                rng.set_rng(rng.unpack(place.first))
+            mine.first = rng.pack(rng.get_rng())
+            if state is not None:  # torchdata skips lazily if its sampler has no state
+                if type(lazy := iterator._sampler_iter) is itertools.islice:
+                    iterator._sampler_iter = itertools.chain(list(itertools.islice(lazy, 1)), lazy)
+            elif place.is_over:
+                iterator._sampler_iter = iter(())
+            elif last := deque(itertools.islice(iterator._sampler_iter, skipped), maxlen=1):
+                mine.indices = last[0]
+
+        def prepare(mine: Pass) -> None:
+            mine.goals, mine.notes, mine.first_batch = notes, dict(notes), place.indices * is_stream(iterator)
+            mine.rounds = skipped // loader.num_workers if loader.num_workers and state is None else 0
+            mine.before_first = skip if place.first or skipped else None
+
+        if not self._is_others:
+            rng.set_rng(rng.unpack(place.made))
+        self._passes.prepare = prepare
+        type(iterator).__init__(iterator, loader, *([state] if is_stateful(loader) else []))
+        mine = _pass(iterator)
+        if mine.before_first is not None:
+            mine.before_first = None
+            skip(iterator)
+        mine.delivered, mine.is_over = skipped, place.is_over
+        if state is None:
+            _count(iterator, skipped)
+
+    def _load_later(self, iterator: Any, loader: Any, place: Place, state: Any) -> None:
+        def load() -> None:
+            if is_stateful(loader):
+                with rng.kept_rng():
+                    iterator.load_state_dict(state)
+                _take_over(_pass(iterator), place)
+            else:
+                streams.load(iterator._dataset_fetcher, state)
+
+        mine = _pass(iterator)
+        _take_over(mine, place)
+        _count(iterator, place.delivered)
+        mine.state, mine.load = state, load
+
+    def _fetch(self, iterator: Any, count: int, held: list[Any]) -> None:
+        """Fetch so many batches. The last ones replace the contents of those that the program holds."""
+        mine, before, told_s = _pass(iterator), rng.pack(rng.get_rng()), time.monotonic()
+        for number in range(count):
+            with contextlib.suppress(Exception):  # the program has met this error before, and has gone on
+                next(iterator)
+            if mine.is_over:
+                break
+            if time.monotonic() - told_s >= PROGRESS_EVERY_S:
+                told_s = time.monotonic()
+                say(
+                    f"lmres: {_name(iterator)} has no state that can be loaded, so it is read up to its place:"
+                    f" batch {number} of {count}"
+                )
+        for old, new in zip(reversed(held), reversed(mine.batches), strict=False):
+            _overwrite(old, new)
+        if count and not held and not mine.workers and before != rng.pack(rng.get_rng()):
+            self.doubts.append(
+                f"{_name(iterator)} was read again, and draws from the process's random generators:"
+                " give it one of its own"
+            )
+
+
+def _pass(iterator: Any) -> Pass:
+    mine = pass_of(iterator)
+    assert mine is not None
+    return mine
+
+
+def _is_as_set_up(place: Place, loader: Any, mine: Pass) -> bool:
+    """Return False if a new setting has changed the size of the batches or the kind of the sampler."""
+    is_known = bool(place.sampler) and (loader.batch_size or 0) == place.batch_size
+    return is_known and (not mine.sampler or classes(place.sampler)[:2] == classes(mine.sampler)[:2])
+
+
+def _keep_loaded(mine: Pass, state: Any, sampler: Any, before: Mapping[str, Any]) -> None:
+    """Give the sampler what it has loaded once more at the next fetch. It may look at that only when its first index is
+    taken, and until then its attributes are written."""
+    loaded = {name: each for name, each in getattr(sampler, "__dict__", {}).items() if before.get(name) is not each}
+    if loaded:
+        mine.state, mine.load = state, lambda: vars(sampler).update(loaded)
+
+
+def _take_over(mine: Pass, place: Place) -> None:
+    mine.made, mine.first, mine.sampler = place.made, place.first, place.sampler
+    mine.delivered, mine.is_over, mine.first_batch = place.delivered, place.is_over, place.indices
+
+
+def _count(iterator: Any, delivered: int) -> None:
+    iterator._num_yielded = delivered
+    if hasattr(iterator, "_sampler_iter_yielded"):
+        iterator._sampler_iter_yielded = delivered + (_pass(iterator).asked if _pass(iterator).workers else 0)
+
+
+def _name(iterator: Any) -> str:
+    return f"the stream {type(iterator._dataset).__name__}" if is_stream(iterator) else "a data loader"
+
+
+def _overwrite(old: Any, new: Any) -> None:
+    """Give the tensors of a batch the values of another one."""
+    tensors = functools.partial(filter, torch.is_tensor)
+    old, new = (dict(each) if isinstance(each, Mapping) else each for each in (old, new))
+    for mine, right in zip(tensors(pytree.tree_leaves(old)), tensors(pytree.tree_leaves(new)), strict=False):
+        if type(mine) is type(right) is torch.Tensor and mine.dtype == right.dtype:
+            mine.data = right.to(mine.device)

@@ -1,0 +1,280 @@
+"""Follow each pass over a data loader: how it began, how many batches it has delivered, and what its workers noted.
+
+The order of a pass depends on the random generators and on the sampler at its beginning. So these are noted once for
+each pass, and a batch costs only a count.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import threading
+import weakref
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.data import dataloader
+
+from lmres.adapters.capture import rng
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.program.loaders import streams
+from lmres.adapters.program.loaders.workers import Answer, Note, Restart, Task
+from lmres.adapters.proof.evidence import hash_of_batch
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.spi.engine import Position
+from lmres.adapters.variables import views
+from lmres.adapters.variables.frozen import freeze
+from lmres.adapters.variables.names import label_of
+from lmres.adapters.variables.nodes import Kind, Node
+
+_PASS = "_lmres_pass"
+HELD_BATCHES = 2
+"""The program may hold so many batches: its present one, and one that it has fetched ahead."""
+
+
+class Place(NamedTuple):
+    """The ``data`` of a pass's node. ``made``, ``first``: the packed generators when the iterator was made, and at its
+    first index. ``sampler``: frozen at the beginning. ``length``: of the loader, 0 if it has none. ``indices``: a hash
+    of the last ones, or of a stream's first batch. ``notes``: of each worker."""
+
+    delivered: int
+    is_over: bool
+    made: bytes
+    first: bytes
+    sampler: bytes
+    length: int
+    batch_size: int
+    indices: int
+    notes: dict[int, Any]
+    is_in_thread: bool
+
+
+class Pass:
+    """One pass. It is an attribute of its iterator."""
+
+    def __init__(self, loader: Any, made: bytes) -> None:
+        # A loader may hold its iterator. If that held the loader too, neither would be freed.
+        holds = loader.persistent_workers or is_stateful(loader)
+        self.loader: Callable[[], Any] = weakref.ref(loader) if holds else lambda: loader
+        self.workers: int = loader.num_workers
+        self.length = length_of(loader)
+        self.made, self.first, self.sampler = made, b"", b""
+        self.delivered = self.asked = 0
+        self.is_over = self.is_in_thread = False
+        self.indices: Any = None
+        self.first_batch = 0
+        """Of a stream, as a hash. One that is read again must begin with the same."""
+        self.notes: dict[int, Note] = {}
+        self.problem = ""
+        self.origin: dict[str, Any] | None = None
+        """See ``streams.origin_of``."""
+
+        # Only for a pass that is moved.
+        self.before_first: Callable[[Any], None] | None = None
+        """Called with the iterator before the first index is taken."""
+        self.set_until = 0
+        """If it has loaded a state, an error up to this batch may come from that."""
+        self.goals: dict[int, Note] = {}
+        self.rounds = 0
+        self.state: Any = None
+        self.load: Callable[[], None] | None = None
+        """Loads that state of a stream, at the next fetch: before it, the stream's attributes may be written."""
+        self.batches: deque[Any] = deque(maxlen=HELD_BATCHES)
+        """The last ones that were delivered during a resume."""
+
+    def place(self, iterator: Any) -> Place:
+        loader = self.loader()
+        is_sampled = self.indices is not None and not is_stream(iterator)
+        return Place(
+            delivered=self.delivered,
+            is_over=self.is_over,
+            made=self.made,
+            first=self.first,
+            sampler=self.sampler,
+            length=self.length,
+            batch_size=getattr(loader, "batch_size", None) or 0,
+            indices=_hash_of(self.indices) if is_sampled else self.first_batch,
+            notes={worker: list(note) for worker, note in self.notes.items()},
+            is_in_thread=self.is_in_thread,
+        )
+
+    def task(self, iterator: Any, indices: Any) -> Task:
+        loader = self.loader()
+        task = Task(indices, is_stateful(loader), is_stateful(loader) and is_stream(iterator))
+        if self.asked <= self.workers:  # torchdata may begin with any worker
+            own = {worker: note for worker, note in self.goals.items() if worker == self.asked - 1}
+            task.count, task.notes = self.rounds, self.goals if is_stateful(loader) else own
+        return task
+
+    def take(self, answer: Answer) -> Any:
+        self.problem = self.problem or answer.problem
+        if answer.note is not None:
+            self.notes[answer.worker] = answer.note
+        return answer.batch
+
+
+def pass_of(iterator: Any) -> Pass | None:
+    is_iterator = issubclass(type(iterator), dataloader._BaseDataLoaderIter)
+    return vars(iterator).get(_PASS) if is_iterator else None
+
+
+def is_stream(iterator: Any) -> bool:
+    return bool(iterator._dataset_kind == dataloader._DatasetKind.Iterable)
+
+
+def is_stateful(loader: Any) -> bool:
+    """Return whether this is a loader of torchdata, whose iterators keep their state."""
+    return "next_iter_state" in getattr(loader, "__dict__", ())
+
+
+def length_of(loader: Any) -> int:
+    try:
+        return len(loader._index_sampler)  # that of the loader would make a stream warn when it gives more
+    except (TypeError, NotImplementedError):
+        return 0
+
+
+def sampled(loader: Any) -> dict[str, Any]:
+    """Return what decides the order of a pass, beside the random generators of the process."""
+    found = {name: getattr(loader, name) for name in ("batch_sampler", "sampler", "generator")}
+    is_read_here = isinstance(loader.dataset, torch.utils.data.IterableDataset) and not loader.num_workers
+    return found | ({"dataset": loader.dataset} if is_read_here else {})
+
+
+def _hash_of(indices: Any) -> int:
+    numbers = indices.tolist() if hasattr(indices, "tolist") else indices
+    listed: Any = numbers if isinstance(numbers, (list, tuple)) else [numbers]
+    return zlib.crc32(repr([each for each in listed if type(each) is int or " at 0x" not in repr(each)]).encode())
+
+
+def _view(iterator: Any) -> Node:
+    mine, label = pass_of(iterator), label_of(type(iterator))
+    if mine is None or (loader := mine.loader()) is None:
+        return Node(Kind.HIDDEN, label)
+    parts = {"loader": loader}
+    mine.origin = mine.origin or (streams.origin_of(loader.dataset) if mine.delivered and not mine.is_over else None)
+    if mine.origin is not None:
+        parts["origin"] = mine.origin
+    elif is_stream(iterator) and not mine.workers and mine.load is None:
+        parts |= {"stream": iterator._dataset_fetcher.dataset_iter, "ended": iterator._dataset_fetcher.ended}
+    if mine.load is not None:
+        parts["state"] = mine.state
+    elif is_stateful(loader):
+        parts["state"] = iterator.state_dict()
+    elif "stream" in parts:
+        parts["state"] = streams.state_of(iterator._dataset_fetcher)
+    return Node(Kind.PASS, label, list(parts), list(parts.values()), data=list(mine.place(iterator)))
+
+
+class Passes:
+    """Patches torch's iterators, and knows those that are in use."""
+
+    def __init__(self, engine: Position) -> None:
+        self.prepare: Callable[[Pass], None] | None = None
+        """Called once, with the next pass that begins."""
+        self.held = HELD_BATCHES
+        """So many of the last batches of a pass are kept during a resume."""
+        self.on_error: Callable[[], None] = lambda: None
+        """Called when a pass raises soon after it was set to its place."""
+        self._engine = engine
+        self._main = threading.get_ident()
+        self._numbers = itertools.count()
+        self._iterators: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        base = dataloader._BaseDataLoaderIter
+        views.SPECIAL[base] = _view
+        for name, make in {"__init__": self._init, "_next_index": self._next_index, "__next__": self._next}.items():
+            patches.wrap(table.LOADERS, base, name, make)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(list(self._iterators.values()))
+
+    def _begin(self, iterator: Any, loader: Any, made: bytes) -> Pass:
+        if pass_of(iterator) is None:
+            self._iterators[next(self._numbers)] = iterator
+        mine = vars(iterator)[_PASS] = Pass(loader, made)
+        mine.batches, held = deque(maxlen=self.held), sampled(loader)
+        try:
+            mine.sampler = freeze(held, left_out=() if "dataset" in held else [loader.dataset])[0]
+        except Exception as error:  # the hash of the indices shows whether that matters
+            pass_on(error)
+        prepare, self.prepare = self.prepare, None
+        if prepare is not None:
+            prepare(mine)
+        return mine
+
+    def _init(self, original: Any) -> Any:
+        def call(iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+            # fastai makes these iterators for an object of its own. They count as any that cannot be seen into.
+            if self._engine.is_protected and isinstance(loader, dataloader.DataLoader) and "sampler" in vars(loader):
+                self._begin(iterator, loader, rng.pack(rng.get_rng()))
+                if loader.persistent_workers and not patches.is_installed(table.KEPT_WORKERS):
+                    patches.wrap(table.KEPT_WORKERS, dataloader._BaseDataLoaderIter, "_reset", self._reset)
+            original(iterator, loader, *args, **kwargs)
+
+        return call
+
+    def _reset(self, original: Any) -> Any:
+        def call(iterator: Any, loader: Any, first_iter: bool = False, *args: Any, **kwargs: Any) -> None:
+            before = pass_of(iterator)
+            if before is not None and not first_iter:  # workers that persist carry their state into the next pass
+                mine = self._begin(iterator, loader, before.made)
+                mine.first = rng.pack(rng.get_rng())
+                if is_stateful(loader):  # each batch has a note. Such a loader saves its seed, so it must stay
+                    mine.notes = {worker: Note(0, note.data) for worker, note in before.notes.items()}
+                    mine.goals = {at: mine.notes[at] for at, goal in before.goals.items() if goal is before.notes[at]}
+                elif not isinstance(loader.dataset, torch.utils.data.IterDataPipe):
+                    iterator._shared_seed = Restart(mine.notes, before.goals)
+            original(iterator, loader, first_iter, *args, **kwargs)
+
+        return call
+
+    def _next_index(self, original: Any) -> Any:
+        def call(iterator: Any) -> Any:
+            mine = vars(iterator).get(_PASS)
+            if mine is None:
+                return original(iterator)
+            if (before_first := mine.before_first) is not None:
+                mine.before_first = None
+                before_first(iterator)
+            elif not mine.first:
+                mine.first = rng.pack(rng.get_rng())
+            indices = mine.indices = original(iterator)
+            mine.asked += 1
+            return mine.task(iterator, indices) if mine.workers else indices
+
+        return call
+
+    def _next(self, original: Any) -> Any:
+        engine = self._engine
+
+        def call(iterator: Any) -> Any:
+            mine = vars(iterator).get(_PASS)
+            if mine is None:
+                return original(iterator)
+            mine.is_in_thread = threading.get_ident() != self._main
+            load, mine.load = mine.load, None
+            try:
+                with engine.ours:
+                    fetch = functools.partial(original, iterator)
+                    batch = fetch() if load is None else streams.first_fetch(iterator._dataset, load, fetch)
+            except StopIteration:
+                mine = vars(iterator)[_PASS]
+                mine.is_over, mine.origin = True, mine.origin or streams.origin_of(iterator._dataset)
+                raise
+            except Exception:  # the program may go on with the next batch
+                vars(iterator)[_PASS].delivered += 1
+                self.on_error() if mine.delivered <= mine.set_until else None
+                raise
+            mine = vars(iterator)[_PASS]  # a load may have begun it anew
+            mine.delivered += 1
+            batch = mine.take(batch) if type(batch) is Answer else batch
+            if mine.delivered == 1 and is_stream(iterator) and type(number := hash_of_batch(((batch,), {}))) is int:
+                mine.first_batch = number % 2**32 or mine.first_batch
+            if engine.phase != "live" and engine.resume_step:
+                mine.batches.append(batch)
+            return batch
+
+        return call

@@ -1,0 +1,224 @@
+"""Note and load the state of a loader worker: its random generators, its data set, and the place of its stream.
+
+A task takes the place of a batch's indices, and the note travels back with the batch. So a note belongs to a known
+batch however far the workers have fetched ahead, and the program never waits for it. Workers that persist also note the
+state with which they begin a later pass.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import time
+import weakref
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+
+from lmres.adapters.capture import rng
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.program.loaders import streams
+from lmres.adapters.program.loaders.signals import outlive_signals
+from lmres.adapters.variables import nodes
+from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.frozen import freeze, thaw
+from lmres.adapters.variables.opaque import hides
+from lmres.adapters.variables.walk import walk
+from lmres.system.torch_names import describe
+
+NOTES_SHARE = 0.01
+"""Of a worker's time."""
+MAX_NOTE_BYTES = 16 << 20
+
+
+class Note(NamedTuple):
+    """The state of a worker after ``count`` of its batches in a pass."""
+
+    count: int  # type: ignore[assignment]
+    data: bytes
+
+
+@dataclass(slots=True)
+class Task:
+    """``must_note``: whatever it costs. ``is_bare``: without the stream, whose state the loader keeps itself.
+
+    Only in a worker's first task: ``count``, the batches that it has left out, and ``notes``, by worker. It answers
+    without a batch until it is at its note."""
+
+    indices: Any
+    must_note: bool = False
+    is_bare: bool = False
+    count: int = 0
+    notes: Mapping[int, Note] | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _received, (self.indices, self.must_note, self.is_bare, self.count, self.notes)
+
+
+@dataclass(slots=True)
+class Answer:
+    """``problem``: why a note could not be loaded."""
+
+    worker: int
+    batch: Any = None
+    note: Note | None = None
+    problem: str = ""
+
+    def pin_memory(self) -> Answer:
+        from torch.utils.data._utils.pin_memory import pin_memory
+
+        self.batch = pin_memory(self.batch)
+        return self
+
+
+class Restart:
+    """Fills ``notes`` with the state in which workers that persist begin the next pass. ``goals``: the notes that they
+    were to load in the last one.
+
+    It takes the place of the seed in the message with which torch begins a pass. Each worker receives that after its
+    last task, and sends it back before the pass begins. Only a data pipe has such a seed."""
+
+    def __init__(self, notes: dict[int, Note], goals: Mapping[int, Note]) -> None:
+        self.notes, self._goals = notes, goals
+        _restarts[id(self)] = self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _restarted, (id(self), self._goals)
+
+
+_restarts: weakref.WeakValueDictionary[int, Restart] = weakref.WeakValueDictionary()
+
+
+@dataclass(slots=True)
+class _Restarted:
+    key: int
+    worker: int
+    note: Note | None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _take_note, (self.key, self.worker, self.note)
+
+
+def _restarted(key: int, goals: Mapping[int, Note]) -> _Restarted:
+    """Runs in a worker."""
+    worker = torch.utils.data.get_worker_info().id
+    return _Restarted(key, worker, _patch_worker().restart(goals.get(worker)))
+
+
+def _take_note(key: int, worker: int, note: Note | None) -> None:
+    """Runs in the program's process."""
+    if note is not None and (restart := _restarts.get(key)) is not None:
+        restart.notes[worker] = note
+
+
+class _Reader:
+    """The one data set of this worker, which may read it in several passes."""
+
+    def __init__(self) -> None:
+        self._baseline: Baseline | None = None
+        self._fetcher: Any = None
+        self._goal: Note | None = None
+        self._count = 0
+        self._next_note_s = 0.0
+
+    def answer(self, task: Task, fetcher: Any, fetch: Callable[[], Any]) -> Answer:
+        """Raises only what ``fetch`` raises."""
+        answer = Answer(torch.utils.data.get_worker_info().id)
+        if self._baseline is None:
+            self._baseline = Baseline()
+            with contextlib.suppress(Exception):  # then each note fails too, and the batches are read again
+                walk(_held(fetcher), self._baseline)
+        if fetcher is not self._fetcher:
+            self._fetcher, self._count = fetcher, task.count
+            self._goal = (task.notes or {}).get(answer.worker, self._goal)
+        goal = self._goal
+        self._count += 1
+        if goal is not None and self._count <= goal.count:
+            return answer
+        self._goal, state = None, None
+        try:
+            state = _load(fetcher, goal) if goal is not None else None
+        except Exception as error:
+            answer.problem = f"{describe(error):.200}"
+        if state is None:
+            answer.batch = fetch()
+        else:
+            answer.batch = streams.first_fetch(fetcher.dataset, functools.partial(streams.load, fetcher, state), fetch)
+        if task.must_note or time.monotonic() >= self._next_note_s:
+            answer.note = self._note(fetcher, is_bare=task.is_bare)
+        return answer
+
+    def restart(self, goal: Note | None) -> Note | None:
+        """Return the note for the beginning of a pass. That is the goal of the last one if no fetch has loaded it."""
+        goal = self._goal or (goal if self._fetcher is None else None)
+        if goal is not None:
+            self._goal = Note(0, goal.data)
+            return self._goal
+        self._count = 0
+        return self._note(self._fetcher) if self._fetcher is not None else None
+
+    def _note(self, fetcher: Any, *, is_bare: bool = False) -> Note | None:
+        """Return None if the worker's state is not known. Its batches are read again then."""
+        began_s, data = time.thread_time(), None
+        with contextlib.suppress(Exception):
+            held = {} if is_bare else _held(fetcher) | (_stream(fetcher) if self._count else {})
+            frozen, graph = freeze(held, self._baseline)
+            if "stream" in held and hides(graph, graph[0].values[-1]):
+                state = streams.state_of(fetcher)
+                frozen = freeze(_held(fetcher) | {"<state": state}, self._baseline)[0] if state else b""
+            if 0 < len(frozen) <= MAX_NOTE_BYTES:
+                data = nodes.encode((rng.pack(rng.get_rng()), frozen, getattr(fetcher, "ended", False)))
+        self._next_note_s = time.monotonic() + (time.thread_time() - began_s) / NOTES_SHARE
+        return Note(self._count, data) if data is not None else None
+
+
+def _held(fetcher: Any) -> dict[str, Any]:
+    return {"dataset": fetcher.dataset, "collate_fn": fetcher.collate_fn}
+
+
+def _stream(fetcher: Any) -> dict[str, Any]:
+    return {"stream": fetcher.dataset_iter} if hasattr(fetcher, "dataset_iter") else {}
+
+
+def _load(fetcher: Any, note: Note) -> Any:
+    """Load a note. Return the stream's own state, if that is still to be loaded."""
+    generators, frozen, ended = nodes.decode(note.data, tuple[bytes, bytes, bool])
+    stream = _stream(fetcher) if note.count else {}  # else the note is from the end of the pass before
+    found = thaw(frozen, _held(fetcher) | stream)
+    if found.get("stream") is MISSING:
+        raise ValueError("its stream could not be set to its place")
+    if stream and "stream" in found:
+        fetcher.dataset_iter, fetcher.ended = found["stream"], ended
+    rng.set_rng(rng.unpack(generators))
+    if not note.count and "dataset" in found and _stream(fetcher):  # it was made from the data set as that was set up
+        fetcher.dataset_iter = iter(fetcher.dataset)
+    return found.get("<state") if note.count else None
+
+
+def _received(*fields: Any) -> Task:
+    """Return the task in a loader worker. A spawned one has none of the patches, so they are made here."""
+    _patch_worker()
+    return Task(*fields)
+
+
+@functools.cache
+def _patch_worker() -> _Reader:
+    from torch.utils.data._utils import fetch
+
+    reader = _Reader()
+    outlive_signals()
+
+    def answering(original: Any) -> Any:
+        def fetch_batch(fetcher: Any, indices: Any) -> Any:
+            if type(indices) is not Task:
+                return original(fetcher, indices)
+            return reader.answer(indices, fetcher, lambda: original(fetcher, indices.indices))
+
+        return fetch_batch
+
+    for kind in (fetch._MapDatasetFetcher, fetch._IterableDatasetFetcher):
+        patches.wrap(table.FETCHERS, kind, "fetch", answering)
+    return reader

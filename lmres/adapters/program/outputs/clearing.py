@@ -1,0 +1,87 @@
+"""Keep what the loop has written if the set-up clears its folder, as it does in order to begin anew.
+
+The set-up may still remove tiny files, which are flags and locks; databases, whose tables it creates again; and a
+numbered checkpoint of a lost step, which may be incomplete and is written again. It also has its way if it insists: by
+a second removal, or by moving another folder there.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import pathlib
+import re
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.program.outputs import places
+from lmres.adapters.spi.engine import Memory
+from lmres.system.log_output import say
+
+MIN_BYTES = 64
+_DATABASES = (".db", ".sqlite", ".sqlite3")
+
+
+def patch_os(row: table.Patch, name: str, call: Callable[..., Any]) -> None:
+    """Let ``call`` get a function of ``os`` and its arguments. In Python 3.10 ``pathlib`` has them too."""
+    patched = functools.wraps(original := getattr(os, name))(functools.partial(call, original))
+    for owner in (os, getattr(pathlib, "_normal_accessor", None)):
+        if hasattr(owner, name):
+            patches.put(row, owner, name, patched)
+
+
+def spare(engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
+    """Patch the functions until the fence is taken down."""
+    files: set[Path] = set()
+    folders: set[Path] = set()
+    cleared: set[Path] = set()
+
+    def is_result(path: Path) -> bool:
+        if path in files or path.suffix in _DATABASES or not places.is_of_loop(engine, path) or path.is_symlink():
+            return False
+        if not path.is_file() or path.stat().st_size < MIN_BYTES:
+            return False
+        is_lost = re.search(r"\d", path.parent.name + path.name) and engine.is_lost(str(path))
+        if is_lost and not ("tfevents" in path.name or places.is_text(path)):
+            return False
+        if not files:
+            say(f"lmres: the set-up removes files that the loop has written, such as {path}. They stay")
+        files.add(path)
+        folders.update(path.parents)
+        return True
+
+    def is_cleared(path: Path) -> bool:
+        cleared.update({path} & folders)
+        return path in folders
+
+    def is_made(path: Path) -> bool:
+        """What the set-up has made again is no longer its to replace."""
+        was_cleared = path in cleared
+        cleared.discard(path)
+        return was_cleared
+
+    def skip(is_skipped: Callable[[Path], bool], original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+        if not (is_in_set_up() and is_skipped(_named(path, kwargs.get("dir_fd")))):
+            original(path, *args, **kwargs)
+
+    def move(original: Any, src: Any, dst: Any, **kwargs: Any) -> None:
+        if is_in_set_up() and (target := _named(dst, kwargs.get("dst_dir_fd"))) in cleared:
+            inside = {path for path in folders if path.is_relative_to(target)}
+            folders.difference_update(inside)
+            cleared.difference_update(inside)
+            shutil.rmtree(target, ignore_errors=True)
+        original(src, dst, **kwargs)
+
+    skipped = {"remove": is_result, "unlink": is_result, "rmdir": is_cleared, "mkdir": is_made}
+    for name, is_skipped in skipped.items():
+        patch_os(table.FENCE, name, functools.partial(skip, is_skipped))
+    for name in ("rename", "replace"):
+        patch_os(table.FENCE, name, move)
+
+
+def _named(path: Any, folder: int | None) -> Path:
+    full = Path("" if folder is None else f"/proc/self/fd/{folder}", os.fsdecode(path))
+    return full.parent.resolve() / full.name

@@ -1,0 +1,126 @@
+"""Continue the run of Weights & Biases or MLflow that the program had begun, unless it names a run itself.
+
+The id is captured with the state, by the statement that began the run. Only the first call there continues it, so a
+loop that begins a run for each fold keeps doing that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any
+
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import when_imported
+from lmres.adapters.program.source import function_of
+from lmres.adapters.spi.engine import Memory
+from lmres.system.log_output import say
+
+FLUSH_S = "0.02"
+"""W&B's helper process drops what it has not written when the worker dies. By default that is 15 s of steps."""
+
+
+class Trackers:
+    """Patches the functions that begin a run."""
+
+    def __init__(self, engine: Memory) -> None:
+        self._engine = engine
+        self._begun: set[str] = set()
+        self._params: dict[str, set[str]] = {}
+        """For each continued run of MLflow, the parameters that it had."""
+        when_imported("wandb", self._patch_wandb, "Weights & Biases begins a new run at each restart")
+        when_imported("mlflow", self._patch_mlflow, "MLflow begins a new run at each restart")
+
+    def _earlier(self, caller: FrameType) -> tuple[str, str]:
+        """Return the key of this call in ``learned``, and the id of the run to continue, if any."""
+        statement = function_of(caller).statement_at(caller.f_lineno)
+        key = f"tracker in {caller.f_code.co_name}: {statement.text.text if statement else ''}"
+        is_first = key not in self._begun
+        self._begun.add(key)
+        return key, self._engine.learned.get(key, "") * is_first
+
+    def _patch_wandb(self, wandb: Any) -> None:
+        os.environ.setdefault("WANDB_X_TRANSACTION_LOG_FLUSH_INTERVAL", FLUSH_S)
+
+        def make(original: Callable[..., Any]) -> Callable[..., Any]:
+            def init(*args: Any, **kwargs: Any) -> Any:
+                key, earlier = self._earlier(sys._getframe(1))
+                names_run = any(map(kwargs.get, ("id", "resume_from", "fork_from"))) or "WANDB_SWEEP_ID" in os.environ
+                if earlier and not names_run and os.environ.get("WANDB_RUN_ID", earlier) == earlier:
+                    with _variables(WANDB_RUN_ID=earlier, WANDB_RESUME="allow"):  # ignored after a login
+                        run = original(*args, **kwargs | {"id": earlier, "resume": "allow"})
+                    with contextlib.suppress(AttributeError):  # else it would keep the variable for all later runs
+                        wandb.setup().settings.run_id = os.environ.get("WANDB_RUN_ID")
+                else:
+                    run = original(*args, **kwargs)
+                self._engine.learned[key] = str(getattr(run, "id", ""))
+                return run
+
+            return init
+
+        patches.wrap(table.TRACKERS, wandb, "init", make)
+
+    def _patch_mlflow(self, mlflow: Any) -> None:
+        def make(original: Callable[..., Any]) -> Callable[..., Any]:
+            def start_run(*args: Any, **kwargs: Any) -> Any:
+                key, earlier = self._earlier(sys._getframe(1))
+                start, run = functools.partial(original, *args, **kwargs), None
+                if earlier and not (any(args[:1]) or kwargs.get("run_id") or "MLFLOW_RUN_ID" in os.environ):
+                    run = self._continue_mlflow(mlflow, start, earlier)
+                run = run or start()
+                self._engine.learned[key] = run.info.run_id
+                return run
+
+            return start_run
+
+        patches.wrap(table.TRACKERS, mlflow, "start_run", make, sys.modules.get("mlflow.tracking.fluent"))
+
+    def _continue_mlflow(self, mlflow: Any, start: Callable[[], Any], earlier: str) -> Any:
+        """Return None if the run is gone, or of another experiment."""
+        try:
+            with _variables(MLFLOW_RUN_ID=earlier):
+                run = start()
+        except mlflow.exceptions.MlflowException as error:
+            say(f"lmres: MLflow cannot continue its run {earlier}, and begins a new one: {error}")
+            return None
+        if hasattr(mlflow, "MlflowClient"):
+            self._keep_params(mlflow.MlflowClient, run)
+        return run
+
+    def _keep_params(self, client: Any, run: Any) -> None:
+        """MLflow raises if a parameter gets another value, such as a port or the time. So each keeps its first one."""
+        is_patched, known = bool(self._params), self._params
+        known[run.info.run_id] = set(run.data.params)
+
+        def make_one(original: Callable[..., Any]) -> Callable[..., Any]:
+            def log_param(self: Any, run_id: str, key: str, value: Any, *args: Any, **kwargs: Any) -> Any:
+                return value if key in known.get(run_id, ()) else original(self, run_id, key, value, *args, **kwargs)
+
+            return log_param
+
+        def make_batch(original: Callable[..., Any]) -> Callable[..., Any]:
+            def log_batch(self: Any, run_id: str, metrics: Any = (), params: Any = (), *args: Any, **more: Any) -> Any:
+                new = [each for each in params if each.key not in known.get(run_id, ())]
+                return original(self, run_id, metrics, new, *args, **more)
+
+            return log_batch
+
+        if not is_patched:
+            patches.wrap(table.TRACKERS, client, "log_param", make_one)
+            patches.wrap(table.TRACKERS, client, "log_batch", make_batch)
+
+
+@contextlib.contextmanager
+def _variables(**values: str) -> Iterator[None]:
+    """Set those that the program has not set."""
+    added = {name: value for name, value in values.items() if name not in os.environ}
+    os.environ.update(added)
+    try:
+        yield
+    finally:
+        for name in added:
+            os.environ.pop(name, None)

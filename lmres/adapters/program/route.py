@@ -1,0 +1,274 @@
+"""Know the loops in which a live program trains, and stop it at the head of one.
+
+A state is captured at a *head*: where the body of the innermost loop around a forward and its step begins again. No
+function is called there, so the lines of that one function are traced, from the step on, and only when a capture is
+due. The *route* to a head is captured with the state: the loops that run, and those that have made steps and have
+ended.
+"""
+
+from __future__ import annotations
+
+import ast
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from types import CodeType, FrameType
+from typing import Any, NamedTuple
+
+import torch
+
+from lmres.adapters.interpose.tracing import OnEvent, Tracing
+from lmres.adapters.program.loop_end import Exit, LoopEnd
+from lmres.adapters.program.source import Loop, Text, function_of
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.nodes import NUMBERS
+from lmres.adapters.variables.scopes import is_program, scope_of, stack
+
+MAX_PLACES = 1024
+NO_LOOP = "the steps are not made by a for or while loop"
+WITHIN_A_STEP: set[CodeType] = set()
+"""Functions of frameworks whose loops make the parts of one step, such as the schedule of a pipeline."""
+_DRIVERS = ("map", "starmap", "reduce", "accumulate", "filter")
+_COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
+
+
+class Site(NamedTuple):
+    """A loop, and the calls that lead to it."""
+
+    calls: tuple[Text, ...]
+    loop: Text
+
+    def __str__(self) -> str:
+        return f"'{self.loop.text}' in {self.loop.module if self.loop.function == '<module>' else self.loop.function}"
+
+
+class Route(NamedTuple):
+    """``running``: outermost first; the last one is at its head, or at the statement ``exit`` (``loop_end``)."""
+
+    running: Sequence[Site]
+    ended: Sequence[Site]
+    exit: Text | None = None
+
+    @staticmethod
+    def read(stored: Any) -> Route:
+        running, ended = (
+            [Site(tuple(Text(*c) for c in calls), Text(*loop)) for calls, loop in each] for each in stored[:2]
+        )
+        return Route(running, ended, Text(*stored[2]) if any(stored[2:]) else None)
+
+
+class Running(NamedTuple):
+    """``depth``: of the loop's frame, counted from the innermost frame of any kind."""
+
+    site: Site
+    loop: Loop
+    code: CodeType
+    depth: int
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """What a stack shows. ``problem``: why a new process could not be brought there."""
+
+    loops: Sequence[Running]
+    problem: str
+
+
+def calls_to(frame: FrameType) -> list[tuple[FrameType, Any]]:
+    """Return the frames below this one that have a source, each with the statement that it runs."""
+    found = ((each, function_of(each).statement_at(each.f_lineno or 0)) for each in stack(frame) if each is not frame)
+    return [pair for pair in found if pair[1] is not None]
+
+
+def _place(innermost: FrameType) -> Place:
+    depths: dict[int, int] = {}
+    frame: FrameType | None = innermost
+    while frame is not None:
+        depths[id(frame)], frame = len(depths), frame.f_back
+    running, loops, problems = stack(innermost), [], []
+    calls: list[Text] = []
+    for at, each in enumerate(running):
+        function = function_of(each)
+        for loop in function.running(each) if each.f_code not in WITHIN_A_STEP else ():
+            loops.append(Running(Site(tuple(calls), loop.statement.text), loop, each.f_code, depths[id(each)]))
+        if (statement := function.statement_at(each.f_lineno or 0)) is not None:
+            calls.append(statement.text)
+        if problem := _problem(each, running[at + 1 :]):
+            problems.append((len(loops), problem))
+    return Place(loops, next((problem for before, problem in problems if before < len(loops) or not loops), ""))
+
+
+def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
+    """Return what repeats the inner frames and is no loop that could be sought."""
+    code, function = frame.f_code, function_of(frame)
+    name = "the main module" if code.co_name == "<module>" else code.co_name
+    flow, statement = flow_of(code), function.statement_at(frame.f_lineno or 0)
+    if code.co_name in _COMPREHENSIONS:
+        return "a comprehension makes the steps"
+    if not function.has_source:
+        return f"{name} has no source ({code.co_filename})" if flow.is_in_loop(frame.f_lasti) else ""
+    if any(loop.head < 0 for loop in function.running(frame)):
+        return f"the loop in {name} has no body with lines of its own, or its source has changed"
+    if is_program(code.co_filename) and any(each.f_code is code for each in inner) and not code.co_freevars:
+        return f"{name} calls itself"
+    loops = sum(loop.target is not None for loop in function.loops if loop.has(frame.f_lineno or 0))
+    slots, asking = flow.iterators(frame.f_lasti), flow.instructions[flow.index(frame.f_lasti)].opname
+    if (
+        asking == "FOR_ITER"
+        and frames.has_known_layout()
+        and not hasattr(frames.on_stack(frame, slots[-1]), "gi_frame")
+    ):
+        return f"{type(frames.on_stack(frame, slots[-1])).__name__} makes the steps, in {name}"
+    nodes = (
+        list(ast.walk(statement.node)) if statement is not None and statement.last == statement.node.end_lineno else []
+    )
+    if len(slots) > loops and any(isinstance(each, ast.comprehension) for each in nodes):
+        return "a comprehension makes the steps"
+    for call in (each for each in nodes if isinstance(each, ast.Call) and each.args and inner):
+        driver, driven = (ast.unparse(each).rpartition(".")[2] for each in (call.func, call.args[0]))
+        if driver in _DRIVERS and (driven == inner[0].f_code.co_name or inner[0].f_code.co_name == "<lambda>"):
+            return f"{driver} makes the steps, in {name}"
+    return ""
+
+
+class LoopWatch:
+    """Learns the loops from the stacks of forwards and steps. ``on_left``: called when one of them ends."""
+
+    def __init__(self, on_left: Callable[[FrameType, Exit], None] = lambda frame, found: None) -> None:
+        self.problem = ""
+        """Why the last step has no head."""
+        self.training: Sequence[Running] = ()
+        """The loops of the last step, outermost first."""
+        self.end = LoopEnd(self._left)
+        self._on_left = on_left
+        self._exit: Exit | None = None
+        self._places: dict[tuple[int, ...], Place] = {}
+        self._with_forwards: set[Site] = set()
+        self._homes: dict[Site, Running] = {}
+        self._stepped: dict[Site, Mapping[str, Any]] = {}
+        self._known: set[int] = set()
+        self._on_head: Callable[[FrameType], None] = lambda frame: None
+        self._heads: dict[int, set[int]] = {}
+        self._tracing = Tracing()
+
+    def place(self, frame: FrameType) -> Place:
+        key: list[int] = []
+        each: FrameType | None = frame
+        while each is not None:
+            key += id(each.f_code), each.f_lasti
+            each = each.f_back
+        if (found := self._places.get(tuple(key))) is None:
+            if len(self._places) >= MAX_PLACES:
+                self._places.clear()
+                self._known.clear()
+            found = self._places[tuple(key)] = _place(frame)
+        return found
+
+    def at_forward(self, frame: FrameType) -> bool:
+        """Note a training forward. Return whether it is in a loop."""
+        place = self.place(frame)
+        if id(place) not in self._known:
+            self._known.add(id(place))
+            self._with_forwards.update(each.site for each in place.loops)
+        return bool(place.loops)
+
+    def at_step(self, frame: FrameType, watches_end: bool = False) -> bool:
+        """Note an optimizer step. Return whether it is in a loop with training forwards."""
+        place = self.place(frame)
+        training = [each for each in place.loops if each.site in self._with_forwards]
+        self.problem = place.problem or ("" if training else NO_LOOP)
+        if not frames.has_known_layout():
+            self.problem = f"the frames of Python {sys.version.split()[0]} cannot be read"
+        if training:
+            self._homes[training[-1].site] = training[-1]
+        depth, inner, left, framed = 0, None, {}, []
+        for each in reversed(training):
+            for _ in range(each.depth - depth):
+                frame = frame.f_back  # type: ignore[assignment]
+            depth, left = each.depth, left if each.code is inner else _left_by_loops(frame)
+            self._stepped[each.site], inner = left, each.code
+            framed.append((frame, each.loop))
+        self.training = training
+        if training and watches_end and not self.problem:
+            self.end.watch(framed[::-1])
+        return bool(training)
+
+    def may_cut_rounds(self) -> bool:
+        """Return whether an inner loop of the last step can end early while the outermost one goes on."""
+        return any(
+            isinstance(node, (ast.While, ast.Break)) or (isinstance(node, ast.Return) and each.code is not outer.code)
+            for outer in self.training[:1]
+            for each in self.training[1:]
+            for node in ast.walk(each.loop.statement.node)
+        )
+
+    def watch_end(self) -> None:
+        """Watch the loop in which a new process has just arrived. It may end before its next step."""
+        for frame in (running := stack(sys._getframe())):
+            if loops := [loop for loop in function_of(frame).loops if loop.has(frame.f_lineno or 0)]:
+                self.end.watch([(frame, loops[0])], has_arrived=frame is running[-1])
+                return
+
+    def _left(self, frame: FrameType, found: Exit) -> None:
+        if not found.is_inner:
+            self.stop_tracing()
+        self._exit = found
+        try:
+            self._on_left(frame, found)
+        finally:
+            self._exit = None
+
+    def route(self, frame: FrameType) -> tuple[Route, list[Mapping[str, Any]]]:
+        """Return the route to this head, and what each ended loop had assigned at its last step."""
+        running = [each.site for each in self.place(frame).loops]
+        if (leaving := self._exit and self._exit.statement) is not None:
+            calls, loops = tuple(statement.text for _, statement in calls_to(frame)), function_of(frame).loops
+            running = [each.site for each in self.place(frame).loops if each.depth and self._exit.is_inner]  # type: ignore[union-attr]
+            running += [Site(calls, loop.statement.text) for loop in loops if loop.has(leaving.first)]
+        ended = [site for site in self._stepped if site not in running]
+        return Route(running, ended, leaving.text if leaving else None), [self._stepped[site] for site in ended]
+
+    def recall(self, ended: Sequence[Site], left: Sequence[Mapping[str, Any]]) -> None:
+        """Take over the ended loops of the earlier process."""
+        self._stepped.update(zip(ended, left, strict=False))
+
+    def stop_at_head(self, on_head: Callable[[FrameType], None]) -> None:
+        """Call ``on_head`` once, when the body of a loop that makes steps begins."""
+        self._on_head, self._heads = on_head, {}
+        for home in self._homes.values():
+            self._heads.setdefault(id(home.code), set()).add(home.loop.head)
+        self._tracing.start(self._choose, self._choose)
+
+    def stop_tracing(self) -> None:
+        self._tracing.stop()
+        self.end.renew()
+
+    def _choose(self, frame: FrameType) -> tuple[OnEvent, bool] | None:
+        heads = self._heads.get(id(frame.f_code))
+        if heads is None:
+            return None
+        flow = flow_of(frame.f_code)
+        return self._on_event, any(flow.lines[at] == flow.lines[at - 1] for at in map(flow.index, heads))
+
+    def _on_event(self, frame: FrameType, event: str) -> None:
+        if event in ("line", "opcode") and frame.f_lasti in self._heads.get(id(frame.f_code), ()):
+            place = self.place(frame)
+            here = [each for each in place.loops if each.loop.head == frame.f_lasti and not each.depth]
+            if here and here[-1] is place.loops[-1] and here[-1].site in self._homes and not place.problem:
+                self.stop_tracing()
+                self._on_head(frame)
+
+
+def _left_by_loops(frame: FrameType) -> dict[str, Any]:
+    """Return the single numbers that the frame's running loops have assigned. No other value is kept alive."""
+    assigned = flow_of(frame.f_code).variables(frame.f_lasti)[0]
+    names = scope_of(frame).names
+    found: Mapping[str, Any] = (
+        frames.variables(frame, assigned) if names is None else {name: names.get(name) for name in assigned}
+    )
+    return {
+        name: value if type(value) in NUMBERS else value.detach()
+        for name, value in found.items()
+        if type(value) in NUMBERS or (type(value) is torch.Tensor and not value.dim() and value._base is None)
+    }

@@ -1,0 +1,167 @@
+"""Know what a loop has changed in the structure of its training, and in which rounds.
+
+The *structure* is what decides which code runs: the classes of the modules and their children, replaced forwards, the
+hooks of modules, parameters and optimizers, and the parameter groups. A new process can lack a change although all
+variables are restored, since a library may keep it where no walk looks. So each state lists the changes. If they are
+others than in the state before, that one's variables are kept too: a new process can run the rounds in between.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import weakref
+import zlib
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from lmres.adapters.capture.program import class_name, walk
+from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.route import Route
+from lmres.adapters.variables import nodes
+from lmres.adapters.variables.names import REPORTERS
+from lmres.adapters.variables.walk import Walk
+
+BUILDING = "rounds that have changed the structure"
+"""A key of ``learned``."""
+MAX_STRETCHES = 8
+MAX_COPIES = 3
+"""Of one hook. A library may add it again in each step, as TRL's DPO does. If that matters, a repeated step differs."""
+_HOOKS = {
+    "_forward_pre_hooks": "forward pre-hook",
+    "_forward_hooks": "forward hook",
+    "_backward_pre_hooks": "backward pre-hook",
+    "_backward_hooks": "backward hook",
+    "_optimizer_step_pre_hooks": "step pre-hook",
+    "_optimizer_step_post_hooks": "step hook",
+}
+_HOOKS_OF_TENSORS = ("_backward_hooks", "_post_accumulate_grad_hooks")
+
+
+class Change(NamedTuple):
+    """A module or an optimizer, described as it was first seen and as it is."""
+
+    name: str
+    first: str
+    now: str
+
+
+class Stretch(NamedTuple):
+    """The rounds from the state of ``step`` to that of ``end_step``, in which the structure has changed.
+
+    ``route``, ``graph``, ``first``, ``changes``: of the earlier state. ``end``: the route of the later one."""
+
+    step: int
+    route: Any
+    graph: bytes
+    first: bytes
+    changes: Sequence[Change]
+    end_step: int = 0
+    end: Any = None
+
+
+def pack(stretches: Sequence[Stretch]) -> str:
+    return base64.b64encode(zlib.compress(nodes.encode(stretches), 1)).decode() if stretches else ""
+
+
+def unpack(text: str) -> list[Stretch]:
+    return nodes.decode(zlib.decompress(base64.b64decode(text)), list[Stretch]) if text else []
+
+
+class Structure:
+    """Follows the structure of one process."""
+
+    def __init__(self, engine: ResumeEngine) -> None:
+        self.last: Stretch | None = None
+        """The beginning of the next stretch: the last state that was captured or restored."""
+        self._engine = engine
+        self._first: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+
+    def look(self, walked: Walk | None = None) -> list[Change]:
+        """Describe all parts. What a loop has added counts as changed if it is a whole model, or has hooks.
+        ``walked`` shows the wrappers that the loop has put around a model, and has not called yet."""
+        found = []
+        for name, part, is_recent in self._parts(walked):
+            text = _describe(part)
+            if part not in self._first:
+                is_added = self._engine.attempts > 0 and (name == "the model" or " hook " in text.replace("-", " "))
+                self._first[part] = "" if is_added else text
+            found.append(Change(name, self._first[part] if is_recent else text, text))
+        return found
+
+    def _parts(self, walked: Walk | None) -> Iterator[tuple[str, Any, bool]]:
+        """Yield each part with its name, and whether it is in use. The others may be garbage."""
+        engine, seen = self._engine, set()
+        models = [(root, used >= engine.steps - 1) for _, used, root in engine.objects.roots.all()]
+        made = zip(walked.graph, walked.objects, strict=True) if walked is not None else ()
+        new = (each for node, each in made if node.first is None and issubclass(type(each), torch.nn.Module))
+        models += [(each, True) for each in new if any(child in self._first for child in each._modules.values())]
+        for model, is_recent in models:
+            for prefix, module in walk(model) if model not in seen else ():
+                seen.add(module)
+                yield f"the module '{prefix[:-1]}'" if prefix else "the model", module, is_recent
+        for _, used, optimizer in engine.objects.optimizers.all():
+            yield "the optimizer", optimizer, used >= engine.steps - 1
+
+    def changes(self, walked: Walk, route: Route, graph: bytes, first: bytes) -> list[Change]:
+        """Return the changes for a state with this route and these graphs. Keep the stretch that has led to them."""
+        engine, last = self._engine, self.last
+        known = {each[::2]: each for each in last.changes} if last is not None else {}
+        found = sorted({known.get(each[::2], each) for each in self.look(walked)})  # a restore may have made them
+        changes = [each for each in found if each.first != each.now]
+        has_rounds = last is not None and last.step < engine.steps and last.route[0] and route.running
+        if last is not None and has_rounds and not route.exit and changes != list(last.changes):
+            stretches = unpack(engine.learned.get(BUILDING, ""))
+            undone = [at for at, each in enumerate(stretches) if list(each.changes) == changes]
+            made = last._replace(end_step=engine.steps, end=route)
+            engine.learned[BUILDING] = pack(stretches[: undone[0]] if undone else [*stretches, made][-MAX_STRETCHES:])
+        self.last = Stretch(engine.steps, route, graph, first, changes)
+        return changes
+
+    def differences(self, changes: Sequence[Change], walked: Walk | None, *, has_new_settings: bool) -> list[str]:
+        """Return how this process differs from one with these changes. With new settings a part may be another one
+        from the start, so it differs only if it is as it was before the change."""
+        here = self.look(walked)
+        present, wanted = {each[::2] for each in here}, {each[::2] for each in changes}
+        texts = {each.name: each.now for each in here}
+        lacking = [
+            each for each in changes if each[::2] not in present and (not has_new_settings or each[:2] in present)
+        ]
+        found = [f"{each.name} was {each.now}, is {texts.get(each.name, 'absent')}" for each in lacking]
+        more = [each for each in here if each.first not in ("", each.now) and each[::2] not in wanted]
+        return found + [f"{each.name} has become {each.now}" for each in more if not (has_new_settings or found)]
+
+
+def _describe(part: Any) -> str:
+    own = vars(part)
+    found = [f"{kind} {each}" for name, kind in _HOOKS.items() if own.get(name) for each in _names(own[name])]
+    if isinstance(part, torch.nn.Module):
+        tensors = [each for each in part._parameters.values() if each is not None]
+        hooks = (getattr(each, name, None) for each in tensors for name in _HOOKS_OF_TENSORS)
+        found += [f"gradient hook {each}" for held in hooks if held for each in _names(held)]
+        found += [f"child {class_name(each)}" for each in part._modules.values() if each is not None]
+        if "forward" in own and getattr(own["forward"], "__func__", None) is not getattr(type(part), "forward", None):
+            found.append(f"forward {_name(own['forward'])}")
+        if hasattr(own.get("reducer"), "get_backward_stats"):  # DDP has chosen its parameters when it was made
+            found.append(f"{len(own['reducer'].get_backward_stats())} averaged parameters")
+    else:
+        found.append(f"{len(part.param_groups)} groups")
+    counted = Counter(each for each in found if not each.endswith(" "))
+    listed = ", ".join(each if count == 1 else f"{count} x {each}" for each, count in counted.items())
+    return f"a {class_name(part)}" + f" ({listed})" * bool(listed)
+
+
+def _names(hooks: Mapping[int, Any]) -> Iterator[str]:
+    for name, count in Counter(map(_name, hooks.values())).items():
+        yield from [name] * min(count, MAX_COPIES)
+
+
+def _name(function: Any) -> str:
+    """Return the name of a hook; an empty one if it is ours, or only reports."""
+    inner = function.func if isinstance(function, functools.partial) else function
+    named = inner if hasattr(inner, "__code__") else type(inner)
+    is_left_out = str(named.__module__).partition(".")[0] in ("lmres", *REPORTERS)
+    return "" if is_left_out else str(getattr(named, "__qualname__", "?"))

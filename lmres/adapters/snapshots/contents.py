@@ -1,0 +1,296 @@
+"""Collect what a state holds beside model and optimizer: the program's variables, the route to its loop, and notes."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import json
+import math
+import os
+import socket
+import sys
+import time
+import weakref
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.arriving import Guess
+from lmres.adapters.capture.copy_cuda import wait_for_streams
+from lmres.adapters.capture.fingerprint import Late, Sample, spread
+from lmres.adapters.capture.state import State
+from lmres.adapters.program import generators, process, tuning
+from lmres.adapters.program.engine import Arguments, ResumeEngine
+from lmres.adapters.program.loaders.passes import Passes
+from lmres.adapters.program.loaders.sources import Sources
+from lmres.adapters.program.outputs import places
+from lmres.adapters.program.registry import KINDS
+from lmres.adapters.program.route import Route
+from lmres.adapters.program.structure import Change, Structure
+from lmres.adapters.proof.evidence import awaited, hash_of_batch
+from lmres.adapters.replay import machine
+from lmres.adapters.spi.registry import framework_of, managed
+from lmres.adapters.variables import nodes, opaque
+from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.nodes import BESIDE, Kind
+from lmres.adapters.variables.scopes import is_program, scopes
+from lmres.adapters.variables.tensors import Holds
+from lmres.adapters.variables.walk import Walk, walk
+from lmres.errors import CaptureError
+
+GRAPH = "graph of the variables"
+FIRST_GRAPH = "graph at the end of the set-up"
+FIRST_RNG = "generators at the first start"
+ARGUMENTS, LEFT = f"{BESIDE}arguments", f"{BESIDE}left by ended loops"
+LIFE_VARIABLES = (
+    "MASTER_ADDR",
+    "MASTER_PORT",
+    "TORCHELASTIC_RESTART_COUNT",
+    "TORCHELASTIC_RUN_ID",
+    "TORCHELASTIC_ERROR_FILE",
+    "LMRES_GENERATION",
+    "LMRES_RESUME_STEP",
+    "LMRES_NODE_ID",
+    "LMRES_STATE_DIR",
+    "LMRES_RESTART_CONTEXT",
+    "LM_RESILIENCY_GENERATION",
+)
+UPDATED_BYTES = 1 << 20
+
+
+class ProgramContents:
+    """Collects the program's state. ``initial_rng``: the packed random generators from the first start."""
+
+    def __init__(self, engine: ResumeEngine, passes: Passes, initial_rng: bytes) -> None:
+        self.added: dict[str, Any] = {}
+        """Objects that the program has added, by name."""
+        self.passes, self.initial_rng = passes, initial_rng
+        self.baseline = Baseline()
+        self.sources, self.structure = Sources(engine), Structure(engine)
+        self.unfinished: list[Future[Any]] = []
+        """The futures in the last state that the loop has made, and that were not done."""
+        self.set_up: dict[str, Any] = {}
+        """Notes from the end of the set-up."""
+        self.hidden = ""
+        """What the last state holds that changes and cannot be restored."""
+        self.edit: Callable[[Walk], None] = lambda found: None
+        """Called with each walk that is captured."""
+        self._engine = engine
+        self._first_graph = b""
+        self._first_settings: dict[str, Any] = {}
+        self._coming_folders: list[str] = []
+        self._hidden_labels: list[str] = []
+        self._updated: dict[int, torch.Tensor] = {}
+        self._stored_before: Mapping[int, torch.Tensor] = {}
+        self._samples: dict[bool, tuple[weakref.ref[Any], Sample]] = {}
+
+    def begin(self, frame: FrameType) -> Walk:
+        """Take the baseline, at the end of the set-up."""
+        self.baseline = Baseline()
+        found = self.walk(scopes(frame, of_set_up=True) | self.beside())
+        self._first_graph, self._first_settings = nodes.encode(found.graph), process.settings()
+        self._coming_folders = places.coming_folders(found.graph)
+        self.set_up = {
+            "built": tuning.built_settings(self._engine.objects),
+            "numbers": command_numbers(),
+            "life": life(),
+            "generators": generators.origins(generators.states({})),
+            "files": places.written_files(),
+            "source": source_digest(frame),
+            "machine": machine.kind(),
+        }
+        return found
+
+    def watch_sources(self, frame: FrameType, arguments: Arguments) -> None:
+        """Call it at the first forward of each step in a loop."""
+        if self.sources.are_stale:
+            batch = functools.cache(lambda: awaited(hash_of_batch(arguments)))
+            self.sources.watch(self.walk(scopes(frame), []), batch)
+        self.sources.at_forward()
+
+    def other_structure(self, notes: Mapping[str, Any], frame: FrameType, *, has_new_settings: bool) -> list[str]:
+        """Return how the structure of this process differs from that of a state with these notes."""
+        changes = [Change(*each) for each in notes.get("changes", ())]
+        walked = self.walk(scopes(frame), []) if changes else None
+        return self.structure.differences(changes, walked, has_new_settings=has_new_settings)
+
+    def beside(self) -> dict[str, Any]:
+        """Return the objects that lmres knows of, whether a variable holds them or not."""
+        found = {kind: list(getattr(self._engine.objects, kind)) for kind in KINDS} | {"passes": list(self.passes)}
+        return {f"{BESIDE}{kind} {at}": each for kind, things in found.items() for at, each in enumerate(things)}
+
+    def walk(self, roots: Mapping[str, Any], guesses: list[Guess] | None = None) -> Walk:
+        objects = self._engine.objects
+        modules = objects.modules()
+        own = [
+            *objects.parameters(modules),
+            *(each for m in modules for each in m._buffers.values() if each is not None),
+        ]
+        own += [shard for m in modules for _, shard in framework_of(m).shards(m)]
+        states = [pair for at, each in enumerate(objects.optimizers) for pair in states_of(each, at)]
+        kept = [*zip(own, itertools.repeat(None)), *states]
+        scratch = [each for root in objects.roots for each in framework_of(root).scratch(root)]
+        # An added object restores its own memory.
+        held = (value for added in self.added.values() for value in getattr(added, "__dict__", {}).values())
+        left_out = [value for value in held if isinstance(value, bytearray)]
+        found = walk(roots, self.baseline, kept=kept, scratch=scratch, left_out=left_out, guesses=guesses)
+        if torch.cuda.is_initialized():
+            wait_for_streams([each for each in found.objects if issubclass(type(each), torch.cuda.Stream)])
+        return found
+
+    @contextlib.contextmanager
+    def shown(self) -> Iterator[None]:
+        """Let the frameworks show all of their state, for a capture or a restore."""
+        with contextlib.ExitStack() as stack:
+            for root in self._engine.objects.roots:
+                stack.enter_context(framework_of(root).shown(root))
+            yield
+
+    def state(
+        self, frame: FrameType, arguments: Arguments | None, notes: Mapping[str, Any], guesses: list[Guess] | None
+    ) -> State:
+        """Return the state at a head, or at a forward with these ``arguments``. ``guesses``: see ``Collector``."""
+        engine, objects = self._engine, self._engine.objects
+        route, left = engine.loops.route(frame)
+        is_in_loop = bool(route.running)
+        found = self.walk(scopes(frame) | self.beside() | {LEFT: left, ARGUMENTS: arguments}, guesses)
+        self.edit(found)
+        taken, graph = self.sources.taken(found), nodes.encode(found.graph)
+        route = route if arguments is None else Route((), route.ended)
+        self._note_hidden(found.graph, [each.node for each in taken])
+        inert = (each for node, each in zip(found.graph, found.objects, strict=True) if node.kind is Kind.INERT)
+        futures = (each for each in inert if issubclass(type(each), Future) and self.baseline.index_of(each) is None)
+        self.unfinished = [each for each in futures if not each.done() or not (each.cancelled() or each.exception())]
+        places.note_folders(engine, self._coming_folders)
+        numbers = [number for number, _, _ in objects.optimizers.all()]
+        extra = {
+            "route": route,
+            "is_in_loop": is_in_loop,
+            "changes": self.structure.changes(found, route, graph, self._first_graph),
+            "taken": taken,
+            "updated": self.note_updated(found),
+            "set_up": self.set_up,
+            "learned": engine.learned,
+            "lost_times": engine.lost_times,
+            "time": time.time(),
+            "lifetime": process.lifetime(),
+            "settings": process.changed_since(self._first_settings),
+            "used": {kind: [used for _, used, _ in getattr(objects, kind).all()] for kind in KINDS},
+            "stepped": [numbers.index(each) if each in numbers else -1 for each in engine.rounds.stepped if each >= 0],
+            "evaluation_counts": engine.evaluation_counts,
+            "internals": [[framework.internals(part) for framework, part in managed(root)] for root in objects.roots],
+        }
+        written = {GRAPH: graph, FIRST_GRAPH: self._first_graph, FIRST_RNG: self.initial_rng}
+        return State(
+            **{kind: tuple(getattr(objects, kind)) for kind in KINDS},
+            extra_tensors={
+                **{name: tensor.detach() for name, tensor in found.tensors.items()},
+                **{name: torch.frombuffer(bytearray(data), dtype=torch.uint8) for name, data in written.items()},
+            },
+            extra=json.dumps(extra | dict(notes), separators=(",", ":")),
+            states=dict(self.added),
+            parts=found.parts,
+        )
+
+    def _note_hidden(self, graph: nodes.Graph, counted: Sequence[int]) -> None:
+        first = self.baseline.graph
+        read_again = {id(graph[at]) for index in counted for at, _ in opaque.inside(graph, [index])}
+
+        def is_hidden(node: nodes.Node) -> bool:
+            has_changed = (
+                node.kind in (Kind.UNKNOWN, Kind.LONG)
+                and node.first is not None
+                and node.data != first[node.first].data
+            )
+            return (node.kind is Kind.HIDDEN or has_changed) and id(node) not in read_again
+
+        labels = sorted({node.label for node in graph if node.kind >= Kind.LONG and is_hidden(node)})
+        if labels != self._hidden_labels:
+            self._hidden_labels = labels
+            named = (
+                f"{path} (a {node.label.rpartition(':')[2]})"
+                for path, node in nodes.below(graph, [0])
+                if is_hidden(node) and BESIDE not in path[:1]
+            )
+            self.hidden = ", ".join(itertools.islice(named, 3))
+
+    def note_updated(self, found: Walk, chosen: Mapping[int, int] | None = None) -> list[tuple[int, int]]:
+        """Choose some small tensors on a device that the loop updates in place, such as the scales of FP8, for the
+        fingerprint. Return a key for each, which stays while it is chosen, and its node. ``chosen``: the same from a
+        restored state, with the nodes of this walk."""
+        if not torch.cuda.is_initialized():
+            return []
+        stored = {
+            at: each
+            for at, (node, each) in enumerate(zip(found.graph, found.objects, strict=True))
+            if node.kind is Kind.TENSOR and node.data[0] == Holds.STORED and type(each) is torch.Tensor
+            if each.is_cuda and not each.requires_grad and each.untyped_storage().nbytes() <= UPDATED_BYTES
+        }
+        if chosen is None:
+            keys, new = {id(each): key for key, each in self._updated.items()}, self._engine.steps << 32
+            lasting = spread([at for at, each in stored.items() if id(each) in self._stored_before])
+            chosen = {keys.get(id(stored[at]), new + at): at for at in lasting}
+        updated = {key: stored[at] for key, at in chosen.items() if at in stored}
+        if len(updated) != len(self._updated) or any(self._updated.get(at) is not t for at, t in updated.items()):
+            self._samples.pop(True, None)
+        self._updated, self._stored_before = updated, weakref.WeakValueDictionary({id(t): t for t in stored.values()})
+        return [(key, chosen[key]) for key in updated]
+
+    def fingerprint(self, *, with_buffers: bool = False) -> int | Late:
+        """Return the fingerprint of the parameters, or a ``Late`` one from a device. 0 if they have none."""
+        root, sample = self._engine.objects.roots.in_use(), self._samples.get(with_buffers)
+        if root is None:
+            return 0
+        if sample is None or sample[0]() is not root or not sample[1].holds():
+            try:
+                made = Sample((root,), beside=self._updated if with_buffers else None)
+                sample = self._samples[with_buffers] = weakref.ref(root), made
+            except CaptureError:
+                return 0
+        return sample[1].read()
+
+    def forget(self) -> None:
+        self._samples = {}
+
+
+def states_of(optimizer: Any, number: int) -> Iterator[tuple[Any, tuple[int, int, str]]]:
+    """Yield the tensors of an optimizer's state, each with its place."""
+    parameters = (each for group in optimizer.param_groups for each in group["params"])
+    positions = {id(each): at for at, each in enumerate(parameters)}
+    for parameter, state in optimizer.state.items():
+        for key, each in state.items() if type(state) is dict else ():
+            if isinstance(each, torch.Tensor):
+                yield each, (number, positions.get(id(parameter), -1), str(key))
+
+
+def source_digest(frame: FrameType) -> int:
+    """Return a hash of the program's own modules, as they are on the disk."""
+    names = (each.names.get("__file__") for each in scopes(frame).values() if each.names is not None)
+    digest = 0
+    for name in {each for each in names if type(each) is str and is_program(each)}:
+        with contextlib.suppress(OSError):
+            digest ^= zlib.crc32(Path(name).read_bytes())
+    return digest
+
+
+def command_numbers() -> dict[str, float]:
+    """Return the numbers in the command line, by their options. The rest is not captured, since it may hold secrets."""
+    numbers = {}
+    for before, word in itertools.pairwise(sys.argv):
+        option, _, value = word.rpartition("=")
+        with contextlib.suppress(ValueError):
+            if (option or before.startswith("-")) and math.isfinite(number := float(value)):
+                numbers[option or before.partition("=")[0]] = int(number) if number.is_integer() else number
+    return numbers
+
+
+def life() -> dict[str, str]:
+    """Return the texts that identify this process, by label."""
+    life = {name: os.environ.get(name, "") for name in LIFE_VARIABLES}
+    return {**life, "pid": str(os.getpid()), "host": socket.gethostname()}

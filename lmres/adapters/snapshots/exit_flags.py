@@ -1,0 +1,128 @@
+"""Find the flags by which a program remembers a signal, such as ``ending = any_rank(got_signal)``.
+
+A state with such a flag would end the next process early, and without a signal that would be a success. Its earlier
+value cannot be put in its place, since the flag may have changed for a good reason. So no such state is captured.
+
+A *flag* is a truth value that a condition reads which ends a running loop, directly or through one function. It is
+known by its name. A *limit* is an integer in such a condition that no loop counts. It has changed if it is lower.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Iterable, Iterator
+from types import CodeType, FrameType
+from typing import Any
+
+from lmres.adapters.program.source import function_of
+from lmres.adapters.variables.nodes import Kind, is_node
+from lmres.adapters.variables.scopes import stack
+from lmres.adapters.variables.walk import Walk
+
+Key = tuple[str, str]
+"""The class or function that holds a variable, and its name."""
+_EXITS = frozenset({"exit", "_exit", "quit", "SystemExit"})
+
+
+class ExitFlags:
+    """The flags of the loops around ``frame``, as they are in ``found``."""
+
+    def __init__(self, frame: FrameType | None, found: Walk) -> None:
+        running = stack(frame)
+        loops = [loop.statement.node for each in running for loop in function_of(each).running(each)]
+        tests = [node.test for loop in loops for node in _ends(loop)]
+        owners = [*(each.f_globals for each in running), *_namespaces(found)]
+        called = [code for code in _codes(_names(loops), owners) if _EXITS.intersection(code.co_names)]
+        self._names = _read_by(tests, owners).union(*(code.co_names for code in called))
+        inner = [node.test for loop in loops[-1:] for node in _ends(loop)]
+        self._of_each_step = _read_by(inner, owners) - _read_by([test for test in tests if test not in inner], owners)
+        self._numbers = _names(each for test in tests for each in _deciding(test))
+        """A number is a flag only where it decides alone. Elsewhere it is a count."""
+        nodes = [node for loop in loops for node in ast.walk(loop)]
+        counts = _names(node.target for node in nodes if isinstance(node, (ast.AugAssign, ast.For)))
+        self._limits = _names(tests) - counts
+        self._before, self._lowest = self._read(found)
+
+    def pass_innermost(self) -> None:
+        """Forget the flags that only the innermost loop reads: it has had its time to end by them."""
+        self._names -= self._of_each_step
+
+    def changed(self, found: Walk) -> str:
+        """Return the name of a flag that has a value which it did not have before, "" if there is none."""
+        flags, limits = self._read(found)
+        changed = [key for key, values in flags.items() if values - (self._before.get(key) or {False})]
+        changed += [key for key, limit in limits.items() if limit < self._lowest.get(key, limit)]
+        return changed[0][1] if changed else ""
+
+    def _read(self, found: Walk) -> tuple[dict[Key, set[bool]], dict[Key, int]]:
+        """Return the values of the flags, and the lowest value of each limit."""
+        flags: dict[Key, set[bool]] = {}
+        limits: dict[Key, int] = {}
+        for node in found.graph[1:]:
+            for name, part in [*zip(node.names, node.values, strict=True), *zip(node.keys or (), node.items)]:  # noqa: B905
+                if type(name) is str and name in self._names:
+                    key = node.label, name
+                    flags.setdefault(key, set()).update(_truths(part, found, name in self._numbers))
+                    if type(part) is int and name in self._limits:
+                        limits[key] = min(part, limits.get(key, part))
+        return flags, limits
+
+
+def _truths(part: Any, found: Walk, may_be_number: bool) -> Iterator[bool]:
+    if part is None or type(part) is bool or (may_be_number and not is_node(part)):
+        yield bool(part)
+    elif is_node(part):
+        node, value = found.graph[part[0]], found.objects[part[0]]
+        if node.kind is Kind.TENSOR and value is not None and value.numel() == 1 and not value.is_meta:
+            if (number := value.item()).real % 1 == 0 or may_be_number:  # a loss is no flag
+                yield bool(number)
+        elif node.label == "builtins:list":
+            yield from (each for each in node.items if type(each) is bool)
+
+
+def _ends(loop: ast.AST) -> Iterator[ast.If | ast.While]:
+    for node in ast.walk(loop):
+        leaves = (type(each) in (ast.Break, ast.Return) or _name(each) in _EXITS for each in ast.walk(node))
+        if isinstance(node, ast.While) or (isinstance(node, ast.If) and any(leaves)):
+            yield node
+
+
+def _deciding(test: ast.expr) -> Iterator[ast.expr]:
+    """Yield ``x`` for the conditions ``x``, ``x.item()``, ``x > 0``, ``x == 1``, ``x is not None`` and ``x or y``."""
+    match test:
+        case ast.Call(func=ast.Attribute(value=value, attr="item")):
+            yield from _deciding(value)
+        case ast.BoolOp(op=ast.Or(), values=values):
+            yield from (each for value in values for each in _deciding(value))
+        case ast.Compare(left=left, comparators=[ast.Constant(value=0 | None)]):
+            yield from _deciding(left)
+        case ast.Compare(left=left, ops=[ast.Eq()], comparators=[ast.Constant(value=1)]):
+            yield from _deciding(left)
+        case ast.Name() | ast.Attribute() | ast.Subscript():
+            yield test
+
+
+def _name(node: ast.AST) -> Any:
+    """Return the name of a variable or an attribute, or a text, which may be a key."""
+    return node.value if isinstance(node, ast.Constant) else getattr(node, "id", None) or getattr(node, "attr", None)
+
+
+def _names(trees: Iterable[ast.AST]) -> set[str]:
+    return {name for tree in trees for node in ast.walk(tree) if type(name := _name(node)) is str}
+
+
+def _read_by(tests: list[ast.expr], owners: list[Any]) -> set[str]:
+    """Return the names in these conditions, and in the functions that they name."""
+    names = _names(tests)
+    return names.union(*(code.co_names for code in _codes(names, owners)))
+
+
+def _namespaces(found: Walk) -> list[Any]:
+    return [vars(base) for base in {base for kind in set(map(type, found.objects)) for base in kind.__mro__}]
+
+
+def _codes(names: set[str], owners: list[Any]) -> list[CodeType]:
+    """Return the code of the functions, methods and properties with these names."""
+    named = (owner[name] for owner in owners for name in names.intersection(owner))
+    return [f.__code__ for each in named if inspect.isfunction(f := each.fget if type(each) is property else each)]

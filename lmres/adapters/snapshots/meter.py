@@ -1,0 +1,76 @@
+"""Estimate what protection costs this worker, to choose the interval. Only the timed part is shown to users.
+
+* Captures and replays are timed, because the program waits for them.
+* Each step pays for the patches around module calls and steps. One patch is faster than a clock reading, so the
+  calls are counted, and multiplied by the usual cost of one.
+* The copying thread, the vault and the agent use processor time. It costs the program only the part for which no
+  processor was idle.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from typing import Any
+
+from lmres.adapters.runtime.agent_link import agent_pid
+from lmres.gemini.protocol.pace import Span
+
+INNER_CALL_S = 0.6e-6
+"""What the patches add to the call of a module inside another one."""
+STEP_S = 60e-6
+"""What they add to a usual step, with the looks at its stack."""
+_CPUCLOCK_SCHED = 2
+
+
+def patches_s(*, steps: int, modules: int) -> float:
+    """Return about how many seconds the patches added to these steps."""
+    return steps * (modules * INNER_CALL_S + STEP_S)
+
+
+class Meter:
+    """Sums up the costs between two captures. ``vault`` is a ``WorkerVault`` that serves ``ranks`` workers."""
+
+    def __init__(self, vault: Any, ranks: int) -> None:
+        self._vault = vault
+        self._ranks = max(1, ranks)
+        self.capture_s = self.replay_s = self.copy_s = 0.0
+        self.copy_steps = 0
+        self._before = self._clocks()
+
+    @property
+    def since_s(self) -> float:
+        """Return the seconds since the last cut."""
+        return time.perf_counter() - self._before[0]
+
+    def cut(self, *, steps: int, steps_s: float) -> Span:
+        """Return the costs since the last cut, and start again at zero."""
+        before, now = self._before, self._clocks()
+        wall_s, worker_s, beside_s, idle_s = (after - then for after, then in zip(now, before, strict=True))
+        wall_s = max(wall_s, 1e-6)
+        busy = 1 - min(1.0, max(0.0, idle_s / wall_s / (os.cpu_count() or 1)))
+        cores = max(0.1, worker_s / wall_s)
+        span = Span(
+            steps=steps,
+            wall_s=wall_s,
+            steps_s=min(steps_s, wall_s),
+            capture_s=self.capture_s,
+            replay_s=self.replay_s,
+            beside_s=busy * (self.copy_s + max(0.0, beside_s) / self._ranks) / cores,
+            copy_steps=self.copy_steps,
+        )
+        self.capture_s = self.replay_s = self.copy_s = 0.0
+        self.copy_steps = 0
+        self._before = now
+        return span
+
+    def _clocks(self) -> tuple[float, float, float, float]:
+        """Return seconds: wall time, this process, vault and agent together, and the idle time of all processors."""
+        beside_s = idle_s = 0.0
+        for pid in (self._vault.pid, agent_pid()):
+            with contextlib.suppress(OSError):  # the process has ended
+                beside_s += time.clock_gettime((~pid << 3) | _CPUCLOCK_SCHED)
+        with contextlib.suppress(OSError, IndexError, ValueError), open("/proc/uptime", "rb") as file:
+            idle_s = float(file.read().split()[1])
+        return time.perf_counter(), time.process_time(), beside_s, idle_s

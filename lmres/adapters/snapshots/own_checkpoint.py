@@ -1,0 +1,137 @@
+"""Notice that the program loads or saves a checkpoint of its own, and tell the step of one that it has loaded."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from pathlib import PurePath
+from types import FrameType
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.fingerprint import fingerprint
+from lmres.adapters.capture.program import class_name
+from lmres.adapters.interpose import checkpoints, patches, table
+from lmres.adapters.program.registry import ProgramObjects
+from lmres.adapters.proof.evidence import Evidence
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.spi.engine import Position
+from lmres.adapters.spi.registry import framework_of
+from lmres.adapters.variables.compare import Difference
+from lmres.adapters.variables.scopes import module_of, scopes
+from lmres.errors import CaptureError
+
+
+class OwnCheckpoints:
+    """``before_load``: the program's plain variables at the first load of its set-up; None if it has made none.
+
+    The agent learns the paths, for ``rendezvous.workers.torn`` and to know what a start without our state would cost.
+    """
+
+    def __init__(self, engine: Position, report: Reporter, job_began_s: float) -> None:
+        self.before_load: set[tuple[str, Any]] | None = None
+        self.on_save: Callable[[], None] = lambda: None
+        self.before_save: list[Callable[[bool], None]] = []
+        """Called for each save, in any phase and thread, with whether it goes on in the background.
+        ``on_save`` is only for those of the training."""
+        self._engine, self._report, self._job_began_s = engine, report, job_began_s
+        for name in checkpoints.OPENERS:
+            patches.wrap(table.FILES, torch.serialization, name, self._noticing)
+        checkpoints.around_each(self._noticing, "the program's own checkpoints are not noticed")
+
+    def _noticing(self, original: Any, saves: bool = True) -> Any:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            loads = not saves or any(type(each) is str and each == "rb" for each in args[1:])
+            if not any(issubclass(type(each), io.BytesIO) for each in args) or not _is_pickling(sys._getframe(1)):
+                self._loading() if loads else self._saving(is_async=getattr(original, "__name__", "") == "async_save")
+                self._tell((*args, *kwargs.values()), loads=loads)
+            return original(*args, **kwargs)
+
+        return call
+
+    def _tell(self, arguments: Iterable[Any], *, loads: bool) -> None:
+        phase, path = self._engine.phase, next(filter(None, map(_path_of, arguments)), "")
+        if phase == "seek" or (loads and phase == "live") or not path:
+            return
+        if not loads:
+            self._report.saves(path)
+            return
+        try:
+            written_s = os.stat(path).st_mtime  # noqa: PTH116
+        except (OSError, ValueError):  # the program's own call says that
+            written_s = 0.0
+        self._report.loads(path, written_s if written_s >= self._job_began_s else 0.0)
+
+    def _loading(self) -> None:
+        if self._engine.phase == "setup" and self.before_load is None:
+            found = (
+                [each for scope in scopes(sys._getframe()).values() for each in scope.variables().items()]
+                if self._engine.resume_step
+                else []
+            )
+            self.before_load = {(name, value) for name, value in found if type(value) in (int, float, bool)}
+
+    def _saving(self, *, is_async: bool) -> None:
+        for each in self.before_save:
+            each(is_async or threading.current_thread() is not threading.main_thread())
+        if self._engine.phase == "live" and self._engine.outside():
+            self.on_save()
+
+
+def _is_pickling(frame: FrameType | None) -> bool:
+    """Return whether torch itself uses a buffer, to pickle a tensor. A program's buffer goes to a file or a bucket."""
+    while frame is not None and module_of(frame).startswith(("torch.serialization", "lmres.")):
+        frame = frame.f_back
+    return frame is None or module_of(frame).startswith("torch.")
+
+
+def _path_of(argument: Any) -> str:
+    """Return the path in an argument: a path, an open file, or a reader or writer of torch's. Empty if it is none."""
+    if issubclass(type(argument), (io.BufferedReader, io.BufferedWriter)):
+        argument = argument.name
+    elif type(argument).__module__.startswith("torch.distributed.checkpoint"):
+        argument = getattr(argument, "path", None)
+    is_path = issubclass(type(argument), (str, PurePath)) and "://" not in str(argument)
+    return os.path.abspath(argument) if is_path else ""  # noqa: PTH100
+
+
+def step_of(
+    captured: Captured, objects: ProgramObjects, held: Iterable[Any], evidence: Evidence, found: Iterable[Difference]
+) -> int:
+    """Return the step of the checkpoint that the set-up has loaded, 0 if nothing shows it. ``held``: all objects of the
+    program. ``found``: how its variables differ from the captured ones."""
+    models = [each for each in held if issubclass(type(each), torch.nn.Module)]
+    first = captured.loaded.meta["roots"][0]["class"] if captured.loaded.meta["roots"] else ""
+    for model in [each for each in models if class_name(each) == first][:1]:
+        with contextlib.suppress(CaptureError):
+            if (saved := evidence.step_saved_with(fingerprint([model]))) is not None:
+                return saved
+    made, then = step_of_optimizers(objects, models), captured.step_of_optimizers()
+    if made and then:  # the optimizers have not counted the steps that a gradient scaler skipped
+        return captured.step + made - then
+    return step_of_counters(found, captured.step) or 0
+
+
+def step_of_optimizers(objects: ProgramObjects, models: Iterable[Any]) -> int | None:
+    """Return the step count that the frameworks or the optimizers keep, None if they keep none."""
+    counted = [made for each in models if (made := framework_of(each).steps_made(each)) is not None]
+    states = (state for optimizer in objects.optimizers for state in optimizer.state.values() if type(state) is dict)
+    return max(counted or [int(state["step"]) for state in states if "step" in state], default=None)
+
+
+def step_of_counters(found: Iterable[Difference], step: int) -> int | None:
+    """Return the step of a loaded checkpoint by the numbers that had grown until the captured ``step``, and that the
+    load has changed. It is later only if all of them are. None: there are none."""
+    counters = [
+        each for each in found if not each.is_settled and type(each.first) is type(each.then) is type(each.now) is int
+    ]
+    counters = [each for each in counters if each.then > each.first != each.now]
+    if not counters or any(each.now < each.then for each in counters):
+        return 0 if counters else None
+    return next((each.now for each in counters if each.then == step), step + 1)

@@ -1,0 +1,83 @@
+"""Tell the end of the training from an interruption, and capture the last step.
+
+A loop that ends after a signal has been interrupted, and nothing more is captured. Only one that has used up its count
+is complete all the same. But a handler may change the limit of a ``while``, or end each inner loop at once. Where that
+is possible, no change by a handler may be left. A rank that got no signal itself cannot see the handler's changes.
+
+A program that stops itself by a clock (``self_stop``) is captured at the first loop that it leaves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import FrameType
+
+from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.loop_end import Exit
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.runtime.signals import Signals
+from lmres.adapters.snapshots.checkpointer import Checkpointer
+from lmres.adapters.snapshots.contents import ProgramContents
+from lmres.adapters.snapshots.handlers import HandlerChanges
+from lmres.adapters.snapshots.self_stop import STOP, Causes, Stop
+
+
+class TrainingEnd:
+    """``signals``: None without an agent. ``refusal`` is called if the loop ends without a step in this process."""
+
+    def __init__(
+        self,
+        engine: ResumeEngine,
+        checkpointer: Checkpointer,
+        contents: ProgramContents,
+        report: Reporter,
+        signals: Signals | None,
+    ) -> None:
+        self.refusal: Callable[[], None] | None = None
+        self.has_vault = True
+        self._engine, self._checkpointer, self._report, self._signals = engine, checkpointer, report, signals
+        self._handlers, self._causes = HandlerChanges(engine, contents), Causes(contents)
+        self._captured_at = -1
+        """The step at which the end of an inner loop was captured."""
+        contents.edit, checkpointer.objection = self._handlers.hide, self._handlers.objection
+        if signals is not None:
+            signals.program, self._handlers.unseen_signal = self._handlers, lambda: signals.unseen
+
+    def at_forward(self, frame: FrameType) -> None:
+        if self._signals is not None:
+            self._signals.at_forward(frame)
+
+    def left_loop(self, frame: FrameType, found: Exit) -> None:
+        engine, checkpointer, signals = self._engine, self._checkpointer, self._signals
+        step, is_idle = engine.steps, engine.steps == engine.started_at
+        if found.is_inner:
+            if self._captured_at != step and not (signals is not None and signals.is_interrupted):
+                self._capture(self._causes.of_inner, frame, found)
+            return
+        if signals is not None and ((flag := self._handlers.changed_flag(frame)) or signals.is_interrupted):
+            has_changes, may_cut_rounds = bool(flag) or self._handlers.has_changes(frame), engine.loops.may_cut_rounds()
+            is_cut = (has_changes or not signals.has_own) if may_cut_rounds else has_changes and not found.iterators
+            if is_cut or not found.is_counted:
+                if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
+                    checkpointer.before_step([step])
+                signals.report_interruption()
+                return
+            signals.forget()
+        if is_idle and self.refusal is not None:
+            self.refusal()
+        if is_idle and self.has_vault:
+            self._report.loop_ended(step, is_stopped=Stop.of(engine.learned, step).cause == "clock")
+        elif self._captured_at != step:
+            self._capture(self._causes.of, frame, found)
+        if signals is not None:
+            signals.has_trained = True
+            signals.deliver(frame)
+
+    def _capture(self, why: Callable[[FrameType, Exit, int], Stop | None], frame: FrameType, found: Exit) -> None:
+        engine = self._engine
+        stop = engine.tried("its loops cannot be inspected", why, frame, found, engine.steps)
+        if stop is not None and self.has_vault:
+            engine.learned[STOP] = stop
+            if self._checkpointer.capture_last(stop.step, (frame, None)):
+                self._captured_at = stop.step if found.is_inner else -1
+                self._report.loop_ended(stop.step, is_stopped=stop.cause == "clock")
