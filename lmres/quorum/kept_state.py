@@ -28,6 +28,7 @@ from lmres.adapters.snapshots.checkpointer import RESERVE_EXTRA_BYTES
 from lmres.adapters.snapshots.meter import Meter
 from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
 from lmres.errors import CaptureError, LmresError, StateError, VaultAway
+from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.pace import FIRST_OF_REPLICA, CapturePace
 
 RARELY = 10
@@ -50,7 +51,7 @@ class KeptState:
         )
         self._pause = WorkerPause(self._report, round_s=lambda: self._vault.round_s)
         self._copier, self._max_of_ranks = Copier(), max_of_ranks
-        self._vault: Any = None
+        self._vault: WorkerVault = NoVault()
         self._meter: Meter | None = None
         """Set while the state is captured."""
         self._reserved = self._step = self._measured = self._sealed = 0
@@ -80,7 +81,7 @@ class KeptState:
         """Report the step at which this replica takes part. ``is_own``: the state is what the program began with."""
         self.counter.follow(step)
         self._step = self._measured = step
-        if self._vault is not None:
+        if not isinstance(self._vault, NoVault):
             self._meter = Meter(self._vault, int(self._session.environment["LOCAL_WORLD_SIZE"]))
         if is_own:
             self._report.began(step, loaded=step > 0)
@@ -119,7 +120,7 @@ class KeptState:
             if self._vault.gate > step:
                 raise CanNotSave(not_before=self._vault.gate)
             self._capture(step, meter, state)
-        return self._sealed == step and bool(self._vault.poll_flushed(step))
+        return self._sealed == step and self._vault.poll_flushed(step)
 
     def _capture(self, step: int, meter: Meter, state: Callable[[], object]) -> None:
         """Copy the state into the vault, or ask for the memory."""
@@ -135,6 +136,7 @@ class KeptState:
             self._reserved, self._is_due = layout.own_bytes + layout.own_bytes // 64 + RESERVE_EXTRA_BYTES, True
             vault.reserve(shared_bytes=layout.shared_bytes, own_bytes=self._reserved)
             return
+        assert grant is not None  # without one, no memory was requested yet
         self._copier.keep(vault.memories)
         self._copier.prepare_for(snapshot, grant.shared, grant.own, waits=True)
         self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own).finish()

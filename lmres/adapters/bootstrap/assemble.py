@@ -6,7 +6,6 @@ import atexit
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 from lmres.adapters.capture import rng
 from lmres.adapters.frameworks import builtin, own
@@ -29,6 +28,8 @@ from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
 from lmres.adapters.snapshots.pause import PAUSE_ROUNDS
 from lmres.adapters.snapshots.training_end import TrainingEnd
+from lmres.gemini.client.mapped import Restored
+from lmres.gemini.client.worker import WorkerVault
 
 LIMIT_S = 30.0
 """The longest that one internal call may block the program. A large state gets more, as in a pause."""
@@ -75,15 +76,15 @@ class Attachment:
 
 def build(
     settings: ResumeSettings,
-    vault: Any,
-    restored: Any,
+    vault: WorkerVault,
+    restored: Restored | None,
     report: Reporter,
     on_step: Callable[[int], None],
     *,
     on_failure: Callable[[Failure], None],
     on_aside: Callable[[], None] | None = None,
 ) -> Attachment:
-    """Install everything. ``vault`` is a ``WorkerVault``; ``restored`` is the state it gave for this worker start.
+    """Install everything. ``restored`` is the state that the vault gave for this worker start.
 
     ``on_failure`` gets why the resume has failed, and ends the process. With ``on_aside``, protection ends after the
     first step after the restore, and it is called. Raises StateError and ReshardRefused."""

@@ -18,9 +18,12 @@ from lmres.system.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
-    from typing import Any, NoReturn
+    from typing import NoReturn
 
     from lmres.adapters.runtime.reporter import Reporter
+    from lmres.adapters.runtime.settings import ResumeSettings
+    from lmres.gemini.client.mapped import Restored
+    from lmres.gemini.client.worker import WorkerVault
 
 RESTORE_S = 600.0
 """How long the vault may make no progress with the state to restore."""
@@ -54,7 +57,7 @@ def _error_name(error: BaseException) -> str:
     return name if name in ("ResumeError", "StateError", "ReshardRefused") else "VaultError"
 
 
-def _build(settings: Any, session: WorkerSession, counter: StepCounter, reporter: Reporter) -> None:
+def _build(settings: ResumeSettings, session: WorkerSession, counter: StepCounter, reporter: Reporter) -> None:
     from lmres.adapters.bootstrap.assemble import build
 
     def on_failure(error: Exception) -> None:
@@ -75,7 +78,7 @@ def _build(settings: Any, session: WorkerSession, counter: StepCounter, reporter
     counter.follow(settings.resume_step)
 
 
-def open_vault(settings: Any, rank: int, reporter: Reporter) -> tuple[Any, Any]:
+def open_vault(settings: ResumeSettings, rank: int, reporter: Reporter) -> tuple[WorkerVault, Restored | None]:
     """Return the connection to the vault, and the state that this worker start restores, None if there is none. Raises
     VaultError and StateError."""
     from lmres.errors import StateError

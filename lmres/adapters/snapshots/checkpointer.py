@@ -45,6 +45,8 @@ from lmres.adapters.snapshots.pause import MAX_PAUSE_S, PAUSE_ROUNDS, CanNotSave
 from lmres.adapters.spi.engine import ReleasedState
 from lmres.adapters.spi.registry import PLAIN, framework_of, remarks
 from lmres.errors import LmresError, VaultAway, VaultError
+from lmres.gemini.client.mapped import Grant, Restored
+from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.pace import OVERDUE_S, CapturePace
 from lmres.system.torch_names import describe
 
@@ -66,7 +68,7 @@ class _Capture:
     """A capture in progress. ``blocked_s``: how long the program waited before the copy began. ``is_void``: the step
     has turned out not to be restorable."""
 
-    grant: Any
+    grant: Grant
     step: int
     layout: Any
     equals: str
@@ -83,14 +85,13 @@ class Checkpointer(ReleasedState):
         self,
         engine: ResumeEngine,
         settings: ResumeSettings,
-        vault: Any,
+        vault: WorkerVault,
         report: Reporter,
         contents: ProgramContents,
         own: OwnCheckpoints,
         evidence: Evidence,
         verdict: Verdict,
     ) -> None:
-        """``vault`` is a ``WorkerVault``."""
         self.is_at_forwards = settings.resume == "env"
         """Capture at forwards and not at heads, since the program starts its loop at the step by itself."""
         self.objection: Callable[[FrameType], str] = lambda frame: ""
@@ -159,7 +160,7 @@ class Checkpointer(ReleasedState):
         """Run the replays of a player whose owner sets their interval and compares their results."""
         self._player, self._replay_every = player, 0
 
-    def reserve_like(self, restored: Any) -> None:
+    def reserve_like(self, restored: Restored) -> None:
         """Request the memory of a restored state at once, so that the next step is captured."""
         with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
             self._reserve(len(restored.shared), len(restored.own), "restored")
@@ -577,7 +578,7 @@ class Checkpointer(ReleasedState):
         if self._copier.blocking:  # the program changes parameters before its optimizer steps
             self._seal_if_done()
 
-    def _await_grant(self, step: int) -> Any:
+    def _await_grant(self, step: int) -> Grant | None:
         """Return the larger memory if it comes soon. Else a later step makes up for this capture."""
         end_s = time.monotonic() + GROWTH_S
         while (grant := self._vault.poll_grant(step)) is None and self._vault.gate <= step and time.monotonic() < end_s:

@@ -12,9 +12,9 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from typing import Any
 
 from lmres.adapters.runtime.agent_link import agent_pid
+from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.pace import Span
 
 INNER_CALL_S = 0.6e-6
@@ -30,9 +30,9 @@ def patches_s(*, steps: int, modules: int) -> float:
 
 
 class Meter:
-    """Sums up the costs between two captures. ``vault`` is a ``WorkerVault`` that serves ``ranks`` workers."""
+    """Sums up the costs between two captures. The vault serves ``ranks`` workers."""
 
-    def __init__(self, vault: Any, ranks: int) -> None:
+    def __init__(self, vault: WorkerVault, ranks: int) -> None:
         self._vault = vault
         self._ranks = max(1, ranks)
         self.capture_s = self.replay_s = self.copy_s = 0.0

@@ -17,6 +17,7 @@ Rules:
 from __future__ import annotations
 
 import contextlib
+import mmap
 import os
 import socket
 import threading
@@ -51,6 +52,7 @@ _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 1.0
 _CALM_S = 5.0
 _LEFT_S = 30.0
+_NO_VAULT_LOG_BYTES = 1 << 20
 _NO_MEMORY = memoryview(bytearray())
 
 
@@ -530,6 +532,18 @@ class WorkerVault:
         self._close_connection()
         if self._log_file is not None:
             self._log_file.close()
+
+
+class NoVault(WorkerVault):
+    """The client of a worker whose state is not kept. It never connects, grants no memory and drops all reports."""
+
+    def __init__(self) -> None:
+        super().__init__(Path(), rank=0, generation=0, run_id="")
+        self._log = memoryview(mmap.mmap(-1, _NO_VAULT_LOG_BYTES))
+        self._pid = os.getpid()
+
+    def poll_grant(self, step: int | None = None) -> Grant | None:
+        return None
 
 
 _live: weakref.WeakSet[WorkerVault] = weakref.WeakSet()

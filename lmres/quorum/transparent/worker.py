@@ -5,12 +5,10 @@ from __future__ import annotations
 import atexit
 import functools
 import logging
-import mmap
 import os
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 import msgspec
 
@@ -26,6 +24,7 @@ from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.own_checkpoint import step_of_optimizers
 from lmres.errors import LmresError, StateError
 from lmres.gemini.client.mapped import Restored
+from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.pace import FIRST_OF_REPLICA
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import NOT_FIT
@@ -65,27 +64,6 @@ WITHOUT_VAULT = ResumeSettings(
     topology="",
 )
 """For a program whose states are not kept."""
-EVIDENCE_BYTES = 1 << 20
-
-
-class NoVault:
-    """Stands in for a vault, and takes no captures."""
-
-    interval = replay_interval = gate = soon = round_s = 0
-    memories = ()
-
-    def __init__(self) -> None:
-        self.log = memoryview(mmap.mmap(-1, EVIDENCE_BYTES))
-        self.pid = os.getpid()
-
-    def poll_grant(self, step: int | None = None) -> None:
-        return None
-
-    def reserve(self, **wanted: object) -> None:
-        """Do nothing: there are no captures."""
-
-    def pace(self, **numbers: Any) -> None:
-        """Do nothing: there are no captures."""
 
 
 class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -278,7 +256,7 @@ def set_up_log(level: str) -> None:
 
 def _open_vault(
     state: str | None, rank: int, session: WorkerSession, reporter: Reporter
-) -> tuple[ResumeSettings, Any, Any]:
+) -> tuple[ResumeSettings, WorkerVault, Restored | None]:
     """Return the settings for this program, the memory for its states, and the newest state there.
     ``rank``: the place of this process within its replica. Ends this process if that state is damaged."""
     if state is not None:

@@ -28,6 +28,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from lmres.adapters.bootstrap.assemble import build
 from lmres.drill.cluster import free_port
+from lmres.gemini.client.worker import NoVault
 from lmres.quorum.collectives import nccl, transport
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.program_group import ProgramGroup
@@ -38,7 +39,7 @@ from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.records import Begun, SharedRoute
 from lmres.quorum.healing.sender import give
 from lmres.quorum.transparent import interpose
-from lmres.quorum.transparent.worker import WITHOUT_VAULT, NoVault, lead, set_up_log
+from lmres.quorum.transparent.worker import WITHOUT_VAULT, lead, set_up_log
 from lmres.rendezvous.protocol.records import Keys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
