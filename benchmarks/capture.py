@@ -37,9 +37,9 @@ from torch import nn
 
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
-from lmres.adapters.capture.image import plan_layout
-from lmres.adapters.capture.restore import apply, read
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.layout import plan_layout, read
+from lmres.adapters.capture.restore import apply
+from lmres.adapters.capture.state import TrainingState
 from lmres.system import linux
 
 LAYERS = 12
@@ -68,7 +68,7 @@ class Training:
         self.compute()
         self.optimizer.step()
         self.optimizer.zero_grad()
-        self.state = State(roots=(self.model,), optimizers=(self.optimizer,))
+        self.state = TrainingState(roots=(self.model,), optimizers=(self.optimizer,))
 
     def compute(self) -> None:
         self.model(self.data).pow(2).mean().backward()

@@ -45,7 +45,7 @@ from benchmarks.capture import Training, seconds
 from benchmarks.measure import show
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
-from lmres.adapters.capture.image import plan_layout
+from lmres.adapters.capture.layout import plan_layout
 from lmres.drill.cluster import exit_on_signals, free_port, wait_until
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.worker import WorkerVault

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.capture import values
-from lmres.adapters.capture.stored import Entry, StoredStep
+from lmres.adapters.capture.stored import StoredItem, StoredStep
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.reading import StepSource
 
@@ -122,7 +122,7 @@ class Stages:
             raise ConfigError(f"{whole.name} cannot be exported: {error}") from error
 
     def _compare(self, whole: Whole) -> None:
-        first: tuple[int, Entry] | None = None
+        first: tuple[int, StoredItem] | None = None
         places: dict[Any, dict[Any, tuple[int, str]]] = {}
         for stage, item in whole.held:
             for rank in stage.ranks:

@@ -17,10 +17,11 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from lmres.adapters.bootstrap.protect import end_worker, open_vault
-from lmres.adapters.capture import image, values
+from lmres.adapters.capture import values
 from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.copy import Copier
-from lmres.adapters.capture.state import Item, State
+from lmres.adapters.capture.layout import LoadedSnapshot, plan_layout, read
+from lmres.adapters.capture.state import Item, TrainingState
 from lmres.adapters.capture.tensors import spec_of, without_replica
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
@@ -67,7 +68,7 @@ class KeptState:
                 return False
             began_s = time.perf_counter()
             self._report.loaded(stored.bytes)
-            state = _decode(image.read(stored.own, stored.shared), self._state())
+            state = _decode(read(stored.own, stored.shared), self._state())
         except (StateError, CaptureError) as error:
             end_worker(self._session, "lmres.errors.StateError", str(error))
         except LmresError as error:
@@ -128,10 +129,10 @@ class KeptState:
         grant = vault.poll_grant(step)
         if grant is None and self._reserved:
             return
-        snapshot = collect(State(states={_NAME: SimpleNamespace(state_dict=state, load_state_dict=self.load)}))
+        snapshot = collect(TrainingState(states={_NAME: SimpleNamespace(state_dict=state, load_state_dict=self.load)}))
         shared = Item(name="step", tensor=torch.tensor([step], device="cpu"))  # the vault needs a shared part
         snapshot = replace(snapshot, shared=(shared,))
-        layout = image.plan_layout(snapshot)
+        layout = plan_layout(snapshot)
         if layout.own_bytes > self._reserved:
             self._reserved, self._is_due = layout.own_bytes + layout.own_bytes // 64 + RESERVE_EXTRA_BYTES, True
             vault.reserve(shared_bytes=layout.shared_bytes, own_bytes=self._reserved)
@@ -167,7 +168,7 @@ class KeptState:
         self._vault.pace(interval=pace.interval, wanted=wanted, replay_interval=0, overhead=pace.overhead)
 
 
-def _decode(loaded: image.Loaded, present: object) -> Any:
+def _decode(loaded: LoadedSnapshot, present: object) -> Any:
     """Return the state in an image. A shard gets the mesh of one in the ``present`` state. Raises StateError."""
     shards = [each for each in tree_leaves(present) if spec_of(each) is not None]
     alike = {repr(without_replica(spec_of(each))): each for each in shards}

@@ -17,14 +17,14 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.frameworks import builtin
 from lmres.errors import CaptureError
 from tests.unit.adapters import capture_kit as kit
 
 WORLD = 3
 Step = Callable[[], None]
-Case = tuple[State, Step]
+Case = tuple[TrainingState, Step]
 
 
 class Model(nn.Module):
@@ -54,7 +54,7 @@ def trains(model: nn.Module, optimizer: torch.optim.Optimizer, *, evaluates: boo
             with torch.no_grad():
                 model(torch.ones(3, 5))
 
-    return State(roots=(model,), optimizers=(optimizer,), schedulers=(schedule,)), step
+    return TrainingState(roots=(model,), optimizers=(optimizer,), schedulers=(schedule,)), step
 
 
 def ddp(group: Any) -> Case:
@@ -81,7 +81,7 @@ def columns(mesh: DeviceMesh) -> Case:
         optimizer.step()
         optimizer.zero_grad(set_to_none=False)
 
-    return State(roots=(model,), optimizers=(optimizer,)), step
+    return TrainingState(roots=(model,), optimizers=(optimizer,)), step
 
 
 def run(make: Callable[[], Case], rank: int) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.state import TrainingState
 from tests.contract import export_kit as kit
 
 RANKS = 4
@@ -46,7 +46,7 @@ def work(folder: Path, rank: int) -> None:
     line, three = init_device_mesh("cpu", (RANKS,)), DeviceMesh("cpu", [0, 1, 2])
     square = init_device_mesh("cpu", (2, 2), mesh_dim_names=("outer", "inner"))
 
-    def keep(name: str, state: State, ranks: int = RANKS, expected: object = None) -> None:
+    def keep(name: str, state: TrainingState, ranks: int = RANKS, expected: object = None) -> None:
         kit.save(folder / name, state, rank=rank, ranks=ranks)
         expected = expected or kit.by_torch(state.roots[0], state.optimizers[0])
         if rank == 0:
@@ -61,9 +61,13 @@ def work(folder: Path, rank: int) -> None:
     model = DistributedDataParallel(net())
     zero = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam)
     kit.trained(model, zero, own)
-    keep("zero", State(roots=(model,), optimizers=(zero.optim, zero)), expected=kit.as_bits(model.module.state_dict()))
+    keep(
+        "zero",
+        TrainingState(roots=(model,), optimizers=(zero.optim, zero)),
+        expected=kit.as_bits(model.module.state_dict()),
+    )
     flat = FullyShardedDataParallel(torch.nn.Linear(4, 4), device_id=torch.device("cpu"))
-    kit.save(folder / "fsdp1", State(roots=(flat,)), rank=rank, ranks=RANKS)
+    kit.save(folder / "fsdp1", TrainingState(roots=(flat,)), rank=rank, ranks=RANKS)
     dist.barrier()
     if rank < 3:
         keep("three", kit.trained(sharded(net(), three), data=own), ranks=3)

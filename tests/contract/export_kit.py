@@ -13,8 +13,8 @@ import torch
 from torch import nn
 
 from lmres.adapters.capture.collect import collect
-from lmres.adapters.capture.image import in_pieces, plan_layout
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.layout import in_pieces, plan_layout
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import as_bytes, bytes_of
 from lmres.adapters.frameworks import builtin
 from lmres.cli.main import main
@@ -50,16 +50,18 @@ def adam(model: nn.Module, lr: float = 0.01) -> torch.optim.Optimizer:
     return torch.optim.AdamW([{"params": groups[0]}, {"params": groups[1], "weight_decay": 0}], lr=lr, foreach=False)
 
 
-def trained(model: nn.Module, optimizer: Any = None, data: torch.Tensor | None = None) -> State:
+def trained(model: nn.Module, optimizer: Any = None, data: torch.Tensor | None = None) -> TrainingState:
     optimizer = optimizer or adam(model)
     for _ in range(2):
         model(torch.arange(7) if data is None else data).sum().backward()
         optimizer.step()
         optimizer.zero_grad()
-    return State(roots=(model,), optimizers=(optimizer,))
+    return TrainingState(roots=(model,), optimizers=(optimizer,))
 
 
-def save(directory: Path, state: State, *, rank: int = 0, ranks: int = 1, run: str = "run", **fields: Any) -> Path:
+def save(
+    directory: Path, state: TrainingState, *, rank: int = 0, ranks: int = 1, run: str = "run", **fields: Any
+) -> Path:
     """Write one rank's snapshot, and return the folder of the step. ``fields``: of its ``Copy``; or ``specs``, which
     makes shards of items without a group of processes."""
     builtin.register()
@@ -78,7 +80,7 @@ def save(directory: Path, state: State, *, rank: int = 0, ranks: int = 1, run: s
         return write_image(directory, run_id=run, image=copy, fds={name: f.fileno() for name, f in files.items()})
 
 
-def save_all(directory: Path, *states: State, **options: Any) -> Path:
+def save_all(directory: Path, *states: TrainingState, **options: Any) -> Path:
     return [save(directory, each, rank=rank, ranks=len(states), **options) for rank, each in enumerate(states)].pop()
 
 

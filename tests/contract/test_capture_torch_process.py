@@ -11,7 +11,7 @@ import torch
 
 from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.copy import Copier
-from lmres.adapters.capture.image import plan_layout
+from lmres.adapters.capture.layout import plan_layout
 from tests.unit.adapters import capture_kit as kit
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from torch import nn
 
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.state import TrainingState
 from lmres.cli.main import main
 from lmres.gemini.files import layout
 from tests.contract import export_kit as kit
@@ -66,7 +66,7 @@ def test_runs_are_no_replicas_by_their_names(tmp_path, state, newest):
     ck = tmp_path / "ck"
     for run in ("lr0.1", "lr0.3"):
         kit.save(ck, state, run=run, step=1)
-    kit.save(ck, State(roots=(nn.Linear(2, 2),)), run="lr0.1", step=5)
+    kit.save(ck, TrainingState(roots=(nn.Linear(2, 2),)), run="lr0.1", step=5)
     kit.save(ck, state, run="lr0.3", step=newest)
     error = lmres("export", ck, "--to", tmp_path / "no", code=64)["error"]
     assert "'lr0.1', 'lr0.3'" in error and "--rdzv-id lr0 " in error and not (tmp_path / "no").exists()

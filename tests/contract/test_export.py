@@ -13,8 +13,8 @@ from safetensors.torch import load_file, load_model
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from lmres.adapters.capture.image import read
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.layout import read
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.spi import registry
 from lmres.adapters.spi.framework import Framework
 from tests.contract import export_kit as kit
@@ -42,7 +42,7 @@ def linear(rows=3, columns=3):
 
 
 def both(*states):
-    return State(roots=sum((s.roots for s in states), ()), optimizers=sum((s.optimizers for s in states), ()))
+    return TrainingState(roots=sum((s.roots for s in states), ()), optimizers=sum((s.optimizers for s in states), ()))
 
 
 def test_a_model_in_wrappers_has_the_names_of_its_state_dict(export, tmp_path):
@@ -51,7 +51,7 @@ def test_a_model_in_wrappers_has_the_names_of_its_state_dict(export, tmp_path):
     model.second = model.module
     expected = model.state_dict()
     model.up = checkpoint_wrapper(model.up)
-    found = export([State(roots=(torch.compile(nn.DataParallel(model)),))])
+    found = export([TrainingState(roots=(torch.compile(nn.DataParallel(model)),))])
     assert (found["notes"], found["model"]) == ([], "model 0 (Net)")
     assert kit.of_safetensors(tmp_path / "out") == as_bits(dict(expected))
     with safe_open(tmp_path / "out" / "model.safetensors", "pt") as file:
@@ -80,7 +80,7 @@ def test_all_types_and_strides(export, tmp_path, form):
         "small": torch.ones(3).to(torch.float8_e4m3fn),
     }.items():
         model.register_buffer(name, tensor)
-    export([State(roots=(model,))], "--format", form)
+    export([TrainingState(roots=(model,))], "--format", form)
     found = kit.of_dcp(tmp_path / "out")["model"] if form == "dcp" else kit.of_safetensors(tmp_path / "out")
     assert found == as_bits(dict(model.state_dict()))
 
@@ -94,7 +94,7 @@ def test_extra_state_that_is_a_tensor_comes_along(export, tmp_path):
             pass
 
     model = nn.Sequential(Scaled(2, 2))
-    export([State(roots=(model,))])
+    export([TrainingState(roots=(model,))])
     assert kit.of_safetensors(tmp_path / "out") == as_bits(dict(model.state_dict()))
 
 
@@ -104,10 +104,10 @@ def test_what_cannot_be_exported_is_named(export):
             return 1
 
     model = Scaled(2, 2)
-    (note,) = export([State(roots=(model,))])["notes"]
+    (note,) = export([TrainingState(roots=(model,))])["notes"]
     assert "Scaled" in note
     model.register_buffer("waves", torch.ones(2, dtype=torch.complex128))
-    assert "waves" in export([State(roots=(model,))], to="other", code=64)["error"]
+    assert "waves" in export([TrainingState(roots=(model,))], to="other", code=64)["error"]
 
 
 def test_the_files_of_a_framework_come_along(export, tmp_path, monkeypatch):
@@ -117,7 +117,7 @@ def test_the_files_of_a_framework_come_along(export, tmp_path, monkeypatch):
 
     monkeypatch.setattr(registry, "_frameworks", [Configured()])
     model = kit.Net()
-    state = State(roots=(model,))
+    state = TrainingState(roots=(model,))
     (note,) = export([state], to="failed")["notes"]  # an adapter that fails does not end the capture
     assert "AttributeError" in note
     model.up.config = "new"
@@ -144,7 +144,7 @@ def test_plain_torch_continues_from_dcp(export, tmp_path):
     old, fresh = optimizers(model, 0.1), optimizers(new, 0.5)
     for each in old:
         kit.trained(model, each)
-    export([State(roots=(model,), optimizers=tuple(old))], "--format", "dcp")
+    export([TrainingState(roots=(model,), optimizers=tuple(old))], "--format", "dcp")
     assert not any(b"lmres." in path.read_bytes().replace(b".lmres-", b"") for path in (tmp_path / "out").iterdir())
     state = dict(zip(("model", "optimizer"), get_state_dict(new, fresh), strict=True))
     dcp.load(state, checkpoint_id=tmp_path / "out")
@@ -161,7 +161,7 @@ def test_a_rank_that_loads_a_dcp_reads_about_its_share(tmp_path, then, dim):
     whole = torch.randn(1023, 1024)
     for rank, shard in enumerate(whole.chunk(then, dim)):
         spec = {"shape": list(whole.shape), "placements": [f"S({dim})"], "mesh": [then], "coordinate": [rank]}
-        state = State(roots=(nn.ParameterList([shard.contiguous()]),))
+        state = TrainingState(roots=(nn.ParameterList([shard.contiguous()]),))
         kit.save(tmp_path / "ck", state, rank=rank, ranks=then, specs={"r0.p.0": spec} if then > 1 else {})
     lmres("export", tmp_path / "ck", "--to", tmp_path / "out", "--format", "dcp")
     assert kit.of_dcp(tmp_path / "out") == as_bits({"model": {"0": whole}})
@@ -204,7 +204,7 @@ def test_the_state_of_a_manager(export, tmp_path):
     model, optimizer = state.roots[0].state_dict(), state.optimizers[0].state_dict()
     held = ({"step": 5}, {"default": {"model": {f"module.{k}": v for k, v in model.items()}, "optim": optimizer}})
     manager = SimpleNamespace(state_dict=lambda: held, load_state_dict=print)
-    export([State(states={"manager": manager})], "--format", "dcp")
+    export([TrainingState(states={"manager": manager})], "--format", "dcp")
     optimizer["state"] = {str(key): value for key, value in optimizer["state"].items()}  # as torch stores all keys
     assert kit.of_dcp(tmp_path / "out") == as_bits({"model": dict(model), "optimizer": optimizer})
 
@@ -257,7 +257,9 @@ def test_a_replica_with_a_damaged_file_is_no_other_layout(tmp_path):
 
 def test_an_optimizer_with_its_own_parameters_is_refused(export):
     model = nn.Linear(3, 3).bfloat16()
-    state = State(roots=(model,), optimizers=(torch.optim.SGD([p.detach().float() for p in model.parameters()]),))
+    state = TrainingState(
+        roots=(model,), optimizers=(torch.optim.SGD([p.detach().float() for p in model.parameters()]),)
+    )
     assert "safetensors" in export([state], "--format", "dcp", code=64)["error"]
     assert len(export([state])["notes"]) == 1
 

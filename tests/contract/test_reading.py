@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from lmres.adapters.capture.shards import box_of, overlap, whole_box, within
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.stored import StoredStep
 from lmres.errors import CaptureError, StateError
 from lmres.gemini.protocol.inventory import Key
@@ -47,7 +47,7 @@ def test_the_box_of_a_shard_is_its_chunk(rows):
 def test_any_box_is_joined_from_the_shards(tmp_path, dim):
     whole = torch.randn(7, 2).bfloat16()
     for rank in range(3):
-        state = State(roots=(nn.ParameterList([chunk(whole, 3, rank, dim).contiguous()]),))
+        state = TrainingState(roots=(nn.ParameterList([chunk(whole, 3, rank, dim).contiguous()]),))
         kit.save(tmp_path, state, rank=rank, ranks=3, specs={"r0.p.0": spec(whole.shape, [f"S({dim})"], [3], [rank])})
     stored = StoredStep(FilesSource(tmp_path, "run", KEY))
     for start, stop, column in itertools.product(range(8), range(8), range(3)):
@@ -71,7 +71,7 @@ class Flaky(FilesSource):
 
 @pytest.mark.parametrize("offsets", [(0, 100, 2_000_000), (2_000_000, 1_048_570, 0, 0)], ids=["in order", "backwards"])
 def test_a_byte_that_is_wrong_once_is_found(tmp_path, offsets):
-    state = State(roots=(nn.Linear(1000, 600),))
+    state = TrainingState(roots=(nn.Linear(1000, 600),))
     kit.save(tmp_path, state, ranks=2)
     kit.save(tmp_path, state, rank=1, ranks=2, has=("own", "log"))
 

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from lmres.adapters.capture import reshard
-from lmres.adapters.capture.image import read
+from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.shards import box_of, whole_box, within
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.state import TrainingState
 from lmres.errors import ReshardRefused
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.reading import FilesSource
@@ -35,7 +35,7 @@ def save(folder: Path, placements: list[str], mesh: list[int], *, is_reversed: b
     places = list(itertools.product(*map(range, mesh))) * (OLD // math.prod(mesh))
     for rank, at in enumerate(places[::-1] if is_reversed else places):
         held = spec(placements, mesh, at)
-        state = State(roots=(nn.ParameterList([part(held) + (rank == wrong)]),))
+        state = TrainingState(roots=(nn.ParameterList([part(held) + (rank == wrong)]),))
         kit.save(folder, state, rank=rank, ranks=OLD, specs={ITEM: held})
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.state import TrainingState
 from tests.contract import export_kit as kit
 from tests.contract.export_kit import lmres
 from tests.e2e.frameworks import COLD, PYTHON
@@ -65,7 +65,9 @@ def test_an_export_needs_at_most_twice_the_largest_tensor(tmp_path: Path) -> Non
             optimizer.state[each] = {"exp_avg": each.detach() + 1, "exp_avg_sq": each.detach() + 2}
             spec = {"shape": [side, side], "placements": [f"S({at % 2})"], "mesh": [3], "coordinate": [rank]}
             specs |= dict.fromkeys((f"r0.p.{at}", f"o0.g0.{at}.exp_avg", f"o0.g0.{at}.exp_avg_sq"), spec)
-        kit.save(tmp_path / "large", State(roots=(model,), optimizers=(optimizer,)), rank=rank, ranks=3, specs=specs)
+        kit.save(
+            tmp_path / "large", TrainingState(roots=(model,), optimizers=(optimizer,)), rank=rank, ranks=3, specs=specs
+        )
     kit.save(tmp_path / "small", kit.trained(kit.Net()))
     command = [sys.executable, "-c", MEASURED, tmp_path / "small", tmp_path / "large"]
     peaks = subprocess.check_output(command, text=True, timeout=180).splitlines()[-1].split()

@@ -17,9 +17,9 @@ from torch import nn
 
 from lmres.adapters.capture import restore
 from lmres.adapters.capture.collect import Collector
-from lmres.adapters.capture.copy import Copied, Copier
-from lmres.adapters.capture.image import plan_layout
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.copy import Copier, CopyResult
+from lmres.adapters.capture.layout import plan_layout, read
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import bits
 from tests.contract.vault_kit import Node
 from tests.contract.vault_kit import restore as assign_restored
@@ -42,7 +42,7 @@ class Training:
         self.model = nn.Sequential(*layers, nn.BatchNorm1d(width, device=device))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-4, fused=True)
         self.data = torch.randn(4, width, device=device)
-        self.state = State(roots=(self.model,), optimizers=(self.optimizer,))
+        self.state = TrainingState(roots=(self.model,), optimizers=(self.optimizer,))
         self.rounds = 1
         self.compute()
         self.step()
@@ -94,7 +94,7 @@ class Capturing:
         self.look()
         self.pending = self.copier.start(self.snapshot, self.layout, shared=self.grant.shared, own=self.grant.own)
 
-    def end(self, step: int) -> Copied:
+    def end(self, step: int) -> CopyResult:
         """After the step, where the copy is over in any case."""
         copied = self.pending.finish()
         assert not copied.torn, copied.torn
@@ -196,7 +196,7 @@ def put_back(capturing: Capturing, size: int) -> None:
     worker = capturing.worker = node.connect(0, 2)
     found = worker.await_restore(BOUND_S)
     assert found is not None
-    loaded = restore.read(found.own, found.shared)
+    loaded = read(found.own, found.shared)
     wait()
     took_s = seconds(lambda: (restore.apply(training.state, loaded), wait()))
     row("put back", took_s, "s")

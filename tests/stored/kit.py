@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from lmres.adapters.capture.image import META
+from lmres.adapters.capture.layout import META
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.snapshots import contents
 from lmres.adapters.variables import nodes

@@ -26,7 +26,7 @@ from lmres.adapters.capture import naming, reductions, subclasses
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, with_extra_state, without_code
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
-from lmres.adapters.capture.state import FORMAT, Item, ProgramSnapshot, State
+from lmres.adapters.capture.state import FORMAT, CollectedState, Item, TrainingState
 from lmres.adapters.capture.subclasses import first_part, wrapper_in
 from lmres.adapters.capture.tensors import core, is_zero, quiet, spec_of
 from lmres.adapters.capture.values import Path, encode, spelled
@@ -55,7 +55,9 @@ class Collector:
     def forget(self) -> None:
         self._fixed = None
 
-    def collect(self, state: State, guesses: list[Guess] | None = None, *, are_spent: bool = False) -> ProgramSnapshot:
+    def collect(
+        self, state: TrainingState, guesses: list[Guess] | None = None, *, are_spent: bool = False
+    ) -> CollectedState:
         """Return a training state as items and meta data.
 
         Call it between two steps: after the optimizer step and what follows it, before the next forward. Raises
@@ -100,7 +102,7 @@ class Collector:
         self._expects_zeros = False
 
 
-def collect(state: State) -> ProgramSnapshot:
+def collect(state: TrainingState) -> CollectedState:
     """Collect a single state, see ``Collector.collect``."""
     return Collector().collect(state)
 
@@ -175,7 +177,7 @@ def _describe(tensor: torch.Tensor, part: torch.Tensor, stride: tuple[int, ...])
 class _Fixed:
     """The items of modules and optimizers, with a check that they are still valid."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: TrainingState) -> None:
         self.shared = _Items()
         self.buffers = _Items()
         self.parameters: list[tuple[str, torch.Tensor]] = []
@@ -211,7 +213,7 @@ class _Fixed:
         self._sharded = [(tensor, source) for tensor, source in self.sources if tensor is not source]
         self._places = self._memory()
 
-    def holds(self, state: State) -> bool:
+    def holds(self, state: TrainingState) -> bool:
         """Return whether the same objects still hold the same tensors, at the same addresses."""
         return (
             not (self.shared.has_subclasses or self.buffers.has_subclasses)  # anything may change inside them
@@ -325,7 +327,9 @@ class _Changing:
     """Builds one snapshot: the fixed items, and everything else as it is now. Without ``are_zero`` all dense
     gradients count as zero."""
 
-    def __init__(self, state: State, fixed: _Fixed, are_zero: Callable[[list[torch.Tensor]], bool] | None) -> None:
+    def __init__(
+        self, state: TrainingState, fixed: _Fixed, are_zero: Callable[[list[torch.Tensor]], bool] | None
+    ) -> None:
         self._are_zero = are_zero
         self._state = state
         self._fixed = fixed
@@ -333,7 +337,7 @@ class _Changing:
         self._own = _Items(fixed.buffers)
         self._own._by_memory |= fixed.shared._by_memory
 
-    def snapshot(self) -> ProgramSnapshot:
+    def snapshot(self) -> CollectedState:
         state = self._state
         fixed = self._fixed
         meta: dict[str, Any] = {"format": FORMAT, "torch": str(torch.__version__)}
@@ -357,7 +361,7 @@ class _Changing:
         meta["rng"] = self._rng()
         meta["changing_items"] = self._shared.notes | self._own.notes
         shared = fixed.items
-        return ProgramSnapshot(
+        return CollectedState(
             meta=meta,
             shared=shared + tuple(self._shared.items) if self._shared.items else shared,
             own=(*fixed.buffers.items, *self._own.items),

@@ -28,9 +28,9 @@ import torch
 
 from lmres.adapters.capture import checksum
 from lmres.adapters.capture.copy_cuda import DeviceCopy
-from lmres.adapters.capture.image import Layout
+from lmres.adapters.capture.layout import Layout
 from lmres.adapters.capture.pins import Pins, Place, place_of
-from lmres.adapters.capture.state import Duties, Item, ItemCopy, ProgramSnapshot
+from lmres.adapters.capture.state import CollectedState, Duties, Item, ItemCopy
 from lmres.adapters.capture.tensors import bits, is_finite, quiet
 from lmres.adapters.runtime import graphs
 from lmres.errors import CaptureError
@@ -44,7 +44,7 @@ _Views: TypeAlias = dict[Place, tuple[object, list[torch.Tensor]]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Copied:
+class CopyResult:
     """The result of a copy.
 
     ``torn``: why it must not be used, empty if it is valid. ``finite``: all parameters are finite. ``all_finite``: the
@@ -70,19 +70,19 @@ class Copier:
         self._streams: dict[torch.device, Any] = {}
         self._pins: Pins | None = None
         self._kept: Sequence[memoryview] = ()
-        self._pending: Pending | None = None
+        self._pending: PendingCopy | None = None
         self.thread = ThreadPoolExecutor(1, thread_name_prefix="lmres-capture")
 
     def start(
         self,
-        snapshot: ProgramSnapshot,
+        snapshot: CollectedState,
         layout: Layout,
         *,
         shared: memoryview,
         own: memoryview,
         stores_shared: bool = True,
         wants_checksum: bool = False,
-    ) -> Pending:
+    ) -> PendingCopy:
         """Start a copy into two writable memories of at least the layout's lengths. ``shared`` is not used unless
         ``stores_shared``. The previous copy must be finished. Raises CaptureError."""
         began = time.perf_counter()
@@ -107,8 +107,8 @@ class Copier:
         return pending
 
     def _start(
-        self, snapshot: ProgramSnapshot, layout: Layout, shared: memoryview, own: memoryview, duties: Duties
-    ) -> Pending:
+        self, snapshot: CollectedState, layout: Layout, shared: memoryview, own: memoryview, duties: Duties
+    ) -> PendingCopy:
         own[: len(layout.header)] = layout.header
         own_views = self._views_of(own, snapshot.own, layout.own_offsets)
         items, offsets = snapshot.shared, layout.shared_offsets
@@ -123,7 +123,7 @@ class Copier:
             for at in there | own_there
         ]
         _copy([view for _, view in own_here], [item.tensor for item, _ in own_here])
-        self._pending = pending = Pending(self, items, here, devices, duties)
+        self._pending = pending = PendingCopy(self, items, here, devices, duties)
         pending.launch(blocking=self.blocking)
         return pending
 
@@ -132,7 +132,7 @@ class Copier:
             self._streams[device] = torch.cuda.Stream(device)
         return self._streams[device]
 
-    def prepare_for(self, snapshot: ProgramSnapshot, *memories: memoryview, waits: bool = False) -> bool:
+    def prepare_for(self, snapshot: CollectedState, *memories: memoryview, waits: bool = False) -> bool:
         """Prepare these memories for a copy, and return whether they are ready. For a device, a thread pins them."""
         if self._pins is None:
             items = (*snapshot.shared, *snapshot.own)
@@ -225,7 +225,7 @@ def _copy(into: list[torch.Tensor], tensors: list[torch.Tensor]) -> None:
         torch._foreach_copy_(into, tensors)
 
 
-class Pending:
+class PendingCopy:
     """A copy in progress. Call ``before_step`` before the parameters may change, and then ``finish``."""
 
     def __init__(
@@ -301,7 +301,7 @@ class Pending:
         self._items = ()  # the step may replace these tensors, and need their memory
         self.blocking_s += time.perf_counter() - began
 
-    def finish(self) -> Copied:
+    def finish(self) -> CopyResult:
         """Wait for the end. After a torn copy, the copier copies everything at once. Raises CaptureError."""
         self.before_step()
         self.finished = True
@@ -324,7 +324,7 @@ class Pending:
             raise CaptureError(f"the state could not be copied: {self._error}") from self._error
         if torn:
             self._copier.blocking = True
-        return Copied(
+        return CopyResult(
             torn=torn,
             finite=finite,
             all_finite=finite and others_finite,

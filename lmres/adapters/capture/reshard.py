@@ -23,9 +23,9 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture.image import Loaded
+from lmres.adapters.capture.layout import LoadedSnapshot
 from lmres.adapters.capture.shards import Box, Grid, box_of, overlap, ranks_with, shape_of, whole_box, within
-from lmres.adapters.capture.stored import Entry, StoredStep
+from lmres.adapters.capture.stored import StoredItem, StoredStep
 from lmres.adapters.capture.subclasses import first_part
 from lmres.adapters.capture.tensors import REPLICATE, spec_of
 from lmres.errors import CaptureError, ReshardRefused
@@ -52,7 +52,12 @@ class Resharding:
     """Use it with ``restore.apply``, and with ``loaded`` instead of the donor's image."""
 
     def __init__(
-        self, source: StepSource, donor: Loaded, rank: int, count: int, on_progress: Callable[[], None] = lambda: None
+        self,
+        source: StepSource,
+        donor: LoadedSnapshot,
+        rank: int,
+        count: int,
+        on_progress: Callable[[], None] = lambda: None,
     ) -> None:
         """Check the layout for this one of ``count`` ranks. Raises ReshardRefused, and what the source raises."""
         self.old_count, self.count = source.copy(0).world_size, count
@@ -135,7 +140,7 @@ class Resharding:
     def _are_replicas(self, one: int, other: int) -> bool:
         return self._source.copy(one).shared == self._source.copy(other).shared
 
-    def _alike_entries(self, old: int) -> dict[str, Entry]:
+    def _alike_entries(self, old: int) -> dict[str, StoredItem]:
         """Return the shared entries, parameters first. Raises CaptureError unless rank 0 had the same tensors."""
         first, entries = self._shared_entries(0), self._shared_entries(old)
         items = sorted(first.keys() | entries.keys(), reverse=True)
@@ -170,7 +175,7 @@ class Resharding:
             yield from (old for old in ranks_with(grid, box) if old < self.old_count)
         yield from range(self.old_count)
 
-    def _shared_entries(self, old: int) -> dict[str, Entry]:
+    def _shared_entries(self, old: int) -> dict[str, StoredItem]:
         entries = self._survey.header(old).entries
         # An entry without bytes may count as shared only because it lies at the end of the own part.
         return {item: entry for item, entry in entries.items() if entry.part == "shared" and item[0] in "ro"}
@@ -182,7 +187,7 @@ class Resharding:
             self._survey.digest(old, item)
         raise CaptureError(f"ranks {one} and {other} had other values in '{item}', which is not sharded between them")
 
-    def _completed(self, donor: Loaded) -> Loaded:
+    def _completed(self, donor: LoadedSnapshot) -> LoadedSnapshot:
         """Return the image with the sharded items that only other ranks may have captured. A rank leaves out a gradient
         that is zero. In old formats it also left out a variable that never changes, as in an empty shard."""
         meta, tensors = dict(donor.meta), dict(donor.tensors)

@@ -24,11 +24,11 @@ import torch
 from lmres.adapters.capture import subclasses
 from lmres.adapters.capture.collect import SCALER_VALUES
 from lmres.adapters.capture.copy import contiguous
-from lmres.adapters.capture.image import Loaded, read
+from lmres.adapters.capture.layout import LoadedSnapshot
 from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, with_extra_state
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.rng import devices_in_use, set_rng, unpack
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.subclasses import first_part, wrapper_in
 from lmres.adapters.capture.tensors import as_bytes, core, dtensor_class, quiet, spec_of, without_replica
 from lmres.adapters.capture.transfer import copy_all
@@ -36,8 +36,6 @@ from lmres.adapters.capture.values import decode
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
-
-__all__ = ["Loaded", "Misfit", "apply", "read"]
 
 IN_PART = "the state is restored only in part"
 MAX_DIFFERENCES = 4
@@ -50,8 +48,8 @@ class Misfit(CaptureError):
 
 
 def apply(
-    state: State,
-    loaded: Loaded,
+    state: TrainingState,
+    loaded: LoadedSnapshot,
     left_out: list[str] | None = None,
     resharding: Resharding | None = None,
     before_copy: Callable[[Sequence[torch.Tensor]], None] = lambda tensors: None,
@@ -104,7 +102,9 @@ def with_code(state: Any, current: Any) -> Any:
 
 
 class _Restore:
-    def __init__(self, state: State, loaded: Loaded, left_out: list[str] | None, resharding: Resharding | None) -> None:
+    def __init__(
+        self, state: TrainingState, loaded: LoadedSnapshot, left_out: list[str] | None, resharding: Resharding | None
+    ) -> None:
         self._resharding = resharding
         self._fitted: set[str] = set()
         self._newly_sharded: set[int] = set()

@@ -19,17 +19,17 @@ from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.upgrade import repacked
 from lmres.adapters.capture.values import decode, encode
 
-State = tuple[torch.Tensor, tuple[Any, ...], Any]
+RngState = tuple[torch.Tensor, tuple[Any, ...], Any]
 """Of torch's CPU generator, of Python's, and of NumPy's; None if NumPy is not imported."""
 
 
-def get_rng() -> State:
+def get_rng() -> RngState:
     numpy = sys.modules.get("numpy")
     numpys = numpy.random.get_state() if numpy is not None else None
     return torch.default_generator.get_state(), random.getstate(), numpys
 
 
-def set_rng(state: State) -> None:
+def set_rng(state: RngState) -> None:
     torch.default_generator.set_state(state[0])
     random.setstate(state[1])
     if state[2] is not None:
@@ -55,7 +55,7 @@ def kept_rng() -> Iterator[None]:
             torch.cuda.set_rng_state_all(devices)
 
 
-def pack(state: State) -> bytes:
+def pack(state: RngState) -> bytes:
     tensor, (version, words, gauss), numpys = state
     packed = None
     if isinstance(numpys, tuple):  # otherwise it is of a type that the program has chosen
@@ -63,7 +63,7 @@ def pack(state: State) -> bytes:
     return msgspec.msgpack.encode((as_bytes(tensor), version, array("I", words).tobytes(), gauss, packed))
 
 
-def unpack(data: bytes) -> State:
+def unpack(data: bytes) -> RngState:
     """Return the state that ``pack`` has packed, in any release. Raises MsgspecError if the data is damaged."""
     data = repacked(data)
     own, version, words, gauss, packed = msgspec.msgpack.decode(data, type=tuple[bytes, int, bytes, float | None, Any])

@@ -13,7 +13,7 @@ FORMAT = 11
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class State:
+class TrainingState:
     """Everything that belongs to the training state of this process, in an order that is the same after a restart.
 
     ``extra_tensors`` are the program's own tensors (moving averages, meters), and ``extra`` is any JSON value.
@@ -62,7 +62,7 @@ class Duties:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProgramSnapshot:
+class CollectedState:
     """The items found, which still are the program's own tensors. They must be copied before the program continues.
 
     ``shared``: parameters and optimizer state, which are identical on replicas. ``own``: the rest. ``meta`` is JSON

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 import xxhash
 
-from lmres.adapters.capture.image import parse_header
+from lmres.adapters.capture.layout import parse_header
 from lmres.adapters.capture.shards import Box, box_of, overlap, shape_of, whole_box, within
 from lmres.adapters.capture.tensors import memory_of, quiet
 from lmres.errors import CaptureError, VaultError
@@ -26,7 +26,7 @@ _LEAST_SLAB_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
+class StoredItem:
     """One item in the image of one rank. ``shape``: of what is stored. ``spec``: see ``tensors.spec_of``.
     ``packed_by``: the tensor class that alone can give the values of these bytes."""
 
@@ -57,11 +57,11 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Header:
+class StoredHeader:
     """``meta``: as it was written, in any format, but without the notes of the items. It must not be changed."""
 
     meta: Mapping[str, Any]
-    entries: Mapping[str, Entry]
+    entries: Mapping[str, StoredItem]
 
 
 class StoredStep:
@@ -73,7 +73,7 @@ class StoredStep:
     def __init__(self, source: StepSource) -> None:
         self.source = source
         self._reader = CheckedReader(source)
-        self._headers: dict[int, Header] = {}
+        self._headers: dict[int, StoredHeader] = {}
         self._equal: dict[str, Any] = {}
 
     @property
@@ -95,7 +95,7 @@ class StoredStep:
             self.finish()
             raise
 
-    def header(self, rank: int) -> Header:
+    def header(self, rank: int) -> StoredHeader:
         if rank not in self._headers:
             with self.checked():
                 try:
@@ -143,7 +143,7 @@ class StoredStep:
             state.update(buffer[: entry.nbytes - at])
         return state.hexdigest()
 
-    def _copy(self, rank: int, entry: Entry, index: tuple[slice, ...], into: torch.Tensor) -> None:
+    def _copy(self, rank: int, entry: StoredItem, index: tuple[slice, ...], into: torch.Tensor) -> None:
         """Copy a part of a shard. Only whole rows follow one another in the image."""
         rows, row_bytes = (index[0], entry.nbytes // entry.shape[0]) if index else (slice(0, 1), entry.nbytes)
         if into.is_contiguous() and into.nbytes == (rows.stop - rows.start) * row_bytes:
@@ -156,7 +156,7 @@ class StoredStep:
             self._reader.read(rank, entry.part, entry.offset + (rows.start + at) * row_bytes, memory_of(some))
             _as_bytes(into[at : at + count]).copy_(_as_bytes(some[(slice(None), *index[1:])]))
 
-    def _read_header(self, rank: int) -> Header:
+    def _read_header(self, rank: int) -> StoredHeader:
         own_bytes, start = self.source.copy(rank).own.length, bytearray(8)
         self._reader.read(rank, "own", 0, memoryview(start))
         length = 8 + int.from_bytes(start, "little")
@@ -170,7 +170,7 @@ class StoredStep:
         for name, placed in items.items():
             begin, end = length + placed.begin, length + placed.end
             wrapper = notes.get(name, {}).get("wrapper")
-            entry = entries[sys.intern(name)] = Entry(
+            entry = entries[sys.intern(name)] = StoredItem(
                 dtype=placed.dtype,
                 shape=tuple(placed.shape),
                 part="shared" if begin >= own_bytes else "own",
@@ -180,13 +180,13 @@ class StoredStep:
             )
             if entry.nbytes != end - begin:
                 raise ValueError(f"'{name}' has {end - begin} bytes, which does not fit its shape")
-        return Header(meta={key: self._once(value) for key, value in meta.items()}, entries=entries)
+        return StoredHeader(meta={key: self._once(value) for key, value in meta.items()}, entries=entries)
 
     def _once(self, value: Any) -> Any:
         return value and self._equal.setdefault(xxhash.xxh3_128_hexdigest(json.dumps(value).encode()), value)
 
 
-def _slab_bytes(entry: Entry) -> int:
+def _slab_bytes(entry: StoredItem) -> int:
     return max(_LEAST_SLAB_BYTES, entry.nbytes // 4)
 
 

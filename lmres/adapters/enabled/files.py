@@ -36,7 +36,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.capture.image import Loaded, read
+from lmres.adapters.capture.layout import LoadedSnapshot, read
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.enabled.sharing import SharedParts
 from lmres.errors import CaptureError, ConfigError, DurableError, LmresError, ReshardRefused, StateError
@@ -85,7 +85,7 @@ def say(text: str) -> None:
 class Found(NamedTuple):
     """The state of this rank. With ``resharding`` it is that of its donor, one of another number of ranks."""
 
-    loaded: Loaded
+    loaded: LoadedSnapshot
     resharding: Resharding | None
 
 

@@ -17,11 +17,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.capture import restore
 from lmres.adapters.capture.collect import Collector
-from lmres.adapters.capture.copy import Copier, Pending
+from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.fingerprint import fingerprint
-from lmres.adapters.capture.image import plan_layout
+from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.capture.state import ProgramSnapshot, State
+from lmres.adapters.capture.state import CollectedState, TrainingState
 from lmres.adapters.enabled.files import Found, Ranks, StateFiles, interval, say
 from lmres.adapters.enabled.rounds import LoopRounds
 from lmres.adapters.frameworks import builtin
@@ -84,7 +84,7 @@ def _beginning(models: Sequence[torch.nn.Module], rank: int) -> int:
         return rank
 
 
-def _with_shared_gradients(snapshot: ProgramSnapshot, *, is_ddp: bool) -> ProgramSnapshot:
+def _with_shared_gradients(snapshot: CollectedState, *, is_ddp: bool) -> CollectedState:
     """Move the gradients that DDP or HSDP has made equal on replicas to the shared part. Many loops still have them at
     the end of a round, and they are as large as the model."""
     notes = snapshot.meta["changing_items"]
@@ -101,14 +101,14 @@ class EnabledSession(Session):
         self, models: Sequence[torch.nn.Module], optimizers: Sequence[torch.optim.Optimizer], files: StateFiles
     ) -> None:
         """Restore the newest state. Raises ConfigError."""
-        self._state = State(roots=tuple(models), optimizers=tuple(optimizers))
+        self._state = TrainingState(roots=tuple(models), optimizers=tuple(optimizers))
         self._added: dict[str, Any] = {}
         self._files = files
         self._is_ddp = all(any(isinstance(m, DistributedDataParallel) for m in each.modules()) for each in models)
         self._rounds = LoopRounds(lambda: self._guarded(self._capture))
         self._collector, self._copier = Collector(), Copier()
         self._capture_now = self._has_ended = False
-        self._pending: Pending | None = None
+        self._pending: PendingCopy | None = None
         self._found: Found | None = None
         self._own: list[Callable[[], object]] = []
         """What sets the random generators that are not restored."""
@@ -147,7 +147,7 @@ class EnabledSession(Session):
             for again in self._own:
                 again()
 
-    def _put(self, state: State) -> None:
+    def _put(self, state: TrainingState) -> None:
         """Restore the objects in ``state``, and the random generators. Raises what ``restore.apply`` does."""
         assert self._found is not None
         loaded, resharding = self._found
@@ -209,7 +209,7 @@ class EnabledSession(Session):
         if self._found is None:
             return
         if name in dict(self._found.loaded.meta["states"]):
-            self._put(State(states={name: obj}))
+            self._put(TrainingState(states={name: obj}))
         else:
             say(f"the state of step {self._resume_step} has no {name!r}, so this object is not restored")
 

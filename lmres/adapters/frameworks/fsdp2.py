@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from lmres.adapters.spi.forms import Like
+from lmres.adapters.spi.forms import Like, is_flattened
 from lmres.adapters.spi.framework import Framework
-from lmres.adapters.spi.sharding import is_flattened
 
 _MARK = "FSDPModule"
 """The class that ``fully_shard`` puts in front of a module's own class."""

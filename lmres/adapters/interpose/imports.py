@@ -99,7 +99,7 @@ class ImportWatch:
             loader.exec_module = exec_module
             return
 
-        class Observed(plain):  # type: ignore[misc, valid-type]
+        class ObservedLoader(plain):  # type: ignore[misc, valid-type]
             _lmres_watch = name
 
             def exec_module(self, module: ModuleType) -> None:
@@ -112,10 +112,10 @@ class ImportWatch:
 
                 return copyreg._reconstructor, (plain, object, None), dict(self.__dict__)  # type: ignore[attr-defined]
 
-        Observed.__name__, Observed.__qualname__ = plain.__name__, plain.__qualname__
-        Observed.__module__ = plain.__module__
+        ObservedLoader.__name__, ObservedLoader.__qualname__ = plain.__name__, plain.__qualname__
+        ObservedLoader.__module__ = plain.__module__
         try:
-            loader.__class__ = Observed
+            loader.__class__ = ObservedLoader
             self._observed += 1
         except TypeError:
             for _, otherwise in self.waiting.get(name, ()) if is_only else ():

@@ -13,7 +13,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from lmres.adapters.program.source import Function, function_of, function_with
-from lmres.adapters.variables.nodes import Kind, Node
+from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.adapters.variables.scopes import stack
 from lmres.adapters.variables.walk import Walk
 
@@ -145,7 +145,7 @@ def _entry(node: ast.AST, name: str) -> ast.expr | None:
     return next((value for key, value in entries if isinstance(key, ast.Constant) and f".{key.value!s}" == name), None)
 
 
-def named(node: Node) -> Iterator[tuple[str, Any, Any]]:
+def named(node: GraphNode) -> Iterator[tuple[str, Any, Any]]:
     """Yield the parts of a node that have a name, spelled as by ``name_of``, each with its place and itself."""
     for place, part in node.parts().items() if node.names or node.keys else ():
         yield place if node.kind is Kind.SCOPE else f".{place[0] if type(place) is tuple else place}", place, part

@@ -33,7 +33,8 @@ from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.steps import Rounds
-from lmres.adapters.spi.engine import Phase, Released
+from lmres.adapters.spi.engine import Phase
+from lmres.adapters.spi.released import ReleasedEngine
 from lmres.errors import ResumeError
 from lmres.system.torch_names import describe
 
@@ -118,7 +119,7 @@ class _Ours:
             self.on_change()
 
 
-class ResumeEngine(Released):
+class ResumeEngine(ReleasedEngine):
     """Keeps the program's position. ``spi.engine`` describes what has no description here."""
 
     def __init__(

@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 from lmres.adapters.capture.program import without_code
 from lmres.adapters.capture.restore import with_code
 from lmres.adapters.program.registry import ProgramObjects
-from lmres.adapters.variables.compare import Difference
+from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.nodes import same
 
 _OF = " of "
@@ -70,8 +70,12 @@ def built_settings(objects: ProgramObjects) -> dict[str, Any]:
     }
 
 
-def changes(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[Difference]:
-    return [Difference(path, then[path], now[path]) for path in now if path in then and not same(then[path], now[path])]
+def changes(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[VariableDifference]:
+    return [
+        VariableDifference(path, then[path], now[path])
+        for path in now
+        if path in then and not same(then[path], now[path])
+    ]
 
 
 def is_schedule(thing: Any) -> bool:
@@ -90,7 +94,7 @@ class Tuning:
         inner = {id(part) for each in schedules for part in getattr(each, "_schedulers", ())}
         self._schedules = [(each, _state_of(each)) for each in schedules if id(each) not in inner]
 
-    def apply(self, changed: Collection[Difference], stretch: Stretch, *, has_total: bool = False) -> None:
+    def apply(self, changed: Collection[VariableDifference], stretch: Stretch, *, has_total: bool = False) -> None:
         """Call it after the restore. ``has_total``: a number of steps in the program's variables has followed the
         ``stretch``.
 

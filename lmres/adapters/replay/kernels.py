@@ -32,7 +32,6 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.spi.autograd import nodes_of
 
 _ALERT = "deterministic"
 _NAMESPACES = frozenset({"aten", "prim", "prims", "profiler"})
@@ -145,3 +144,15 @@ def _waits(func: Any, name: str, args: Any, kwargs: Any) -> bool:
     if _READS.isdisjoint(func.tags) or kwargs.get("output_size") is not None:
         return False
     return any(torch.is_tensor(leaf) and not leaf.is_cpu for leaf in pytree.tree_leaves(args))
+
+
+def nodes_of(tensors: Iterable[Any]) -> Iterator[Any]:
+    """Yield each node that a backward from these tensors would reach, once."""
+    waiting = [tensor.grad_fn for tensor in tensors]
+    seen = {None}
+    while waiting:
+        node = waiting.pop()
+        if node not in seen:
+            seen.add(node)
+            yield node
+            waiting += [following for following, _ in node.next_functions]

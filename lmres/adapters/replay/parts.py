@@ -19,14 +19,12 @@ from typing import Any
 import torch
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.replay import shapes
-from lmres.adapters.replay.stand_ins import StandIns, signature, unwrapped
+from lmres.adapters.replay.stand_ins import StandIns, signature, trace_inputs, unwrapped
 from lmres.adapters.spi import copies
-from lmres.adapters.spi.forms import Like
+from lmres.adapters.spi.forms import SHARDED, Like, is_flattened, is_sharded
 from lmres.adapters.spi.framework import Framework
 from lmres.adapters.spi.outside import is_compiled
 from lmres.adapters.spi.registry import PLAIN, framework_of
-from lmres.adapters.spi.sharding import SHARDED, is_flattened, is_sharded
 
 LARGEST_SHARE = 0.25
 COMPILED = "it is compiled"
@@ -157,7 +155,7 @@ class Parts:
             if key in parts:
                 self.record(parts[key], args, kwargs, device)
 
-        self.untraced = shapes.trace(model, stand_ins, arguments, called)
+        self.untraced = trace_inputs(model, stand_ins, arguments, called)
 
     def record(self, part: ReplayPart, args: Any, kwargs: Any, device: Any = None) -> None:
         """Record the arguments of a call, if they are larger than those recorded before. ``device``: where they would

@@ -40,7 +40,7 @@ from lmres.adapters.capture.rng import kept_rng
 from lmres.adapters.replay import kernels, machine
 from lmres.adapters.replay.digests import LateDigest, digest_of
 from lmres.adapters.replay.parts import Parts, ReplayPart, device_of, embedding_size
-from lmres.adapters.replay.room import NoRoom, Room, Within
+from lmres.adapters.replay.room import MemoryLimit, NoRoom, Room
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.copies import ReplayGuard
 from lmres.adapters.spi.forms import Like
@@ -234,7 +234,7 @@ class Player:
 
     def _queue(self, part: ReplayPart, step: int, index: int, roots: list[Any], runs: int) -> _Queued | None:
         """Let the device compute the part. Return None if this rank has nothing to compute."""
-        within = Within(self._room.on(part.device, roots))
+        within = MemoryLimit(self._room.on(part.device, roots))
         times = [torch.cuda.Event(enable_timing=True) for _ in range(2)]
         with torch.cuda.device(part.device), kept_rng():
             times[0].record(torch.cuda.current_stream(part.device))
@@ -250,7 +250,7 @@ class Player:
         description = self._what(part, module, used, lambda tensors: "")
         return _Queued(step=step, index=index, description=description, held=held, results=results, times=times)
 
-    def _first_run(self, part: ReplayPart, module: Any, step: int, within: Within) -> tuple[list[Any], LateDigest]:
+    def _first_run(self, part: ReplayPart, module: Any, step: int, within: MemoryLimit) -> tuple[list[Any], LateDigest]:
         """Return the inputs that the part accepts and that fit, and the result. The few sizes that are tried are the
         same on all ranks."""
         assert part.seen is not None

@@ -59,7 +59,7 @@ def _missing_gradients(device: Any, roots: Iterable[Any]) -> int:
     return max(sizes)
 
 
-class Within(TorchDispatchMode):  # type: ignore[misc]
+class MemoryLimit(TorchDispatchMode):  # type: ignore[misc]
     """Raises NoRoom before an operation whose results would exceed ``room`` bytes, with the earlier ones that still
     live. It may be entered several times."""
 

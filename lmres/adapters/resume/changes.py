@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from lmres.adapters.program.process import CLOCKS
-from lmres.adapters.variables.compare import Description, Difference
+from lmres.adapters.variables.compare import Description, VariableDifference
 from lmres.adapters.variables.frames import MISSING
 
 Sort = Literal["process", "name", "loaded", "setting"]
@@ -52,17 +52,21 @@ class Changes:
         return [*texts, *((int(a), int(b)) for a, b in texts if a.isdigit() and b.isdigit())]
 
     @property
-    def typed(self) -> list[Difference]:
+    def typed(self) -> list[VariableDifference]:
         """The numbers of the command line that differ."""
         then, now = self.then.get("numbers", {}), self.now["numbers"]
-        return [Difference(key, then.get(key, MISSING), value) for key, value in now.items() if then.get(key) != value]
+        return [
+            VariableDifference(key, then.get(key, MISSING), value)
+            for key, value in now.items()
+            if then.get(key) != value
+        ]
 
-    def has_read_step(self, found: Collection[Difference]) -> bool:
+    def has_read_step(self, found: Collection[VariableDifference]) -> bool:
         """Return whether the program holds the step to resume at. It may start its loop there, like one that loads."""
         then, now = (int(each.get("life", {}).get("LMRES_RESUME_STEP") or 0) for each in (self.then, self.now))
         return then != now and any((each.then, each.now) in ((then, now), (then + 1, now + 1)) for each in found)
 
-    def sort(self, found: Difference) -> Sort:
+    def sort(self, found: VariableDifference) -> Sort:
         a, b = found.then, found.now
         if type(b) in (int, float) and any(b == each.now for each in self.typed):
             return "setting"
@@ -74,14 +78,14 @@ class Changes:
         return "loaded" if self.before_load is not None else "setting"
 
     def other_data(
-        self, found: Collection[Difference], job_began_s: float, parameters: Iterable[str]
-    ) -> list[Difference]:
+        self, found: Collection[VariableDifference], job_began_s: float, parameters: Iterable[str]
+    ) -> list[VariableDifference]:
         """Return the differences that show other data: its values, or another path that was there before the job.
         A variable with entries named like ``parameters`` holds a checkpoint, and no data."""
         keys = tuple(f"{name}']" for name in parameters if self.before_load is not None)
         checkpoints = {each.path.partition("[")[0] for each in found if each.path.endswith(keys)}
 
-        def is_data(each: Difference) -> bool:
+        def is_data(each: VariableDifference) -> bool:
             if each.path.removeprefix("the length of ").partition("[")[0] in checkpoints:
                 return False
             if isinstance(each.then, Description) and isinstance(each.now, Description):
@@ -93,7 +97,7 @@ class Changes:
 
         return [each for each in found if each.is_settled and is_data(each)]
 
-    def _is_of_process(self, found: Difference) -> bool:
+    def _is_of_process(self, found: VariableDifference) -> bool:
         a, b = found.then, found.now
         if b is MISSING:  # the first round of a loop has made it, such as a function
             return not str(a).startswith(("a tensor", "an array"))

@@ -27,8 +27,8 @@ from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import values
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import Kind, Node, is_node
-from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.nodes import GraphNode, Kind, is_node
+from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.walk import Walk
 
 _OF_RANK = re.compile(
@@ -61,7 +61,7 @@ class OtherRank:
         A number has no node. So the graph gets one more, which takes the place of each part that stays."""
         graph = self._captured.graph
         stays = len(graph)
-        graph.append(Node(Kind.INERT, ""))
+        graph.append(GraphNode(Kind.INERT, ""))
         own = {stays}
         for index, twin in twins.items():
             node, here, live = graph[index], present.graph[twin], present.objects[twin]
@@ -85,7 +85,7 @@ class OtherRank:
                 ]
         return own
 
-    def _is_own(self, node: Node, here: Node, live: Any) -> bool:
+    def _is_own(self, node: GraphNode, here: GraphNode, live: Any) -> bool:
         if node.kind is Kind.STATE and _is_random(live):
             if node.first is not None and here.first is not None:
                 node, here = self._captured.first[node.first], self._contents.baseline.graph[here.first]
@@ -96,7 +96,7 @@ class OtherRank:
         """Return whether this process's loop has made a tensor that it holds."""
         return True
 
-    def _own_parts(self, index: int, here: Node, live: Any) -> Iterator[Any]:
+    def _own_parts(self, index: int, here: GraphNode, live: Any) -> Iterator[Any]:
         node = self._captured.graph[index]
         if issubclass(type(live), torch.utils.data.IterableDataset):  # reading it up to its place sets the others
             yield from (name for name in node.names if "epoch" not in name)
@@ -109,13 +109,15 @@ class OtherRank:
                 yield from (name for name in arguments if type(mine.get(name)) is list)
 
 
-def is_made_data(node: Node) -> bool:
+def is_made_data(node: GraphNode) -> bool:
     """Return whether this is a tensor that a loop has made, and that may be a batch."""
     if node.kind not in (Kind.TENSOR, Kind.ARRAY) or node.first is not None:
         return False
     described = Described(*node.data)
     return (
-        described.holds != Holds.KEPT and bool(described.shape) and not (described.is_parameter or described.is_sharded)
+        described.holds != ValueSource.KEPT
+        and bool(described.shape)
+        and not (described.is_parameter or described.is_sharded)
     )
 
 
@@ -123,11 +125,11 @@ def _is_random(value: Any) -> bool:
     return isinstance(value, torch.Generator) or rng.is_generator(value)
 
 
-def _origin(node: Node) -> str:
+def _origin(node: GraphNode) -> str:
     return generators.origins(generators.states({"": values.with_state(node, MISSING)}))[""]
 
 
-def _keep_offset(*ranges: Node) -> None:
+def _keep_offset(*ranges: GraphNode) -> None:
     """Shift what is left of the donor's ``range(rank, count, ranks)`` to this rank."""
     if [each.label for each in ranges] == ["range"] * 2:
         (start, stop, step), (my_start, _, my_step) = (each.data for each in ranges)

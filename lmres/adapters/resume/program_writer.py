@@ -33,11 +33,11 @@ from lmres.adapters.variables import compare, frames, nodes, opaque, views
 from lmres.adapters.variables.baseline import leaves
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import ATOMS, Kind, Node
+from lmres.adapters.variables.nodes import ATOMS, GraphNode, Kind
 from lmres.adapters.variables.opaque import hides
 from lmres.adapters.variables.scopes import is_own_module, scope_of, scopes
 from lmres.adapters.variables.walk import Walk
-from lmres.adapters.variables.write import Rules, Writer
+from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
 from lmres.system.log_output import say
 
@@ -93,7 +93,7 @@ class ProgramWriter:
             contents.passes, captured.graph, reads_again=reads_again, has_loaded=changes.before_load is not None
         )
         self._mover = other.mover if other is not None else mover
-        self._rules = Rules(
+        self._rules = WriteRules(
             renames=self.renames,
             replaced=[*changes.lives, *((each.then, each.now) for each in settings)],
             overrules=changes.overrules,
@@ -105,7 +105,7 @@ class ProgramWriter:
             is_same_start=not changes.is_new_job and other is None and not changes.typed,
         )
         self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: verdict.differs(_CROSSED))
-        self._writer = Writer(captured.graph, self._tensors, self._rules, captured.first, fresh)
+        self._writer = GraphWriter(captured.graph, self._tensors, self._rules, captured.first, fresh)
 
     @property
     def has_written(self) -> bool:
@@ -137,12 +137,14 @@ class ProgramWriter:
         stays |= {at for at, node in enumerate(graph) if node.kind is Kind.PASS and not Place(*node.data).length}
         made.written, made._captured, made._other, made._taken = {}, earlier, None, []
         made._mover = Mover(self._contents.passes, graph, reads_again=True)
-        made._rules = Rules(own=stays, overrules=self._changes.overrules, move_pass=made._mover, makes_objects=False)
-        made._writer = Writer(graph, TensorWriter({}), made._rules, earlier.first, self._fresh)
+        made._rules = WriteRules(
+            own=stays, overrules=self._changes.overrules, move_pass=made._mover, makes_objects=False
+        )
+        made._writer = GraphWriter(graph, TensorWriter({}), made._rules, earlier.first, self._fresh)
         return made
 
     def fill_in_place(self, objects: Sequence[Any]) -> None:
-        """See ``Rules.in_place``."""
+        """See ``WriteRules.in_place``."""
         self._rules.in_place = {id(each): each for each in objects}
 
     def has_taken(self, thing: Any) -> bool:
@@ -156,7 +158,7 @@ class ProgramWriter:
     def _roots(self, frame: FrameType, arguments: Arguments | None = None) -> dict[str, Any]:
         return scopes(frame) | self._contents.beside() | {ARGUMENTS: arguments}
 
-    def _scope(self, frame: FrameType) -> Node | None:
+    def _scope(self, frame: FrameType) -> GraphNode | None:
         name = next(name for name, scope in scopes(frame).items() if scope.frame is frame)
         part = self._captured.graph[0].parts().get(name)
         return self._captured.graph[part[0]] if part is not None else None
@@ -309,7 +311,7 @@ class ProgramWriter:
         return self.written
 
     def write_states(self, frame: FrameType, arguments: Arguments | None, optimizers: Sequence[Any]) -> None:
-        """See ``Writer.write_states``. ``optimizers``: the program's object for each captured one."""
+        """See ``GraphWriter.write_states``. ``optimizers``: the program's object for each captured one."""
         with self._contents.shown():
             pairs = [pair for at, each in enumerate(optimizers) if each is not MISSING for pair in states_of(each, at)]
             self._writer.write_states(self._roots(frame, arguments), {where: each for each, where in pairs})
@@ -362,7 +364,7 @@ class ProgramWriter:
         is_set = self._mover.has_set or not all(map(self._must_read, self._taken))
         verdict.can_read_again = is_set and not self._reads_again
 
-    def _is_renamed(self, found: compare.Difference) -> bool:
+    def _is_renamed(self, found: compare.VariableDifference) -> bool:
         return type(found.then) is str and any(found.then.replace(*pair) == found.now for pair in self.renames.items())
 
 

@@ -27,8 +27,8 @@ from lmres.adapters.program.source import Loop
 from lmres.adapters.program.tuning import Stretch, is_schedule
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables import compare
-from lmres.adapters.variables.nodes import Graph, Kind, Node, is_node
-from lmres.adapters.variables.own import own_paths
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node
+from lmres.adapters.variables.scopes import own_paths
 from lmres.adapters.variables.walk import Walk
 
 _COUNTER = re.compile(r"(?i)^(?!.*best).*(step|iter|update|^it$)")
@@ -41,7 +41,7 @@ class Head(NamedTuple):
     """A running loop. ``scope``: the node of its function. ``iterator``: its part there, None for a ``while``."""
 
     loop: Loop
-    scope: Node
+    scope: GraphNode
     iterator: Any
 
 
@@ -49,7 +49,7 @@ class _Number(NamedTuple):
     """A captured integer. ``mine``: what this process has in its place. ``first``: what the earlier set-up had there,
     None in what a loop has made."""
 
-    node: Node
+    node: GraphNode
     place: Any
     name: str
     value: int
@@ -62,7 +62,7 @@ class _Rounds(NamedTuple):
     """A loop over a range: ``done`` of ``length`` rounds. It is ``whole`` now. ``ratio``: new rounds for an old one."""
 
     head: Head
-    node: Node
+    node: GraphNode
     done: int
     length: int
     whole: range
@@ -83,7 +83,7 @@ class Progress:
         """The global batch then and now, if a ``DistributedSampler`` shows it."""
         self.left: tuple[int, int] | None = None
         """The most steps that the loops had left, and have now."""
-        self.counters: list[compare.Difference] = []
+        self.counters: list[compare.VariableDifference] = []
         self._captured, self._ratio = captured, ratio
 
     def convert(self, twins: Mapping[int, int], present: Walk, fresh: Graph) -> None:
@@ -109,7 +109,7 @@ class Progress:
         self._convert_counters(numbers, stretch, longest)
         self._extend_trainers(numbers, stretch, fresh)
 
-    def _rounds(self, head: Head, node: Node, mine: range) -> _Rounds | None:
+    def _rounds(self, head: Head, node: GraphNode, mine: range) -> _Rounds | None:
         """Return None for a loop over epochs, and for one whose length the user has changed. ``node``, ``mine``: what
         is left of the captured range, and of this rank's after its first item."""
         rest = range(*node.data)
@@ -177,10 +177,10 @@ class Progress:
             for name in [name for name in _targets(head) if head.scope.parts().get(name) == start - step][-1:]:
                 _set(head.scope, name, whole[new_done])
                 if head is self.heads[0] and done != new_done:
-                    self.counters.append(compare.Difference(name, start - step, whole[new_done]))
+                    self.counters.append(compare.VariableDifference(name, start - step, whole[new_done]))
         return Stretch(length, len(whole), done, new_done)
 
-    def _count_left(self, inner: Stretch | None, ranges: Sequence[tuple[Node, range] | None]) -> None:
+    def _count_left(self, inner: Stretch | None, ranges: Sequence[tuple[GraphNode, range] | None]) -> None:
         """``inner``: how the innermost loop changes. It must be the only one, or stand in a range of epochs."""
         outer = ranges[0] if len(ranges) == 2 else None
         if inner is not None and (len(ranges) == 1 or outer is not None):
@@ -225,7 +225,7 @@ class Progress:
             counting = [node for node in chain if node.label == "builtins:enumerate"][:1]
             if count != each.value and _is_as_captured(each) and (head is None or counting):
                 _set(each.node, each.place, count)
-                self.counters.append(compare.Difference(each.name, each.value, count))
+                self.counters.append(compare.VariableDifference(each.name, each.value, count))
                 for node in counting:
                     _set(node, 1, count + 1)
 
@@ -251,7 +251,7 @@ def _is_near(ratio: float, other: float) -> bool:
     return math.isclose(ratio, other, rel_tol=min(0.05, abs(1 - other) / 2))
 
 
-def _wrapped(graph: Graph, part: Any, depth: int = 8) -> Iterator[Node]:
+def _wrapped(graph: Graph, part: Any, depth: int = 8) -> Iterator[GraphNode]:
     """Yield an iterator, and those from which it takes its items, as ``enumerate`` and a progress bar do."""
     if is_node(part) and depth:
         yield (node := graph[part[0]])
@@ -259,7 +259,7 @@ def _wrapped(graph: Graph, part: Any, depth: int = 8) -> Iterator[Node]:
             yield from _wrapped(graph, node.items[0 if node.kind is Kind.ITERATOR else -1], depth - 1)
 
 
-def _range_of(graph: Graph, twins: Mapping[int, int], now: Graph, part: Any) -> tuple[Node, range] | None:
+def _range_of(graph: Graph, twins: Mapping[int, int], now: Graph, part: Any) -> tuple[GraphNode, range] | None:
     """Return the node of the range over which a loop runs, and the range in its place now."""
     chain = list(_wrapped(graph, part))
     if len(chain) < 2 or chain[-1].label != "range" or (twin := twins.get(chain[-2].items[0][0])) is None:
@@ -274,7 +274,7 @@ def _targets(head: Head) -> list[str]:
     return [each.id for each in found if isinstance(each, ast.Name)]
 
 
-def _set(node: Node, place: Any, value: int) -> None:
+def _set(node: GraphNode, place: Any, value: int) -> None:
     node.values = [value if name == place else each for name, each in zip(node.names, node.values, strict=True)]
     node.items = [value if at == place else each for at, each in zip(node.places(), node.items, strict=True)]
 

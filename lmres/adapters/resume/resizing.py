@@ -24,9 +24,9 @@ from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import nodes
-from lmres.adapters.variables.compare import Difference
+from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.nodes import Kind
-from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.walk import Walk
 from lmres.errors import ReshardRefused
 from lmres.policy.messages import listed
@@ -49,7 +49,7 @@ def resharding(captured: Captured, source: Any, settings: ResumeSettings, report
 
 
 def report_later(
-    resharded: Resharding, progress: Progress | None, objects: ProgramObjects, settings: Sequence[Difference]
+    resharded: Resharding, progress: Progress | None, objects: ProgramObjects, settings: Sequence[VariableDifference]
 ) -> Callable[[], None]:
     """Return what prints the meaning of the change. Call it after the next step: only then is a learning rate known
     that the program computes by itself. ``objects`` must still have the captured rate."""
@@ -99,7 +99,10 @@ class OldRank(OtherRank):
         whole = {tuple(each.shape) for each in trained if each.is_leaf}
         for index, twin in twins.items():
             node = captured.graph[index]
-            if node.kind in (Kind.TENSOR, Kind.ARRAY) and (described := Described(*node.data)).holds == Holds.STORED:
+            if (
+                node.kind in (Kind.TENSOR, Kind.ARRAY)
+                and (described := Described(*node.data)).holds == ValueSource.STORED
+            ):
                 item = items.get(described.where[0], "")
                 is_shard = has_moved and node.first is not None and item and resharded.is_like_parameter(item)
                 is_shard = is_shard and not (tuple(described.shape) == present.objects[twin].shape in whole)

@@ -16,7 +16,7 @@ import torch
 from lmres.adapters.capture import restore
 from lmres.adapters.capture.program import walk
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.program.registry import KINDS, ProgramObjects
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import ProgramContents
@@ -24,7 +24,7 @@ from lmres.adapters.spi.registry import managed
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import BESIDE, Graph, Kind
-from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.errors import ReshardRefused, StateMismatch
 
 _PARALLEL_LISTS = {"optimizers": ("settings", "changing", "others")}
@@ -36,7 +36,11 @@ def check_model(captured: Captured, fresh: Graph) -> None:
     """Raise StateMismatch if the set-up has made a parameter in another shape than the earlier one did."""
     twins = compare.pairs(captured.first, fresh)
     for path, node in nodes.below(captured.graph, [0]):
-        if node.kind is Kind.TENSOR and node.first in twins and (then := Described(*node.data)).holds == Holds.KEPT:
+        if (
+            node.kind is Kind.TENSOR
+            and node.first in twins
+            and (then := Described(*node.data)).holds == ValueSource.KEPT
+        ):
             first, now = captured.first[node.first].data, fresh[twins[node.first]].data
             if then.is_parameter and now and then.shape and first and first[2] == then.shape != now[2] != [0]:
                 name = path.partition(".")[2] or path
@@ -138,7 +142,7 @@ def put(
             meta[key] = [meta[key][at] for at in kept]
         getattr(objects, kind).reset([found[kind][at] for at in kept], [used[at] for at in kept])
     held: dict[str, Any] = {kind: tuple(getattr(objects, kind)) for kind in KINDS}
-    state = State(**held, extra_tensors=tensors, states=dict(contents.added))
+    state = TrainingState(**held, extra_tensors=tensors, states=dict(contents.added))
     try:
         with contents.shown():
             restore.apply(state, replace(loaded, meta=meta), left_out, resharding, before_copy)

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture import restore
+from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import decode
 from lmres.adapters.program.route import Route
@@ -24,7 +24,7 @@ class Captured:
 
     def __init__(self, restored: Any, equal: Mapping[str, torch.Tensor] | None = None) -> None:
         """``equal``: the tensors that it lacks, because the program has the same values. Raises CaptureError."""
-        loaded = restore.read(restored.own, restored.shared)
+        loaded = read(restored.own, restored.shared)
         self.step: int = restored.step
         self.loaded = replace(loaded, tensors={**(equal or {}), **loaded.tensors})
 

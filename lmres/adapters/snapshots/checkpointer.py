@@ -21,9 +21,8 @@ import torch
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
-from lmres.adapters.capture.equals import equals
-from lmres.adapters.capture.image import plan_layout
-from lmres.adapters.capture.state import ProgramSnapshot
+from lmres.adapters.capture.layout import equals, plan_layout
+from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.program.engine import Arguments, Moment, ResumeEngine
 from lmres.adapters.program.outputs import places
 from lmres.adapters.proof import ranks
@@ -42,8 +41,8 @@ from lmres.adapters.snapshots.gradients import Gradients
 from lmres.adapters.snapshots.meter import Meter, patches_s
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints, step_of_optimizers
 from lmres.adapters.snapshots.pause import MAX_PAUSE_S, PAUSE_ROUNDS, CanNotSave, WorkerPause
-from lmres.adapters.spi.engine import ReleasedState
 from lmres.adapters.spi.registry import PLAIN, framework_of, remarks
+from lmres.adapters.spi.released import ReleasedCheckpointer
 from lmres.errors import LmresError, VaultAway, VaultError
 from lmres.gemini.client.mapped import Grant, Restored
 from lmres.gemini.client.worker import WorkerVault
@@ -78,7 +77,7 @@ class _Capture:
     is_void: bool = False
 
 
-class Checkpointer(ReleasedState):
+class Checkpointer(ReleasedCheckpointer):
     """Captures the state at boundaries."""
 
     def __init__(
@@ -585,7 +584,7 @@ class Checkpointer(ReleasedState):
             time.sleep(_POLL_S)
         return grant
 
-    def _reserve_for(self, snapshot: ProgramSnapshot, layout: Any) -> None:
+    def _reserve_for(self, snapshot: CollectedState, layout: Any) -> None:
         self._copier.prepare_for(snapshot)
         kind = equals(snapshot, machine.kind())
         self._reserve(layout.shared_bytes, layout.own_bytes, kind, varying_bytes=_varying_bytes(snapshot))
@@ -644,7 +643,7 @@ class Checkpointer(ReleasedState):
             self._report.armed(framework.name, ["model", "optimizer", "rng", "loader", "program"], self._remarks)
         self._report.captured(pending.step, pending.layout.total_bytes, blocking_ms)
 
-    def snapshot(self, moment: Moment, guesses: list[Guess] | None = None) -> ProgramSnapshot:
+    def snapshot(self, moment: Moment, guesses: list[Guess] | None = None) -> CollectedState:
         """Return the present state, without a copy. ``guesses``: see ``Collector.collect``."""
         contents, problem = self._contents, "" if self.is_at_forwards else self._engine.loops.problem
         notes = {"process": self._evidence.process, "unsought": problem and f"the loop cannot be sought: {problem}"}
@@ -665,7 +664,7 @@ def _settle(guesses: Sequence[Guess]) -> bool:
     return sum(not guess.settle() for guess in guesses) == 0
 
 
-def _varying_bytes(snapshot: ProgramSnapshot) -> int:
+def _varying_bytes(snapshot: CollectedState) -> int:
     """Return the size of the batch and of the program's variables on a device, whose shapes may vary."""
     names = {item for _, item in snapshot.meta["extra_tensors"]}
     return sum(

@@ -24,7 +24,7 @@ import torch
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample, spread
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.program import generators, process, tuning
 from lmres.adapters.program.engine import Arguments, ResumeEngine
 from lmres.adapters.program.loaders.passes import Passes
@@ -40,7 +40,7 @@ from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.nodes import BESIDE, Kind
 from lmres.adapters.variables.scopes import is_program, scopes
-from lmres.adapters.variables.tensors import Holds
+from lmres.adapters.variables.tensors import ValueSource
 from lmres.adapters.variables.walk import Walk, walk
 from lmres.errors import CaptureError
 
@@ -154,7 +154,7 @@ class ProgramContents:
 
     def state(
         self, frame: FrameType, arguments: Arguments | None, notes: Mapping[str, Any], guesses: list[Guess] | None
-    ) -> State:
+    ) -> TrainingState:
         """Return the state at a head, or at a forward with these ``arguments``. ``guesses``: see ``Collector``."""
         engine, objects = self._engine, self._engine.objects
         route, left = engine.loops.route(frame)
@@ -187,7 +187,7 @@ class ProgramContents:
             "internals": [[framework.internals(part) for framework, part in managed(root)] for root in objects.roots],
         }
         written = {GRAPH: graph, FIRST_GRAPH: self._first_graph, FIRST_RNG: self.initial_rng}
-        return State(
+        return TrainingState(
             **{kind: tuple(getattr(objects, kind)) for kind in KINDS},
             extra_tensors={
                 **{name: tensor.detach() for name, tensor in found.tensors.items()},
@@ -202,7 +202,7 @@ class ProgramContents:
         first = self.baseline.graph
         read_again = {id(graph[at]) for index in counted for at, _ in opaque.inside(graph, [index])}
 
-        def is_hidden(node: nodes.Node) -> bool:
+        def is_hidden(node: nodes.GraphNode) -> bool:
             has_changed = (
                 node.kind in (Kind.UNKNOWN, Kind.LONG)
                 and node.first is not None
@@ -229,7 +229,7 @@ class ProgramContents:
         stored = {
             at: each
             for at, (node, each) in enumerate(zip(found.graph, found.objects, strict=True))
-            if node.kind is Kind.TENSOR and node.data[0] == Holds.STORED and type(each) is torch.Tensor
+            if node.kind is Kind.TENSOR and node.data[0] == ValueSource.STORED and type(each) is torch.Tensor
             if each.is_cuda and not each.requires_grad and each.untyped_storage().nbytes() <= UPDATED_BYTES
         }
         if chosen is None:

@@ -16,7 +16,7 @@ from lmres.adapters.runtime.signals import FORGOTTEN_AFTER
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.snapshots.exit_flags import ExitFlags
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import Kind, Node, is_node, same
+from lmres.adapters.variables.nodes import GraphNode, Kind, is_node, same
 from lmres.adapters.variables.scopes import Scope, scopes
 from lmres.adapters.variables.walk import Walk
 from lmres.system.log_output import say
@@ -107,7 +107,7 @@ class HandlerChanges:
         found: Walk | None = self._engine.tried(_UNREADABLE, self._contents.walk, scopes(frame))
         return found
 
-    def _note(self, before: dict[tuple[int, str], Node], after: Walk) -> None:
+    def _note(self, before: dict[tuple[int, str], GraphNode], after: Walk) -> None:
         for key, node in _by_object(after):
             then = _places(before[key]) if key in before else {}
             for at, new in _places(node).items() if key in before else ():
@@ -118,21 +118,21 @@ class HandlerChanges:
                     changes[at] = changes.get(at, (old,))[0], new
 
 
-def _by_object(found: Walk) -> Iterator[tuple[tuple[int, str], Node]]:
+def _by_object(found: Walk) -> Iterator[tuple[tuple[int, str], GraphNode]]:
     for each, node in zip(found.objects[1:], found.graph[1:], strict=True):
         if node.kind in (Kind.SCOPE, Kind.OBJECT) and len(node.items) <= MAX_ITEMS:
             owner = (each.frame if each.names is None else each.names) if type(each) is Scope else each
             yield (id(owner), node.label), node
 
 
-def _places(node: Node) -> dict[Any, Any]:
+def _places(node: GraphNode) -> dict[Any, Any]:
     found: dict[Any, Any] = dict(zip(node.names, node.values, strict=True))
     if node.keys is not None and not any(map(is_node, node.keys)):
         return found | {(key,): item for key, item in zip(node.keys, node.items, strict=True)}
     return found | ({_ITEMS: list(node.items)} if node.keys is None and node.kind is Kind.OBJECT else {})
 
 
-def _put(node: Node, places: dict[Any, Any]) -> None:
+def _put(node: GraphNode, places: dict[Any, Any]) -> None:
     places = {at: value for at, value in places.items() if value is not MISSING}
     node.names = [at for at in places if type(at) is str]
     node.values = [places[at] for at in node.names]

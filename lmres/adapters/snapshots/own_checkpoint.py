@@ -23,7 +23,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.spi.registry import framework_of
-from lmres.adapters.variables.compare import Difference
+from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.scopes import module_of, scopes
 from lmres.errors import CaptureError
 
@@ -102,7 +102,11 @@ def _path_of(argument: Any) -> str:
 
 
 def step_of(
-    captured: Captured, objects: ProgramObjects, held: Iterable[Any], evidence: Evidence, found: Iterable[Difference]
+    captured: Captured,
+    objects: ProgramObjects,
+    held: Iterable[Any],
+    evidence: Evidence,
+    found: Iterable[VariableDifference],
 ) -> int:
     """Return the step of the checkpoint that the set-up has loaded, 0 if nothing shows it. ``held``: all objects of the
     program. ``found``: how its variables differ from the captured ones."""
@@ -125,7 +129,7 @@ def step_of_optimizers(objects: ProgramObjects, models: Iterable[Any]) -> int | 
     return max(counted or [int(state["step"]) for state in states if "step" in state], default=None)
 
 
-def step_of_counters(found: Iterable[Difference], step: int) -> int | None:
+def step_of_counters(found: Iterable[VariableDifference], step: int) -> int | None:
     """Return the step of a loaded checkpoint by the numbers that had grown until the captured ``step``, and that the
     load has changed. It is later only if all of them are. None: there are none."""
     counters = [

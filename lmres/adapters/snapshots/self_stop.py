@@ -29,7 +29,7 @@ from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.snapshots.exit_flags import ExitFlags
 from lmres.adapters.spi.registry import has_finished
 from lmres.adapters.variables import views
-from lmres.adapters.variables.compare import Difference
+from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.nodes import NUMBERS, Graph, is_node
 from lmres.adapters.variables.scopes import scope_of, scopes
 from lmres.adapters.variables.walk import Walk
@@ -53,7 +53,7 @@ class Stop(NamedTuple):
         found = Stop(*learned.get(STOP, (step,)))
         return found if found.step == step else Stop(step)
 
-    def needs_own_checkpoint(self, at_set_up: Collection[Difference]) -> bool:
+    def needs_own_checkpoint(self, at_set_up: Collection[VariableDifference]) -> bool:
         """Return whether only a program that begins by itself would go on. It has loaded a checkpoint of this step, so
         a number that differs belongs to one job, such as its first step. A counter may be off by one."""
         names = {name.lstrip(".") for name in self.names}

@@ -9,10 +9,11 @@ from __future__ import annotations
 import copy
 import functools
 from collections import deque
+from collections.abc import Sequence
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
-from typing import Any
 
 import torch
+from torch._ops import OpOverload
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -24,12 +25,12 @@ MAX_BYTES = 1 << 30
 _SHARED = (BuiltinFunctionType, ModuleType, type, str, int, float, type(None), torch.nn.Parameter)
 
 
-def problem_of(module: Any) -> str:
+def problem_of(module: torch.nn.Module) -> str:
     """Return why a copy of the module must not be computed; empty if it may."""
     modules = list(module.modules())
     functions = [call for each in modules for call in (each.forward, type(each).__call__)]
     classes, inside = set(), set(map(id, modules))
-    waiting, seen, size = deque[Any](modules), set[int](), 0
+    waiting, seen, size = deque[object](modules), set[int](), 0
     while waiting:
         value = waiting.popleft()
         if isinstance(value, _SHARED) or id(value) in seen:
@@ -57,7 +58,7 @@ def problem_of(module: Any) -> str:
     return outside.problem_of([inner for each in functions for inner in outside.functions_in(each)], classes)
 
 
-def copy_of(module: Any) -> Any:
+def copy_of(module: torch.nn.Module) -> torch.nn.Module:
     """Return a copy of the module whose parameters have the same memory, but no hooks. Raises what ``copy`` raises."""
     own = {id(p): torch.nn.Parameter(p.detach(), requires_grad=p.requires_grad) for p in module.parameters()}
     # A deep copy would allocate on a device without an operation that a guard sees.
@@ -69,11 +70,17 @@ def copy_of(module: Any) -> Any:
 class ReplayGuard(TorchDispatchMode):  # type: ignore[misc]
     """Refuse operations that write into the module's parameters, and collectives."""
 
-    def __init__(self, module: Any) -> None:
+    def __init__(self, module: torch.nn.Module) -> None:
         super().__init__()
         self._parameters = {storage_address(each) for each in module.parameters() if not each.is_meta}
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self,
+        func: OpOverload,
+        types: Sequence[type],
+        args: Sequence[object] = (),
+        kwargs: dict[str, object] | None = None,
+    ) -> object:
         kwargs = kwargs or {}
         # The collectives of a distributed tensor would run below this mode.
         if "c10d" in func.namespace or any(kind.__name__ == "DTensor" for kind in types):
@@ -91,7 +98,7 @@ def storage_address(tensor: torch.Tensor) -> int:
 
 
 @functools.lru_cache(maxsize=4096)
-def _written(func: Any) -> list[tuple[int, str]]:
+def _written(func: OpOverload) -> list[tuple[int, str]]:
     """Return position and name of the arguments that an operation writes to."""
     arguments = enumerate(func._schema.arguments)
     return [(at, each.name) for at, each in arguments if each.alias_info is not None and each.alias_info.is_write]

@@ -1,15 +1,20 @@
-"""What the adapter of a framework sees of the resume engine (``resume.engine``).
+"""What the adapter of a framework sees of the engine (``program.engine``), which follows the program's steps.
 
-The engine has these members as plain attributes, so reading one costs no call. Here they are read-only.
+The engine has these members as plain attributes, so reading one costs no call. Here they are read-only. ``released``
+has the further members that earlier releases offered.
 """
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from types import SimpleNamespace
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    import torch
+
+_R = TypeVar("_R")
 
 Phase = Literal["setup", "seek", "live"]
 
@@ -21,7 +26,8 @@ class Position(Protocol):
     """Where the program is, and whose code runs."""
 
     @property
-    def phase(self) -> Phase: ...
+    def phase(self) -> Phase:
+        """``"setup"`` before the training, ``"seek"`` while the worker resumes, then ``"live"``."""
 
     @property
     def steps(self) -> int:
@@ -32,7 +38,8 @@ class Position(Protocol):
         """The step to return to, 0 for a start from the beginning."""
 
     @property
-    def is_protected(self) -> bool: ...
+    def is_protected(self) -> bool:
+        """Whether snapshots are taken."""
 
     @property
     def is_followed(self) -> bool:
@@ -51,14 +58,15 @@ class Position(Protocol):
 
 
 class Memory(Position, Protocol):
-    """What is known from before the restart."""
+    """The position, and what is known from before the restart."""
 
     @property
     def learned(self) -> dict[str, Any]:
         """Plain values from outside, such as a free name for a folder. They are there again after a restart."""
 
     @property
-    def lost_times(self) -> Sequence[tuple[float, float]]: ...
+    def lost_times(self) -> Sequence[tuple[float, float]]:
+        """For each restart, when its snapshot was taken and when the next process began (Unix seconds)."""
 
     def is_lost(self, path: str) -> bool:
         """Return whether this file or folder was written in steps that are repeated after the restart."""
@@ -71,11 +79,11 @@ class Objects(Protocol):
 
     def __len__(self) -> int: ...
 
-    def __contains__(self, thing: Any) -> bool: ...
+    def __contains__(self, thing: object) -> bool: ...
 
 
-class KeptState(Protocol):
-    """What a framework sees of the checkpointer."""
+class AddedStates(Protocol):
+    """What an adapter sees of the checkpointer: the objects that it may add to the training state."""
 
     @property
     def states(self) -> dict[str, Any]:
@@ -86,14 +94,15 @@ class KeptState(Protocol):
 
 
 class Engine(Memory, Protocol):
-    """What ``Framework.install`` gets."""
+    """The engine as ``Framework.install`` gets it. An adapter tells it where the framework's steps begin and end."""
 
     @property
-    def checkpointer(self) -> KeptState | None:
+    def checkpointer(self) -> AddedStates | None:
         """None without protection."""
 
     @property
-    def roots(self) -> Objects: ...
+    def roots(self) -> Objects:
+        """The outermost modules that the program has called."""
 
     @property
     def optimizers(self) -> Objects: ...
@@ -102,90 +111,41 @@ class Engine(Memory, Protocol):
     def attempts(self) -> int:
         """The outermost optimizer steps of this process, with those that changed nothing."""
 
-    def before_step(self, optimizer: Any = None) -> None:
+    @property
+    def hooks(self) -> SimpleNamespace:
+        """Lists of functions. Only those of ``restored`` are called, when the state is in place."""
+
+    def before_step(self, optimizer: torch.optim.Optimizer | None = None) -> None:
         """Call this before parameters change."""
 
-    def attempted(self, optimizer: Any) -> None:
+    def attempted(self, optimizer: torch.optim.Optimizer | None) -> None:
         """Call this after an outermost optimizer step."""
 
-    def as_program(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def as_program(self, call: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         """Run code of the program that torch or a framework calls, such as a hook."""
 
-    def guarded(self, call: Callable[..., Any], *arguments: Any) -> Any:
+    def guarded(self, call: Callable[..., _R], *arguments: object) -> _R:
         """Run internal code, whose time is limited."""
 
     def refuse(self, reason: str) -> None:
         """End protection, because the program uses something that cannot be restored."""
 
     def give_up(self, reason: str) -> None:
-        """The same, but during the set-up it does not wait for the first training forward."""
+        """End protection at once. During the set-up, ``refuse`` would wait for the first training forward."""
 
 
 Loop = Reads = Steps = Engine
-
-
-class Released:
-    """Further members of the engine that adapters may use. No step is skipped, and no read is logged."""
-
-    skipping = is_far = logging = may_jump = begins_late = has_failed = False
-    iterators = log_length = 0
-    started_at: int | None = None
-    """The step at which the program's loop began in this process, None before that."""
-    phase: Phase
-    objects: Any
-
-    @functools.cached_property
-    def hooks(self) -> SimpleNamespace:
-        """Lists of functions. Only those of ``restored`` are called, when the state is in place."""
-        return SimpleNamespace(began=[], skipping=[], skipped=[], ended=[], restored=[], outdated=[])
-
-    @property
-    def is_returning(self) -> bool:
-        return self.phase == "seek"
-
-    @property
-    def roots(self) -> Any:
-        return self.objects.roots
-
-    @property
-    def optimizers(self) -> Any:
-        return self.objects.optimizers
-
-    @property
-    def schedulers(self) -> Any:
-        return self.objects.schedulers
-
-    def read(self, original: Callable[..., Any], arguments: tuple[Any, ...], site: int) -> Any:
-        return original(*arguments)
-
-    def moving_loop(self, iterators: int) -> AbstractContextManager[None]:
-        return nullcontext()
-
-    def jump_to(self, step: int, *, iterators: int, log_length: int | None) -> None:
-        """Do nothing: a loop is sought."""
-
-    def leaves_out(self, steps: int) -> None:
-        """Do nothing: a loop is sought."""
-
-
-class ReleasedState:
-    """The same for the checkpointer."""
-
-    def has_new_settings(self) -> bool:
-        return False
-
-    def start_at(self, step: int) -> None:
-        """Do nothing: a loop is sought."""
+"""Names of earlier releases."""
 
 
 class Forwards(Protocol):
-    """For a framework that runs code of the program through a forward, as Lightning does."""
+    """Tells the engine of forwards, for a framework that runs code of the program in one, as Lightning does."""
 
-    def begin(self, module: Any, args: Any, kwargs: Any) -> None:
+    def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Tell the engine that a training forward begins."""
 
-    def end(self, module: Any, result: Any) -> None:
+    def end(self, module: torch.nn.Module, result: object) -> None:
         """Tell the engine the result of a forward."""
 
-    def within(self, method: Any, *args: Any, **kwargs: Any) -> Any:
+    def within(self, method: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         """Run code of the program that belongs to the current forward: forwards inside it are not boundaries."""

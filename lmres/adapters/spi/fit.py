@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal, TypeVar
 
 from lmres.adapters.runtime.interrupts import pass_on
 
+_R = TypeVar("_R")
 Cost = Literal["logs", "jump", "exactness", "position", "protection"]
 COSTS: dict[Cost, str] = {
     "logs": "after a failure its logs may not continue where they were",
@@ -68,7 +70,7 @@ class _Trial:
         return True
 
 
-def taking(function: Any, *names: str) -> Any:
+def taking(function: Callable[..., _R], *names: str) -> Callable[..., _R]:
     """Return a method whose first parameters after ``self`` have these names. Further ones may follow. Raises
     TypeError."""
     found = list(inspect.signature(function).parameters.values())

@@ -47,11 +47,15 @@ from importlib import metadata
 from types import ModuleType
 from typing import Any, ClassVar
 
+import torch
+from torch.nn import Module
+
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.spi import copies
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import COSTS, Cost, Fit
 from lmres.adapters.spi.forms import Like
+from lmres.adapters.spi.released import ReleasedFramework
 
 Running = Sequence[tuple[str, Mapping[str, Any]]]
 """The functions on the stack, outermost first: the name and the variables of each."""
@@ -59,9 +63,16 @@ Running = Sequence[tuple[str, Mapping[str, Any]]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Counters:
-    """Where a framework is at a step. ``is_of_loop``: it runs the loop. ``variables``: the values of its variables, as
-    ``function.name``. ``batches``: how many of this ``epoch`` come before the step. ``steps``: for a stream without
-    epochs, how many steps are left out. ``lost``: what cannot be computed."""
+    """Where a framework is at a step: the result of ``Framework.move_to``.
+
+    Attributes:
+        is_of_loop: The framework runs the loop.
+        variables: The values of its variables, as ``function.name``.
+        epoch: The epoch of the step.
+        batches: How many batches of that epoch come before the step.
+        steps: For a stream without epochs, how many steps are left out.
+        lost: What cannot be computed from the step.
+    """
 
     is_of_loop: bool = False
     variables: Mapping[str, int] = field(default_factory=dict)
@@ -71,7 +82,7 @@ class Counters:
     lost: str = ""
 
 
-class Framework:
+class Framework(ReleasedFramework):
     """Plain PyTorch, and the base class of all frameworks."""
 
     name = "pytorch"
@@ -115,14 +126,14 @@ class Framework:
 
     # -- detection -----------------------------------------------------------------------------------------------------
 
-    def is_used(self, roots: Iterable[Any]) -> bool:
+    def is_used(self, roots: Iterable[Module]) -> bool:
         """Return whether the program trains with the framework. Libraries also import frameworks that they do not use.
         Called at the start of a training forward."""
         running = (f"{frame.f_globals.get('__name__')}." for frame, _ in traceback.walk_stack(sys._getframe()))
         own = tuple(f"{module}." for module in self.packages)
         return any(name.startswith(own) for name in running) or any(map(self.manages, roots))
 
-    def manages(self, module: Any) -> bool:
+    def manages(self, module: Module) -> bool:
         """Return whether this framework wraps the module, or shards its parameters."""
         return False
 
@@ -132,10 +143,21 @@ class Framework:
         """Patch functions of the framework, before any code of the program runs. It may not be imported yet."""
 
     def after_import(
-        self, engine: Engine, module: str | tuple[str, ...], patch: Callable[[Any], None], *, cost: Cost | None = None
+        self,
+        engine: Engine,
+        module: str | tuple[str, ...],
+        patch: Callable[[ModuleType], None],
+        *,
+        cost: Cost | None = None,
     ) -> None:
-        """Call ``patch`` with this module as soon as it is imported. ``module`` may be the names that it has in several
-        versions. ``cost``: what is lost if the patch fails."""
+        """Call ``patch`` with a module as soon as that is imported.
+
+        Args:
+            engine: The one that ``install`` has got.
+            module: Its name, or the names that it has in several versions.
+            patch: Changes the module. It may raise.
+            cost: What is lost if the patch fails. By default the adapter's ``cost``.
+        """
         names, lost = (module,) if isinstance(module, str) else module, cost or self.cost
 
         def run(imported: ModuleType) -> None:
@@ -156,30 +178,30 @@ class Framework:
         for name in names:
             when_imported(name, run, f"{self.name} is not known to lmres")
 
-    def keep(self, engine: Engine, name: str, state: Any) -> None:
+    def keep(self, engine: Engine, name: str, state: object) -> None:
         """Capture and restore ``state``, which has ``state_dict`` and ``load_state_dict``."""
         if engine.checkpointer is not None:
             engine.checkpointer.states[name] = state
 
     # -- state ---------------------------------------------------------------------------------------------------------
 
-    def shards(self, module: Any) -> Iterable[tuple[Any, Any]]:
+    def shards(self, module: Module) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
         """Yield the parameters that are gathered for computing at the moment, each with the shard to capture."""
         return ()
 
-    def release(self, module: Any) -> None:
+    def release(self, module: Module) -> None:
         """Drop gathered parameters, because their shards have changed or the forward needs no backward."""
 
-    def scratch(self, module: Any) -> Iterable[Any]:
+    def scratch(self, module: Module) -> Iterable[torch.Tensor]:
         """Yield tensors whose memory is not captured: it holds the parameters too, or nothing between two steps."""
         return ()
 
-    def model_files(self, root: Any) -> Iterable[tuple[Any, Mapping[str, str]]]:
+    def model_files(self, root: Module) -> Iterable[tuple[Module, Mapping[str, str]]]:
         """Yield the models in ``root`` that the framework loads from a folder, each with the texts that it needs beside
         the weights, by file name. ``lmres checkpoints export`` writes them."""
         return ()
 
-    def steps_made(self, module: Any) -> int | None:
+    def steps_made(self, module: Module) -> int | None:
         """Return the steps that the framework has counted, also before it loaded a checkpoint, and with those that an
         overflow has skipped. None if it does not count them."""
         return None
@@ -197,69 +219,53 @@ class Framework:
     def after_move(self, running: Running) -> None:
         """Follow the data loaders, which have moved since ``move_to``."""
 
-    def shown(self, module: Any) -> AbstractContextManager[None]:
+    def shown(self, module: Module) -> AbstractContextManager[None]:
         """Return a context in which the optimizers hold all of their parameters, for a capture or a restore."""
         return nullcontext()
 
-    def internals(self, module: Any) -> Any:
+    def internals(self, module: Module) -> Any:
         """Return as JSON what the framework has learned in its steps, if that changes the bits of later ones."""
         return None
 
-    def restore_internals(self, module: Any, state: Any) -> None:
+    def restore_internals(self, module: Module, state: Any) -> None:
         """Restore what ``internals`` has returned. All ranks call it, after the tensors are restored."""
 
     # -- replay --------------------------------------------------------------------------------------------------------
 
-    def inner(self, root: Any) -> Any:
+    def inner(self, root: Module) -> Module:
         """Return the program's model inside a root module, which may be a wrapper."""
         return root
 
-    def replay_layers(self, root: Any) -> Iterable[Any]:
+    def replay_layers(self, root: Module) -> Iterable[Module]:
         """Yield layers that can be computed, although the modules around them are not plain PyTorch."""
         return ()
 
-    def class_of(self, module: Any) -> type:
+    def class_of(self, module: Module) -> type:
         """Return the module's class as the program has written it."""
         return type(module)
 
-    def stand_in_for(self, module: Any) -> Any:
+    def stand_in_for(self, module: Module) -> Module | None:
         """Return a module that computes what this one computes on this rank. It is replayed with generated parameters,
         so ranks with different states compare too. None to replay with ``replay_copy``, among replicas."""
         return None
 
-    def gathered_forms(self, module: Any) -> Iterable[tuple[Any, str, Like]]:
+    def gathered_forms(self, module: Module) -> Iterable[tuple[Module, str, Like]]:
         """Yield the parameters that are gathered for this module's forward: owner, name, and the form that they have
         then."""
         return ()
 
-    def replay_problem(self, module: Any) -> str:
+    def replay_problem(self, module: Module) -> str:
         """Return why this module cannot be computed separately; empty if it can."""
         return copies.problem_of(module)
 
-    def is_gathered(self, module: Any) -> bool:
+    def is_gathered(self, module: Module) -> bool:
         """Return whether the module cannot be computed now, because its parameters are gathered for the program."""
         return False
 
-    def replay_copy(self, module: Any, *, dtype: Any, device: Any) -> Any:
+    def replay_copy(self, module: Module, *, dtype: torch.dtype | None, device: torch.device | None) -> Module | None:
         """Return a module that computes the same as this one with the parameters that this rank holds, and may be
         changed. None if this rank has nothing to compute. ``dtype`` and ``device`` are those of the inputs."""
         return copies.copy_of(module)
-
-    # -- for calls of ``super()``; lmres itself asks none of these -----------------------------------------------------
-
-    counters: ClassVar[frozenset[str]] = frozenset()
-
-    def needs_real_step(self, module: Any) -> bool:
-        return False
-
-    def needs_backward(self, module: Any) -> bool:
-        return False
-
-    def forward_skipped(self, module: Any, *, with_gradients: bool) -> None:
-        return None
-
-    def order_problem(self, loader: Any) -> str:
-        return ""
 
 
 def release(version: str) -> tuple[int, ...]:

@@ -77,12 +77,12 @@ def problem_of(functions: Collection[Any], classes: Collection[type]) -> str:
     return ""
 
 
-def is_compiled(function: Any) -> bool:
+def is_compiled(function: object) -> bool:
     """Return whether ``torch.compile`` has made this function."""
     return hasattr(function, "_torchdynamo_orig_callable") and not hasattr(function, "_torchdynamo_disable")
 
 
-def functions_in(value: Any) -> Iterator[Any]:
+def functions_in(value: object) -> Iterator[object]:
     """Yield the Python functions that are called when this value is called or read."""
     if isinstance(value, functools.partial):
         yield from functions_in(value.func)
@@ -107,7 +107,7 @@ class _Names:
         self.changed: set[str] = set()
         self.attributes: set[str] = set()
         self.assigned: set[str] = set()
-        for step in (step for part in _parts_of(code) for step in dis.get_instructions(part)):
+        for step in (step for part in (code, *inner_code(code)) for step in dis.get_instructions(part)):
             match step.opname:
                 case "LOAD_GLOBAL" | "LOAD_NAME":
                     self.read.add(step.argval)
@@ -125,15 +125,15 @@ class _Names:
 _names = functools.lru_cache(maxsize=4096)(_Names)
 
 
-def _parts_of(code: CodeType) -> Iterator[CodeType]:
-    """Yield the function's code, and that of the functions and comprehensions inside it."""
-    yield code
+def inner_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield the code of the functions and comprehensions inside this code, at any depth."""
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _parts_of(constant)
+            yield constant
+            yield from inner_code(constant)
 
 
-def _outside(function: Any, names: Collection[str]) -> Iterator[tuple[str, Any]]:
+def _outside(function: FunctionType, names: Collection[str]) -> Iterator[tuple[str, object]]:
     """Yield the values of names from outside the function, and of its default arguments."""
     closure = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=False))
     for name in names:
@@ -148,7 +148,7 @@ def _outside(function: Any, names: Collection[str]) -> Iterator[tuple[str, Any]]
     yield from (function.__kwdefaults__ or {}).items()
 
 
-def _may_be_used(value: Any) -> bool:
+def _may_be_used(value: object) -> bool:
     import torch
 
     if isinstance(value, BuiltinFunctionType):
@@ -168,26 +168,26 @@ def _may_be_used(value: Any) -> bool:
     )
 
 
-def _takes_attributes(value: Any) -> bool:
+def _takes_attributes(value: object) -> bool:
     """Return whether this is a class, a Python module or a function in which the program may keep something."""
     is_class = isinstance(value, type) and value.__module__ != "builtins"
     return (is_class or isinstance(value, (ModuleType, FunctionType))) and not _is_library(value)
 
 
-def _is_accessor(value: Any) -> bool:
+def _is_accessor(value: object) -> bool:
     """Return whether this attribute of a class only leads to a function, or to a value of an instance."""
     kinds = staticmethod, classmethod, functools.cached_property, MethodDescriptorType, WrapperDescriptorType
     return isinstance(value, kinds) or isdatadescriptor(value)
 
 
-def _is_library(value: Any) -> bool:
+def _is_library(value: object) -> bool:
     # A decorated function has the module name of the function inside it, but its own globals.
     own = getattr(value, "__globals__", {}).get("__name__")
     name = own or getattr(value, "__module__", None) or getattr(value, "__name__", "")
     return str(name).partition(".")[0] in _LIBRARIES
 
 
-def _is_process_generator(value: Any) -> bool:
+def _is_process_generator(value: object) -> bool:
     """Return whether this is a random generator of the process, whose state is restored after the replay."""
     numpy = sys.modules.get("numpy")
     legacy = getattr(getattr(getattr(numpy, "random", None), "mtrand", None), "_rand", None)

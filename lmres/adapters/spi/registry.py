@@ -6,7 +6,8 @@ It begins empty. The assembly of a worker, and ``lmres.enable``, fill it (``fram
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+
+from torch.nn import Module
 
 from lmres.adapters.spi.fit import Cost
 from lmres.adapters.spi.framework import Framework
@@ -20,29 +21,29 @@ def add(*frameworks: Framework) -> None:
     _frameworks[:0] = [each for each in frameworks if each not in _frameworks]
 
 
-def framework_of(module: Any) -> Framework:
+def framework_of(module: Module) -> Framework:
     """Return the framework that manages this module."""
     return next((framework for framework in _frameworks if framework.manages(module)), PLAIN)
 
 
-def managed(root: Any) -> list[tuple[Framework, Any]]:
+def managed(root: Module) -> list[tuple[Framework, Module]]:
     """Return the modules in ``root`` that are not plain PyTorch, with their frameworks."""
     found = [(framework_of(module), module) for module in root.modules()]
     return [(framework, module) for framework, module in found if framework is not PLAIN]
 
 
-def model_files(root: Any) -> list[tuple[Any, dict[str, str]]]:
+def model_files(root: Module) -> list[tuple[Module, dict[str, str]]]:
     """Return the models in ``root`` that need files beside their weights, each with the texts by file name."""
     return [(module, dict(files)) for framework in _frameworks for module, files in framework.model_files(root)]
 
 
-def has_finished(things: Sequence[Any]) -> bool:
+def has_finished(things: Sequence[object]) -> bool:
     """Return whether one of the program's objects shows to a framework that the training is over."""
     asked = [each for each in _frameworks if type(each).has_finished is not Framework.has_finished]
     return any(framework.has_finished(thing) for framework in asked for thing in things)
 
 
-def remarks(roots: Iterable[Any]) -> str:
+def remarks(roots: Iterable[Module]) -> str:
     """Return the untested versions that the program has imported, and what does not fit in the frameworks that it
     trains with. Call it at the start of a training forward."""
     untested = [f"{remark}, which is tried" for each in _frameworks if (remark := each.version_remark())]
@@ -50,11 +51,11 @@ def remarks(roots: Iterable[Any]) -> str:
     return "; ".join(dict.fromkeys([*untested, *unfit]))
 
 
-def used_frameworks(roots: Iterable[Any]) -> list[Framework]:
+def used_frameworks(roots: Iterable[Module]) -> list[Framework]:
     """Return the frameworks beside PyTorch that the program trains with. Call it at the start of a training forward."""
     return [each for each in _frameworks if "torch" not in each.packages and each.is_used(roots)]
 
 
-def misfits(roots: Iterable[Any], *costs: Cost) -> list[str]:
+def misfits(roots: Iterable[Module], *costs: Cost) -> list[str]:
     """Return what does not fit in the frameworks that the program trains with, and has one of these costs."""
     return [sentence for each in used_frameworks(roots) for cost, sentence in each.misfits().items() if cost in costs]

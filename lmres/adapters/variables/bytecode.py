@@ -6,9 +6,11 @@ from __future__ import annotations
 import dis
 import functools
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from inspect import CO_OPTIMIZED
 from types import CodeType
+
+from lmres.adapters.spi.outside import inner_code
 
 _JUMPS = frozenset(dis.hasjrel + dis.hasjabs)
 _GOTOS = ("JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
@@ -151,7 +153,7 @@ class Flow:
     def _read_elsewhere(self) -> frozenset[str]:
         if self.code.co_flags & CO_OPTIMIZED:
             return frozenset(self.code.co_cellvars)
-        return frozenset(name for inner in _inner_code(self.code) for name in inner.co_names)
+        return frozenset(name for inner in inner_code(self.code) for name in inner.co_names)
 
 
 def _effect(instruction: dis.Instruction, *, jump: bool) -> int:
@@ -178,10 +180,3 @@ def _reached(todo: list[int], edges: Mapping[int, list[int]]) -> set[int]:
         found.update(new)
         todo += new
     return found
-
-
-def _inner_code(code: CodeType) -> Iterator[CodeType]:
-    for each in code.co_consts:
-        if isinstance(each, CodeType):
-            yield each
-            yield from _inner_code(each)

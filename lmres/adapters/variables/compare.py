@@ -7,10 +7,10 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import BESIDE, IMMUTABLE, Graph, Kind, Node, is_node, path_of, same
+from lmres.adapters.variables.nodes import BESIDE, IMMUTABLE, Graph, GraphNode, Kind, is_node, path_of, same
 from lmres.adapters.variables.opaque import is_opaque
 from lmres.adapters.variables.scopes import OF_ANYONE
-from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.values import SHARED
 from lmres.adapters.variables.views import REFERENCE
 
@@ -18,7 +18,7 @@ _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATO
 _SHOWN = 80
 
 
-class Difference(NamedTuple):
+class VariableDifference(NamedTuple):
     """``then``, ``now``, ``first``: plain values, or descriptions of objects; ``first`` is from the end of the earlier
     set-up. ``is_settled``: the loop had not changed it. ``is_own``: the program holds it, not a library."""
 
@@ -63,7 +63,7 @@ def pairs(then: Graph, now: Graph) -> dict[int, int]:
     return found
 
 
-def first_of(graph: Graph, part: Any, first: Graph, was: Any) -> Node | None:
+def first_of(graph: Graph, part: Any, first: Graph, was: Any) -> GraphNode | None:
     """Return the node that the object in this part had in the baseline. ``was``: what the baseline has in its place."""
     node = graph[part[0]]
     index = (was[0] if is_node(was) else None) if node.kind in IMMUTABLE else node.first
@@ -84,7 +84,7 @@ def is_unchanged(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
     )
 
 
-def unassigned(node: Node, first: Node | None) -> dict[Any, Any]:
+def unassigned(node: GraphNode, first: GraphNode | None) -> dict[Any, Any]:
     """Return the parts of the baseline's node, without the variables that a running loop assigns."""
     found = first.parts() if first is not None else {}
     return {k: v for k, v in found.items() if k not in (node.data or ())} if node.kind is Kind.SCOPE else found
@@ -98,7 +98,7 @@ def differences(
     left: Collection[int] = (),
     lost: Collection[int] = (),
     unseen: list[str] | None = None,
-) -> Iterator[Difference]:
+) -> Iterator[VariableDifference]:
     """Yield what is not in ``now`` as it was in ``then``. ``first``: the baseline of ``then``. ``left``: its nodes
     that are not compared. ``lost``: those that are known to differ. ``unseen`` gets the objects that the loop has
     made, and that cannot be compared."""
@@ -135,13 +135,15 @@ def differences(
                 is_settled = is_settled and (
                     node is None or old is None or _is_alike(node, old) or node.kind is Kind.OBJECT
                 )
-                yield Difference(path, _shown(then, a), _shown(now, b), _shown(first, began), is_settled, is_own)
+                yield VariableDifference(
+                    path, _shown(then, a), _shown(now, b), _shown(first, began), is_settled, is_own
+                )
             continue
         seen.add(a[0])
         module = node.label.partition(":")[0] if ":" in node.label else ""
         is_own = is_own if module in OF_ANYONE else is_own_module(module)
         if a[0] in lost or _is_lost(node, old, now[b[0]]):
-            yield Difference(path, _shown(then, a), MISSING, is_settled=False)
+            yield VariableDifference(path, _shown(then, a), MISSING, is_settled=False)
         elif node.kind in _WITH_PARTS:
             mine, theirs = _parts(then, node), _parts(now, now[b[0]])
             olds, firsts = unassigned(node, old), old.parts() if old is not None else {}
@@ -159,15 +161,15 @@ def differences(
             ]
             if (count := len(theirs) - len(now[b[0]].names)) > len(node.items) and node.kind is not Kind.SCOPE:
                 is_settled = old is not None and len(old.items) == len(node.items)
-                yield Difference(f"the length of {path}", len(node.items), count, MISSING, is_settled, is_own)
+                yield VariableDifference(f"the length of {path}", len(node.items), count, MISSING, is_settled, is_own)
 
 
-def _is_equal(record: Node, now: Node) -> bool:
+def _is_equal(record: GraphNode, now: GraphNode) -> bool:
     has_same_types = list(map(type, record.items)) == list(map(type, now.items))
     return has_same_types and (record.label, record.keys, record.items) == (now.label, now.keys, now.items)
 
 
-def _is_lost(then: Node, first: Node | None, now: Node) -> bool:
+def _is_lost(then: GraphNode, first: GraphNode | None, now: GraphNode) -> bool:
     """Return whether an object that was not walked had changed, so that nothing could be written into it."""
     if then.kind is Kind.LONG:
         return now.kind is not Kind.LONG and (first is None or then.data != first.data)
@@ -175,7 +177,7 @@ def _is_lost(then: Node, first: Node | None, now: Node) -> bool:
     return then.kind is Kind.HIDDEN or (then.kind is Kind.UNKNOWN and has_changed)
 
 
-def _parts(graph: Graph, node: Node) -> dict[Any, Any]:
+def _parts(graph: Graph, node: GraphNode) -> dict[Any, Any]:
     """Return the parts without the inert items of a list, which may be missing now."""
     if node.keys is not None or node.kind is not Kind.OBJECT or not node.items:
         return node.parts()
@@ -186,7 +188,7 @@ def _parts(graph: Graph, node: Node) -> dict[Any, Any]:
     return dict(zip(node.names, node.values, strict=True)) | dict(enumerate(items))
 
 
-def _is_alike(then: Node, now: Node) -> bool:
+def _is_alike(then: GraphNode, now: GraphNode) -> bool:
     """Return whether two nodes are equal, apart from their parts."""
     if then.kind is Kind.GENERATOR and not then.label:  # it has ended
         return now.kind is Kind.GENERATOR and not now.label
@@ -198,8 +200,8 @@ def _is_alike(then: Node, now: Node) -> bool:
         return False
     if then.kind in (Kind.TENSOR, Kind.ARRAY):
         a, b = Described(*then.data), Described(*now.data)
-        is_compared = a.holds == b.holds == Holds.CONSTANT
-        return a.holds == Holds.KEPT or (
+        is_compared = a.holds == b.holds == ValueSource.CONSTANT
+        return a.holds == ValueSource.KEPT or (
             a.shape == b.shape and a.dtype == b.dtype and (not is_compared or a.where == b.where)
         )
     if then.kind is Kind.FILE:
@@ -219,7 +221,7 @@ def _shown(graph: Graph, part: Any) -> Any:
         return node.data
     if node.kind in (Kind.TENSOR, Kind.ARRAY):
         described = Described(*node.data)
-        sample = f" with hash {described.where:016x}"[:-10] if described.holds == Holds.CONSTANT else ""
+        sample = f" with hash {described.where:016x}"[:-10] if described.holds == ValueSource.CONSTANT else ""
         return Description(f"{'a tensor' if node.kind is Kind.TENSOR else 'an array'} {list(described.shape)}{sample}")
     if node.label == "range":
         return Description(f"a range up to {node.data[1]}")

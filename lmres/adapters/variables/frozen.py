@@ -10,9 +10,9 @@ import torch
 from lmres.adapters.capture.tensors import DTYPES, NAMES, as_bytes, core
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import Baseline
-from lmres.adapters.variables.nodes import Graph, Node
+from lmres.adapters.variables.nodes import Graph, GraphNode
 from lmres.adapters.variables.walk import walk
-from lmres.adapters.variables.write import Rules, Writer
+from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
 
 LARGEST = 1 << 16
@@ -27,7 +27,7 @@ def freeze(
     is_known = baseline is not None
     if baseline is None:
         baseline = Baseline()
-        baseline.graph = [Node(nodes.Kind.SCOPE, "")]
+        baseline.graph = [GraphNode(nodes.Kind.SCOPE, "")]
     found = walk(roots, baseline, left_out=left_out, largest=0 if is_known else LARGEST)
     on_host = {name: core(each.detach()).cpu().contiguous() for name, each in found.tensors.items()}
     stored = {name: (NAMES[each.dtype], list(each.shape), as_bytes(each)) for name, each in on_host.items()}
@@ -38,7 +38,7 @@ def thaw(data: bytes, roots: Mapping[str, Any]) -> dict[str, Any]:
     """Write a state into these objects, and return what is in their places then. Raises ValueError."""
     graph, stored = nodes.decode(data, tuple[Graph, _Stored])
     tensors = {name: _tensor(*each) for name, each in stored.items()}
-    writer = Writer(graph, TensorWriter(tensors), Rules())
+    writer = GraphWriter(graph, TensorWriter(tensors), WriteRules())
     found = writer.write(roots)
     if writer.problems:
         raise ValueError(writer.problems[0])

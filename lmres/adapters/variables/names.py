@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.spi.outside import inner_code
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import is_own_module, stack
 from lmres.system.classes import subclasses
@@ -133,7 +134,7 @@ def new_closure(label: str, code_label: str, libraries: Collection[str]) -> Any:
     outer = {*running, *(each.__code__ for each in _functions(vars(module), module.__name__))}
     made = (
         types.FunctionType(code, vars(module), closure=tuple(types.CellType() for _ in code.co_freevars))
-        for code in {code for each in outer for code in _inner(each)}
+        for code in {code for each in outer for code in inner_code(each)}
     )
     found = [each for each in made if label_of_code(each) == code_label]
     if len(found) != 1:
@@ -149,10 +150,3 @@ def _functions(held: Any, module: str, depth: int = 2) -> Iterator[types.Functio
             yield inner
         elif depth and issubclass(type(each), type) and vars(each).get("__module__") == module:
             yield from _functions(vars(each), module, depth - 1)
-
-
-def _inner(code: types.CodeType) -> Iterator[types.CodeType]:
-    for each in code.co_consts:
-        if type(each) is types.CodeType:
-            yield each
-            yield from _inner(each)

@@ -46,7 +46,7 @@ IMMUTABLE = (Kind.TUPLE, Kind.VALUE, Kind.SCOPE)
 """These are known by their place, all others by their identity."""
 
 
-class Node(msgspec.Struct, array_like=True):
+class GraphNode(msgspec.Struct, array_like=True):
     """``label``: the class or function. ``names``, ``values``: the attributes. ``keys``: None for a sequence.
     ``first``: the node of the same object in the baseline, if the set-up has made it."""
 
@@ -77,7 +77,7 @@ class Node(msgspec.Struct, array_like=True):
         return [(key,) if type(key) in ATOMS else at for at, key in enumerate(self.keys)]
 
 
-Graph: TypeAlias = list[Node]
+Graph: TypeAlias = list[GraphNode]
 
 
 def is_node(part: Any) -> bool:
@@ -91,7 +91,7 @@ def same(a: Any, b: Any) -> bool:
     return type(a) is type(b) and bool(a == b or (a != a and b != b))  # noqa: PLR0124
 
 
-def below(graph: Graph, part: Any, path: str = "") -> Iterator[tuple[str, Node]]:
+def below(graph: Graph, part: Any, path: str = "") -> Iterator[tuple[str, GraphNode]]:
     """Yield each node that can be reached from this part, with the shortest path to it. What lies in the iterator of a
     data loader is left out, since the loader has other ways to its place."""
     waiting, seen = deque([(path, part)] if is_node(part) else []), set()
@@ -104,7 +104,7 @@ def below(graph: Graph, part: Any, path: str = "") -> Iterator[tuple[str, Node]]
             waiting += [(path_of(path, node, place), each) for place, each in inner if is_node(each)]
 
 
-def path_of(path: str, node: Node, place: Any) -> str:
+def path_of(path: str, node: GraphNode, place: Any) -> str:
     """Return the name of a part in messages."""
     if type(place) is str:
         name = place.lstrip("./:") if path else place.removeprefix("__main__").lstrip(":") + " "

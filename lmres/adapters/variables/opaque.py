@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 from lmres.adapters.variables.names import REPORTERS
-from lmres.adapters.variables.nodes import Graph, Kind, Node, is_node
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node
 
 _WITHOUT_STATE = frozenset(
     {
@@ -22,12 +22,12 @@ _WITHOUT_STATE = frozenset(
 """Nothing of the training is lost with an inert object of these packages."""
 
 
-def is_queue(node: Node) -> bool:
+def is_queue(node: GraphNode) -> bool:
     module, _, name = node.label.partition(":")
     return node.kind in (Kind.INERT, Kind.HIDDEN) and "queue" in module and name.endswith("Queue")
 
 
-def is_opaque(node: Node) -> bool:
+def is_opaque(node: GraphNode) -> bool:
     """Return whether this object may hold something that the training depends on, and that no walk shows."""
     package = node.label.partition(":")[0].partition(".")[0]
     if package == "concurrent" and node.label.endswith("Executor"):  # what it works on is in its futures

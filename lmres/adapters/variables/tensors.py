@@ -15,7 +15,7 @@ from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.tensors import NAMES, as_bytes, is_freed, local, spec_of
 from lmres.adapters.capture.transfer import stack_into, to_host
 from lmres.adapters.variables.baseline import Baseline, digest_of_array
-from lmres.adapters.variables.nodes import Kind, Node
+from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.errors import CaptureError
 
 FIRST_BYTES = 1 << 17
@@ -25,7 +25,7 @@ BUNDLED_BYTES = 1 << 16
 """So many tensors of one shape and at most this size become one item, since each item costs time."""
 
 
-class Holds(enum.IntEnum):
+class ValueSource(enum.IntEnum):
     """Where the values are. The numbers are stored."""
 
     STORED = 0  # ``where``: the name of the item, and the row in it if it is a bundle
@@ -37,7 +37,7 @@ class Holds(enum.IntEnum):
 class Described(NamedTuple):
     """The ``data`` of a tensor's or an array's node. ``grad``: 1 if it requires a gradient, 2 if it has a graph."""
 
-    holds: Holds
+    holds: ValueSource
     where: Any
     shape: list[int]
     dtype: str
@@ -62,32 +62,37 @@ class Tensors:
         self._kept, self._kept_ids = kept, {id(each): where for each, where in kept}
         self._scratch = {_storage(each) for each in scratch}
         self._by_storage: dict[int, list[Any]] | None = None
-        self._stored: list[tuple[Node, Any]] = []
+        self._stored: list[tuple[GraphNode, Any]] = []
 
-    def describe(self, node: Node, tensor: Any) -> None:
+    def describe(self, node: GraphNode, tensor: Any) -> None:
         """Complete the node. It may get the tensor's base as an item."""
         where: Any = None
         if id(tensor) in self._kept_ids:
-            holds, where = Holds.KEPT, self._kept_ids[id(tensor)]
+            holds, where = ValueSource.KEPT, self._kept_ids[id(tensor)]
         elif not _has_values(tensor) or (self._scratch and _storage(tensor) in self._scratch):
             is_left = node.first is not None or self._is_first or tensor.is_meta or _storage(tensor) in self._scratch
             node.kind = Kind.INERT if is_left or is_freed(tensor) else Kind.UNKNOWN
             return
         elif (base := self._base_of(tensor)) is not None:
-            holds, where, node.items = Holds.VIEW, [list(tensor.stride()), tensor.storage_offset()], [base]
+            holds, where, node.items = ValueSource.VIEW, [list(tensor.stride()), tensor.storage_offset()], [base]
         elif self._is_first:
-            holds, where = Holds.CONSTANT, self._baseline.add_tensor(tensor)
+            holds, where = ValueSource.CONSTANT, self._baseline.add_tensor(tensor)
         elif node.first is not None and self._baseline.is_constant(tensor, self._guesses):
-            holds, where = Holds.CONSTANT, self._baseline.graph[node.first].data[1]
+            holds, where = ValueSource.CONSTANT, self._baseline.graph[node.first].data[1]
         else:
-            holds = Holds.STORED
+            holds = ValueSource.STORED
             self._stored.append((node, tensor))
         grad = 2 if tensor.grad_fn is not None else int(tensor.requires_grad)
         is_parameter, is_sharded = isinstance(tensor, torch.nn.Parameter), hasattr(type(tensor), "device_mesh")
         shape = [] if isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin) else list(tensor.shape)
         device = "cuda" if tensor.is_cuda else "cpu"
         node.data = [int(holds), where, shape, NAMES.get(tensor.dtype, ""), device, grad, is_parameter, is_sharded]
-        if self._is_first and holds == Holds.CONSTANT and type(tensor) is torch.Tensor and tensor.nbytes <= self._room:
+        if (
+            self._is_first
+            and holds == ValueSource.CONSTANT
+            and type(tensor) is torch.Tensor
+            and tensor.nbytes <= self._room
+        ):
             self._room -= tensor.nbytes
             node.data.append(as_bytes(to_host(tensor.detach())))
 
@@ -120,22 +125,22 @@ class Tensors:
         for node, each, storage in made:
             base = bases.get(storage, each)
             if base is not each and base.dtype == each.dtype and each.numel() and not each.is_conj():
-                node.data[:2] = int(Holds.VIEW), [list(each.stride()), each.storage_offset()]
+                node.data[:2] = int(ValueSource.VIEW), [list(each.stride()), each.storage_offset()]
                 node.items = [parts[id(base)]]
-        self._stored = [pair for pair in self._stored if pair[0].data[0] == Holds.STORED]
+        self._stored = [pair for pair in self._stored if pair[0].data[0] == ValueSource.STORED]
 
-    def describe_array(self, node: Node, value: Any) -> None:
+    def describe_array(self, node: GraphNode, value: Any) -> None:
         is_numpy = not isinstance(value, (bytearray, array.array))
         if is_numpy and (value.dtype.hasobject or value.dtype.names or _is_mapped(value)):
             node.kind = Kind.INERT if node.first is not None or self._is_first or _is_mapped(value) else Kind.UNKNOWN
             return
         shape, dtype = (list(value.shape), value.dtype.str) if is_numpy else ([len(value)], memoryview(value).format)
         first = self._baseline.graph[node.first].data if node.first is not None else None
-        digest = digest_of_array(value) if self._is_first or (first and first[0] == Holds.CONSTANT) else None
+        digest = digest_of_array(value) if self._is_first or (first and first[0] == ValueSource.CONSTANT) else None
         if self._is_first or (first and first[1:3] == [digest, shape]):
-            node.data = [int(Holds.CONSTANT), digest, shape, dtype]
+            node.data = [int(ValueSource.CONSTANT), digest, shape, dtype]
             return
-        node.data = [int(Holds.STORED), None, shape, dtype]
+        node.data = [int(ValueSource.STORED), None, shape, dtype]
         if is_numpy:
             is_usable = value.flags.c_contiguous and value.flags.writeable
             value = (value if is_usable else value.copy()).reshape(-1).view("u1")
@@ -148,7 +153,7 @@ class Tensors:
         """Name the tensors to store. Return them, and the rows of the bundles that a device has yet to fill.
 
         Shards are numbered by themselves, so that they have the same names on all ranks."""
-        groups: dict[Any, list[tuple[Node, Any]]] = defaultdict(list)
+        groups: dict[Any, list[tuple[GraphNode, Any]]] = defaultdict(list)
         for number, (node, tensor) in enumerate(self._stored):
             is_small = type(tensor) is torch.Tensor and tensor.nbytes <= BUNDLED_BYTES
             groups[(tensor.shape, tensor.dtype, tensor.device) if is_small else number].append((node, tensor))

@@ -24,7 +24,7 @@ from lmres.adapters.capture.tensors import DTYPES, as_bytes
 from lmres.adapters.capture.values import decode, encode
 from lmres.adapters.variables import names
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import Kind, Node
+from lmres.adapters.variables.nodes import GraphNode, Kind
 
 PATHS = ("PosixPath", "PurePosixPath")
 SHARED = "multiprocessing.sharedctypes:Synchronized"
@@ -51,25 +51,27 @@ MAX_CELLS = 4096
 _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
 
-def viewer(kind: type) -> Callable[[Any], Node] | None:
+def viewer(kind: type) -> Callable[[Any], GraphNode] | None:
     """Return what makes the node of such an object, None if it is of another kind."""
     numpy, label = sys.modules.get("numpy"), names.label_of(kind)
     if kind in _VALUES:
-        return lambda value: Node(Kind.VALUE, kind.__name__, data=_VALUES[kind][0](value))
+        return lambda value: GraphNode(Kind.VALUE, kind.__name__, data=_VALUES[kind][0](value))
     if issubclass(kind, enum.Enum):
-        return lambda value: Node(Kind.VALUE, label, data=str(value._name_))
+        return lambda value: GraphNode(Kind.VALUE, label, data=str(value._name_))
     if numpy is not None and issubclass(kind, (numpy.number, numpy.bool_, numpy.str_)):
-        return lambda value: Node(Kind.VALUE, _NUMPY + value.dtype.str, data=value.tobytes())
+        return lambda value: GraphNode(Kind.VALUE, _NUMPY + value.dtype.str, data=value.tobytes())
     if numpy is not None and kind is numpy.memmap:
         return _mapped
     if label.startswith("pandas") and kind.__name__ == "DataFrame":
         return _table
     if _is_of_grain(kind):
-        return lambda value: Node(Kind.STATE, label, data=json.dumps(encode(value.get_state(), (label,), _no_tensor)))
+        return lambda value: GraphNode(
+            Kind.STATE, label, data=json.dumps(encode(value.get_state(), (label,), _no_tensor))
+        )
     generators = (numpy.random.Generator, numpy.random.RandomState) if numpy is not None else ()
     has_state = issubclass(kind, (torch.Generator, random.Random, io.StringIO, *generators)) or label == SHARED
     if has_state and not issubclass(kind, random.SystemRandom):
-        return lambda value: Node(Kind.STATE, label, data=_state_of(value))
+        return lambda value: GraphNode(Kind.STATE, label, data=_state_of(value))
     return None
 
 
@@ -82,26 +84,26 @@ def _no_tensor(*found: object) -> NoReturn:
     raise TypeError("the state of an iterator holds a tensor")
 
 
-def _mapped(value: Any) -> Node:
+def _mapped(value: Any) -> GraphNode:
     """An array that shows a part of a file, and cannot change it, is known by that part."""
     whole = value
     while type(whole.base) is type(value):
         whole = whole.base
     if value.mode != "r" or not value.filename or not value.flags.c_contiguous or value.dtype.names or not value.size:
-        return Node(Kind.INERT, "numpy:memmap")
+        return GraphNode(Kind.INERT, "numpy:memmap")
     offset = whole.offset + value.ctypes.data - whole.ctypes.data
-    return Node(Kind.VALUE, _MAPPED, data=[str(value.filename), value.dtype.str, offset, list(value.shape)])
+    return GraphNode(Kind.VALUE, _MAPPED, data=[str(value.filename), value.dtype.str, offset, list(value.shape)])
 
 
-def _table(frame: Any) -> Node:
+def _table(frame: Any) -> GraphNode:
     """A small table of plain cells has a state, as one that sums up metrics. Of another, only the shape is compared."""
     label = names.label_of(type(frame))
     if frame.size <= MAX_CELLS:
         columns = [[str(each.dtype), each.tolist()] for _, each in frame.items()]
         with contextlib.suppress(TypeError, ValueError):  # it has other cells
             state = [frame.index.tolist(), frame.columns.tolist(), columns]
-            return Node(Kind.STATE, label, data=json.dumps(state, default=_of_numpy))
-    return Node(Kind.UNKNOWN, label, data=list(frame.shape))
+            return GraphNode(Kind.STATE, label, data=json.dumps(state, default=_of_numpy))
+    return GraphNode(Kind.UNKNOWN, label, data=list(frame.shape))
 
 
 def _of_numpy(cell: Any) -> Any:
@@ -120,11 +122,11 @@ def _fill_table(frame: Any, state: str) -> None:
     frame._update_inplace(made)
 
 
-def is_table(node: Node) -> bool:
+def is_table(node: GraphNode) -> bool:
     return node.label.startswith("pandas")
 
 
-def make_value(node: Node) -> Any:
+def make_value(node: GraphNode) -> Any:
     if node.label == _MAPPED:
         (path, dtype, offset, shape), numpy = node.data, sys.modules["numpy"]
         return MISSING if numpy.dtype(dtype).hasobject else numpy.memmap(path, dtype, "r", offset, tuple(shape))
@@ -147,7 +149,7 @@ def _state_of(value: Any) -> Any:
     return json.dumps(rng.state_of(value)) if rng.is_generator(value) else value.get_obj().value
 
 
-def with_state(node: Node, live: Any) -> Any:
+def with_state(node: GraphNode, live: Any) -> Any:
     """Return an object with the node's state: ``live``, or a new one if that is missing."""
     data = node.data
     live = _fresh(node) if live is MISSING else live
@@ -169,7 +171,7 @@ def with_state(node: Node, live: Any) -> Any:
     return live
 
 
-def _fresh(node: Node) -> Any:
+def _fresh(node: GraphNode) -> Any:
     name, numpy = node.label.partition(":")[2], sys.modules.get("numpy")
     if is_table(node) and "pandas" in sys.modules:
         return sys.modules["pandas"].DataFrame()

@@ -29,10 +29,10 @@ from lmres.adapters.variables import frames, names, values
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.names import is_walked, label_of
-from lmres.adapters.variables.nodes import ATOMS, BESIDE, Kind, Node
+from lmres.adapters.variables.nodes import ATOMS, BESIDE, GraphNode, Kind
 from lmres.adapters.variables.scopes import Scope, is_own_module, is_program, module_of
 
-Viewer = Callable[[Any], Node]
+Viewer = Callable[[Any], GraphNode]
 ENDED = -1
 """Instead of the number of a ``yield``."""
 REFERENCE = "weak reference"
@@ -68,7 +68,7 @@ _viewers: dict[type, Viewer] = {}
 _stateless: set[type] = set()
 
 
-def look(value: Any) -> Node:
+def look(value: Any) -> GraphNode:
     """Return the node of an object that is no atom. ``tensors`` adds the data of tensors and arrays."""
     kind = type(value)
     return (_viewers.get(kind) or _viewers.setdefault(kind, _viewer(kind)))(value)
@@ -89,9 +89,9 @@ def _viewer(kind: Any) -> Viewer:
         if issubclass(kind, base):
             return special
     if kind in (bytearray, array.array) or (numpy is not None and kind is numpy.ndarray):
-        return lambda _: Node(Kind.ARRAY, label)
+        return lambda _: GraphNode(Kind.ARRAY, label)
     if issubclass(kind, (tuple, frozenset)):
-        return lambda value: Node(Kind.TUPLE, label, items=list(_base_of(kind).__iter__(value)))
+        return lambda value: GraphNode(Kind.TUPLE, label, items=list(_base_of(kind).__iter__(value)))
     if issubclass(kind, torch.optim.Optimizer) or (is_walked(module) and _layout(kind)[0]):
         return functools.partial(_object, label, *_layout(kind)[1:])
     if hasattr(kind, "__next__") and module != "unittest.mock":  # libraries put mocks in place of what is missing
@@ -104,15 +104,15 @@ def _viewer(kind: Any) -> Viewer:
     return _unknown if is_unknown or kind is RemovableHandle else _inert
 
 
-def _with(label: str, attributes: dict[str, Any], kind: Kind = Kind.OBJECT) -> Node:
-    return Node(kind, label, list(attributes), list(attributes.values()))
+def _with(label: str, attributes: dict[str, Any], kind: Kind = Kind.OBJECT) -> GraphNode:
+    return GraphNode(kind, label, list(attributes), list(attributes.values()))
 
 
-def _inert(value: Any) -> Node:
-    return Node(Kind.INERT, label_of(type(value)))
+def _inert(value: Any) -> GraphNode:
+    return GraphNode(Kind.INERT, label_of(type(value)))
 
 
-def _board(writer: Any) -> Node:
+def _board(writer: Any) -> GraphNode:
     """A writer for TensorBoard is flushed like a file, unless that would be an upload."""
     if "://" not in str(vars(writer).get("log_dir") or vars(writer).get("logdir")):
         with contextlib.suppress(OSError):  # the program meets that error itself
@@ -120,11 +120,11 @@ def _board(writer: Any) -> Node:
     return _inert(writer)
 
 
-def _hidden(value: Any) -> Node:
-    return Node(Kind.HIDDEN, label_of(type(value)))
+def _hidden(value: Any) -> GraphNode:
+    return GraphNode(Kind.HIDDEN, label_of(type(value)))
 
 
-def _unknown(value: Any) -> Node:
+def _unknown(value: Any) -> GraphNode:
     """An object in C. What it would pickle is only hashed, to notice that it changes."""
     kind, state = type(value), b""
     if kind not in _stateless and kind is not RemovableHandle:
@@ -134,7 +134,7 @@ def _unknown(value: Any) -> Node:
             state = b""
         if not 0 < len(state) < _MAX_STATE_BYTES:
             _stateless.add(kind)
-    return Node(Kind.UNKNOWN, label_of(kind), data=None if kind in _stateless else xxhash.xxh3_64_intdigest(state))
+    return GraphNode(Kind.UNKNOWN, label_of(kind), data=None if kind in _stateless else xxhash.xxh3_64_intdigest(state))
 
 
 # -- objects and containers --------------------------------------------------------------------------------------------
@@ -160,7 +160,7 @@ def _own(value: Any) -> dict[str, Any]:
     return own
 
 
-def _object(label: str, base: Any, slots: dict[str, Any], value: Any) -> Node:
+def _object(label: str, base: Any, slots: dict[str, Any], value: Any) -> GraphNode:
     own = _own(value)
     own = {} if own is value else own.copy()  # some dictionaries are their own attributes
     for name, slot in slots.items():
@@ -191,7 +191,7 @@ def _is_wrapper(kind: Any) -> bool:
     return not any(is_walked(str(each.__module__)) for each in bases)
 
 
-def _module(value: Any) -> Node:
+def _module(value: Any) -> GraphNode:
     kind: Any = type(value)
     own = vars(value)
     if isinstance(value, torch.jit.ScriptModule):  # its members lie in C++, and are changed in place
@@ -263,7 +263,7 @@ def set_items(owner: Any, keys: Sequence[Any] | None, items: Sequence[Any]) -> N
         base.__setitem__(owner, key, item)
 
 
-def empty(node: Node, like: Any) -> Any:
+def empty(node: GraphNode, like: Any) -> Any:
     """Return a new object without parts. ``like``: the object in its place, whose class may have no name."""
     kind = type(like) if label_of(type(like)) == node.label else names.find_class(node.label)
     if not isinstance(kind, type) or not is_walked(kind.__module__) or hasattr(kind, "__del__"):
@@ -281,7 +281,7 @@ def empty(node: Node, like: Any) -> Any:
     return made
 
 
-def joined(node: Node, items: Sequence[Any], like: Any) -> Any:
+def joined(node: GraphNode, items: Sequence[Any], like: Any) -> Any:
     """Return a tuple, or what else is made of these items."""
     if node.label in _JOINERS:
         return _JOINERS[node.label](*items)
@@ -295,7 +295,7 @@ def joined(node: Node, items: Sequence[Any], like: Any) -> Any:
 # -- code --------------------------------------------------------------------------------------------------------------
 
 
-def _function(value: types.FunctionType) -> Node:
+def _function(value: types.FunctionType) -> GraphNode:
     """Show the closure, and what else a function of the program holds."""
     module, found = str(value.__globals__.get("__name__")), {}
     is_own = is_program(value.__code__.co_filename)
@@ -315,25 +315,25 @@ def _function(value: types.FunctionType) -> Node:
     return _named(value, found)
 
 
-def _class(value: type) -> Node:
+def _class(value: type) -> GraphNode:
     is_data = is_own_module(str(value.__module__)) and not hasattr(value, "__members__")
     held = vars(value).items() if is_data else ()
     found = {name: each for name, each in held if name[:2] != "__" and not hasattr(type(each), "__get__")}
     return _named(value, found)
 
 
-def _named(value: Any, attributes: dict[str, Any]) -> Node:
-    return Node(Kind.OBJECT, label_of(value), list(attributes), list(attributes.values()), data=NAMED)
+def _named(value: Any, attributes: dict[str, Any]) -> GraphNode:
+    return GraphNode(Kind.OBJECT, label_of(value), list(attributes), list(attributes.values()), data=NAMED)
 
 
-def _builtin(value: Any) -> Node:
+def _builtin(value: Any) -> GraphNode:
     owner = value.__self__
     if owner is None or isinstance(owner, _CODE):
         return _named(value, {})
-    return Node(Kind.TUPLE, _BOUND, items=[owner, value.__name__])
+    return GraphNode(Kind.TUPLE, _BOUND, items=[owner, value.__name__])
 
 
-def _frame(kind: Kind, label: str, scope: Scope) -> Node:
+def _frame(kind: Kind, label: str, scope: Scope) -> GraphNode:
     """Show the variables that may be read again, and the iterators of the running loops."""
     found, frame = scope.variables(), scope.frame
     if scope.names is not None:  # most globals are definitions and imports
@@ -361,16 +361,16 @@ def _may_hold(name: str, value: Any) -> bool:
     return is_own_module(str(value.__module__)) or value.__name__ != name or hasattr(value, "__wrapped__")
 
 
-def _generator(value: Any) -> Node:
+def _generator(value: Any) -> GraphNode:
     frame, name = value.gi_frame, getattr(value.gi_code, "co_qualname", value.gi_code.co_name)
     if value.gi_running:  # its frame is one of the scopes
         return _inert(value)
     if frame is None:
-        return Node(Kind.GENERATOR, "", data=ENDED)
+        return GraphNode(Kind.GENERATOR, "", data=ENDED)
     module = module_of(frame)
     is_seen = is_walked(module) or module.partition(".")[0] in (*_OF_PROGRESS_BARS, "torch", "_collections_abc")
     if module == "contextlib" or not frames.has_known_layout() or not (is_seen or module == "collections.abc"):
-        return Node(Kind.HIDDEN, f"{module}:{name}")
+        return GraphNode(Kind.HIDDEN, f"{module}:{name}")
     node = _frame(Kind.GENERATOR, f"{module}:{name}", Scope(frame))
     node.data = yield_of(value)
     return node
@@ -385,7 +385,7 @@ def yield_of(generator: Any) -> int:
     return flow_of(frame.f_code).yield_number(frame.f_lasti) if has_begun else 0
 
 
-def _iterator(value: Any) -> Node:
+def _iterator(value: Any) -> GraphNode:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # of itertools, which tells nothing since 3.14
@@ -399,13 +399,13 @@ def _iterator(value: Any) -> Node:
         return _hidden(value)
     if make is iter and state == [0]:  # the iterator of a dictionary is made again as one of a list
         state = []
-    return Node(Kind.ITERATOR, label_of(make), ["state"], state[:1] or [None], items=list(arguments))
+    return GraphNode(Kind.ITERATOR, label_of(make), ["state"], state[:1] or [None], items=list(arguments))
 
 
 # -- files and others --------------------------------------------------------------------------------------------------
 
 
-def _file(file: Any) -> Node:
+def _file(file: Any) -> GraphNode:
     """A file that is written is flushed, so that it has the lines of all captured steps."""
     try:
         if file.closed or file.fileno() <= 2 or not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
@@ -421,17 +421,17 @@ def _file(file: Any) -> Node:
         data = [file.name if isinstance(file.name, str) else "", file.mode, getattr(file, "encoding", None), at]
     except (OSError, ValueError, AttributeError):  # it is no file on a disk, or the program will meet the error itself
         return _inert(file)
-    return _hidden(file) if at is None else Node(Kind.FILE, "file", data=data)
+    return _hidden(file) if at is None else GraphNode(Kind.FILE, "file", data=data)
 
 
-def _queue(value: Any) -> Node:
+def _queue(value: Any) -> GraphNode:
     waiting = list(value.queue)[:1]
     return _hidden(value) if waiting and isinstance(waiting[0], (torch.Tensor, tuple, list, dict)) else _inert(value)
 
 
-def _future(value: Any) -> Node:
+def _future(value: Any) -> GraphNode:
     has_result = value.done() and not value.cancelled() and value.exception() is None
-    return Node(Kind.TUPLE, FINISHED, items=[value.result()]) if has_result else _inert(value)
+    return GraphNode(Kind.TUPLE, FINISHED, items=[value.result()]) if has_result else _inert(value)
 
 
 def _finished(result: Any = None) -> Any:
@@ -450,13 +450,13 @@ _JOINERS: dict[str, Callable[..., Any]] = {
     FINISHED: _finished,
 }
 _BY_TYPE: dict[type, Viewer] = {
-    list: lambda value: Node(Kind.OBJECT, "builtins:list", (), (), None, value.copy()),
-    dict: lambda value: Node(Kind.OBJECT, "builtins:dict", (), (), list(value), list(value.values())),
+    list: lambda value: GraphNode(Kind.OBJECT, "builtins:list", (), (), None, value.copy()),
+    dict: lambda value: GraphNode(Kind.OBJECT, "builtins:dict", (), (), list(value), list(value.values())),
     Scope: lambda scope: _frame(Kind.SCOPE, "", scope),
-    slice: lambda value: Node(Kind.TUPLE, "slice", items=[value.start, value.stop, value.step]),
-    functools.partial: lambda value: Node(Kind.TUPLE, "partial", items=[value.func, value.args, value.keywords]),
-    weakref.ref: lambda value: Node(Kind.TUPLE, REFERENCE, items=[value()]),
-    types.MethodType: lambda value: Node(Kind.TUPLE, "method", items=[value.__func__, value.__self__]),
+    slice: lambda value: GraphNode(Kind.TUPLE, "slice", items=[value.start, value.stop, value.step]),
+    functools.partial: lambda value: GraphNode(Kind.TUPLE, "partial", items=[value.func, value.args, value.keywords]),
+    weakref.ref: lambda value: GraphNode(Kind.TUPLE, REFERENCE, items=[value()]),
+    types.MethodType: lambda value: GraphNode(Kind.TUPLE, "method", items=[value.__func__, value.__self__]),
     **dict.fromkeys((types.BuiltinFunctionType, types.MethodWrapperType), _builtin),
     types.FunctionType: _function,
     types.GeneratorType: _generator,
@@ -464,9 +464,9 @@ _BY_TYPE: dict[type, Viewer] = {
     **dict.fromkeys((*weakref.ProxyTypes, types.ModuleType, io.BytesIO), _inert),
 }
 _BY_BASE: dict[type, Viewer] = {
-    torch.Tensor: lambda _: Node(Kind.TENSOR, "tensor"),
+    torch.Tensor: lambda _: GraphNode(Kind.TENSOR, "tensor"),
     torch.nn.Module: _module,
-    torch.amp.GradScaler: lambda value: Node(Kind.OBJECT, label_of(type(value))),
+    torch.amp.GradScaler: lambda value: GraphNode(Kind.OBJECT, label_of(type(value))),
     type: _class,
     queue.Queue: _queue,
     Future: _future,

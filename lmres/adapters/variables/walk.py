@@ -19,7 +19,7 @@ from lmres.adapters.variables import views
 from lmres.adapters.variables.baseline import Baseline, digest_of_long, leaves, sample_of
 from lmres.adapters.variables.counted import Counted
 from lmres.adapters.variables.names import label_of
-from lmres.adapters.variables.nodes import ATOMS, IMMUTABLE, MAX_TEXT, NUMBERS, Graph, Kind, Node
+from lmres.adapters.variables.nodes import ATOMS, IMMUTABLE, MAX_TEXT, NUMBERS, Graph, GraphNode, Kind
 from lmres.adapters.variables.tensors import Tensors
 from lmres.errors import LmresError
 
@@ -83,13 +83,13 @@ def walk(
         return [each if type(each) in NUMBERS else part(each) for each in held]
 
     with quiet(), _uncollected():
-        graph = [Node(Kind.SCOPE, "", list(roots), parts_of(list(roots.values())))]
+        graph = [GraphNode(Kind.SCOPE, "", list(roots), parts_of(list(roots.values())))]
         for value in itertools.islice(objects, 1, None):  # the list grows
             first = None if is_first else baseline.index_of(value)
             if id(value) in skipped or (largest and _elements(value) > largest):
-                node = Node(Kind.INERT, label_of(type(value)))
+                node = GraphNode(Kind.INERT, label_of(type(value)))
             elif len(graph) > MAX_NODES:
-                node = Node(Kind.HIDDEN, label_of(type(value)))
+                node = GraphNode(Kind.HIDDEN, label_of(type(value)))
             else:
                 node = _node(value, baseline, first, guesses)
             if node.kind not in IMMUTABLE:
@@ -105,7 +105,7 @@ def walk(
             elif node.kind is Kind.ITERATOR and is_first:
                 node.names = node.values = ()  # what it has stored is of the first round
             elif node.label == "itertools:cycle" and node.values[0] and _bytes(node.values[0][0]) > MAX_BYTES:
-                node = Node(Kind.HIDDEN, node.label)  # it may have stored a whole data set
+                node = GraphNode(Kind.HIDDEN, node.label)  # it may have stored a whole data set
             if node.values:
                 node.values = parts_of(node.values)
             if node.items:
@@ -134,7 +134,7 @@ def _uncollected() -> Iterator[None]:
         _paused.pop()
 
 
-def _node(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> Node:
+def _node(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> GraphNode:
     """An object that cannot be read costs the level ``exact`` and is named, but the rest is captured."""
     try:
         is_long = issubclass(type(value), _SIZED) and _length(value) > LONG_FROM
@@ -143,7 +143,7 @@ def _node(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess
         raise
     except Exception as error:  # its class decides what is raised
         pass_on(error)
-        return Node(Kind.HIDDEN, label_of(type(value)))
+        return GraphNode(Kind.HIDDEN, label_of(type(value)))
 
 
 def _show_ids(graph: Graph, objects: list[Any], parts: Mapping[int, list[int]]) -> None:
@@ -152,7 +152,7 @@ def _show_ids(graph: Graph, objects: list[Any], parts: Mapping[int, list[int]]) 
     def shown(part: Any) -> Any:
         if type(part) is not int or part not in parts or graph[parts[part][0]].kind in IMMUTABLE:
             return part
-        graph.append(Node(Kind.TUPLE, views.ID, items=[parts[part]]))
+        graph.append(GraphNode(Kind.TUPLE, views.ID, items=[parts[part]]))
         objects.append(part)
         return [len(graph) - 1]
 
@@ -183,21 +183,21 @@ def _elements(value: Any) -> int:
     )
 
 
-def _long(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> Node | None:
+def _long(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> GraphNode | None:
     """Return the node of a long container that is not walked, None if it is."""
     sample, label, count = sample_of(value), label_of(type(value)), len(value)
     if count <= ANY_SIZE_UP_TO and isinstance(sample[0], (torch.nn.Module, torch.nn.Parameter)):
         return None
     if not baseline.graph:
         baseline.add_long(value)
-        return Node(Kind.LONG, label, data=digest_of_long(value))
+        return GraphNode(Kind.LONG, label, data=digest_of_long(value))
     if first is not None and baseline.is_constant_long(value, guesses):
-        return Node(Kind.LONG, label, data=baseline.graph[first].data)
+        return GraphNode(Kind.LONG, label, data=baseline.graph[first].data)
     if set(map(type, sample)) <= ATOMS:
         fits = count <= MAX_ATOMS
     else:
         fits = count <= ANY_SIZE_UP_TO or (count <= MAX_ITEMS and _bytes(value) <= MAX_BYTES)
-    return None if fits else Node(Kind.LONG, label, data=digest_of_long(value))
+    return None if fits else GraphNode(Kind.LONG, label, data=digest_of_long(value))
 
 
 def _bytes(container: Any) -> int:
@@ -207,7 +207,7 @@ def _bytes(container: Any) -> int:
     return int(size * len(container) // max(1, len(sample)))
 
 
-def _keep_set_up(scope: Node) -> None:
+def _keep_set_up(scope: GraphNode) -> None:
     """Leave out of the baseline what the first round of a loop has made."""
     assigned = scope.data or ()
     kept = [

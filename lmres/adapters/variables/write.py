@@ -32,10 +32,10 @@ from lmres.adapters.variables.baseline import digest_of_array, digest_of_tensor
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.counted import bare
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import ATOMS, BESIDE, IMMUTABLE, Graph, Kind, Node, is_node, same
+from lmres.adapters.variables.nodes import ATOMS, BESIDE, IMMUTABLE, Graph, GraphNode, Kind, is_node, same
 from lmres.adapters.variables.opaque import hides
 from lmres.adapters.variables.scopes import Scope, is_own_module
-from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write_tensors import TensorWriter, file_at
 from lmres.errors import LmresError
@@ -56,7 +56,7 @@ class TooShort(LmresError):
 
 
 @dataclass(kw_only=True)
-class Rules:
+class WriteRules:
     """What differs between the two processes.
 
     ``renames``: names of files and folders, each with the new one. ``replaced``: settings as (then, now), which inner
@@ -79,7 +79,7 @@ class Rules:
     makes_objects: bool = True
     is_switched_off: bool = False
     is_same_start: bool = False
-    move_pass: Callable[[Node, Any, Place], tuple[Any, bool]] = lambda node, live, place: (live, False)
+    move_pass: Callable[[GraphNode, Any, Place], tuple[Any, bool]] = lambda node, live, place: (live, False)
 
 
 class _Was(NamedTuple):
@@ -92,11 +92,16 @@ class _Was(NamedTuple):
 _NEW = _Was(MISSING, MISSING)
 
 
-class Writer:
+class GraphWriter:
     """Writes one graph, as often as asked. It holds all objects of the set-up."""
 
     def __init__(
-        self, graph: Graph, tensors: TensorWriter, rules: Rules, first: Graph | None = None, fresh: Walk | None = None
+        self,
+        graph: Graph,
+        tensors: TensorWriter,
+        rules: WriteRules,
+        first: Graph | None = None,
+        fresh: Walk | None = None,
     ) -> None:
         self.problems: list[str] = []
         """The errors of the last write."""
@@ -137,7 +142,9 @@ class Writer:
         """Write once more if variables hold tensors of the optimizers' states, as ``state_dict()`` gives them. These
         exist only after the restore. ``states``: the tensors by their ``where``."""
         kept = (
-            (at, n.data[1]) for at, n in enumerate(self._graph) if n.kind is Kind.TENSOR and n.data[0] == Holds.KEPT
+            (at, n.data[1])
+            for at, n in enumerate(self._graph)
+            if n.kind is Kind.TENSOR and n.data[0] == ValueSource.KEPT
         )
         if found := {at: states[tuple(where)] for at, where in kept if where and tuple(where) in states}:
             self._of_models |= found
@@ -204,7 +211,7 @@ class Writer:
         is_untouched = self._objects[was.fresh[0]] is live if is_node(was.fresh) else same(now, live)
         return is_untouched and not same(part, was.fresh) and not self._rules.overrules(name, part, live)
 
-    def _is_of_first_round(self, node: Node) -> bool:
+    def _is_of_first_round(self, node: GraphNode) -> bool:
         """Return whether the loop has made this for a place that is empty now. The earlier baseline is from the first
         forward, so it has the buffers, numbers and generators that the first round makes before that."""
         held = (node, *(self._graph[each[0]] for each in node.items if is_node(each)))
@@ -213,9 +220,9 @@ class Writer:
         if self._rules.is_same_start and (tensors or has_numbers):
             return True
         is_reserved = bool(node.items) and all(each is None for each in node.items)
-        return (Holds.STORED in tensors or is_reserved) and not self._rules.is_switched_off
+        return (ValueSource.STORED in tensors or is_reserved) and not self._rules.is_switched_off
 
-    def _has_new_size(self, node: Node, was: _Was) -> bool:
+    def _has_new_size(self, node: GraphNode, was: _Was) -> bool:
         """Return whether a container has other keys or another length because of a new setting."""
         if was.first is None or was.fresh is None or Kind.LONG in (was.first.kind, was.fresh.kind):
             return False
@@ -234,7 +241,7 @@ class Writer:
         if node.kind in IMMUTABLE:
             fresh = self._fresh[was.fresh[0]] if is_node(was.fresh) else None
             return self._tried(lambda: self._immutable(node, live, _Was(first, fresh)))
-        if node.kind is Kind.TENSOR and node.data[0] == Holds.KEPT:
+        if node.kind is Kind.TENSOR and node.data[0] == ValueSource.KEPT:
             return self._of_model(index, node, live, first, is_member=is_member)
         if index not in self._placed:
             twin = self._pairs.get(node.first) if first is not None and node.first is not None else None
@@ -252,7 +259,7 @@ class Writer:
             self._taken.add(id(made))
         return self._placed[index]
 
-    def _record(self, index: int, node: Node) -> Any:
+    def _record(self, index: int, node: GraphNode) -> Any:
         if index not in self._placed:
             made = self._placed[index] = self._built.setdefault(index, [] if node.keys is None else {})
             made.clear()
@@ -260,7 +267,7 @@ class Writer:
             self._taken.add(id(made))
         return self._placed[index]
 
-    def _is_impostor(self, node: Node, first: Node, twin: Any, live: Any) -> bool:
+    def _is_impostor(self, node: GraphNode, first: GraphNode, twin: Any, live: Any) -> bool:
         """Return whether a container in a new place may only have the address of one that the set-up had made and the
         program had dropped. Here that one may still be in use."""
         if twin is live or type(twin) not in (dict, list) or node.kind is not Kind.OBJECT:
@@ -268,7 +275,7 @@ class Writer:
         has_other_keys = bool(node.keys and first.keys) and set(node.places()).isdisjoint(first.places())
         return has_other_keys or not self._is_final
 
-    def _is_made_by_head(self, live: Any, node: Node) -> bool:
+    def _is_made_by_head(self, live: Any, node: GraphNode) -> bool:
         """The earlier baseline is from the first forward, so it has what the heads of the loops make before that."""
         return id(live) not in self._of_set_up and _view(live, node, looks=False) is not None
 
@@ -278,14 +285,18 @@ class Writer:
                 return text.replace(old, new)
         return text
 
-    def _immutable(self, node: Node, live: Any, was: _Was) -> Any:
+    def _immutable(self, node: GraphNode, live: Any, was: _Was) -> Any:
         if node.kind is Kind.SCOPE:
             self._waiting.append(lambda: self._fill_scope(node, live, was))
             return live
         view = _view(live, node)
         if node.kind is Kind.VALUE:
             data = self._renamed(node.data) if node.label in values.PATHS else node.data
-            return live if view and same(view.data, data) else values.make_value(Node(node.kind, node.label, data=data))
+            return (
+                live
+                if view and same(view.data, data)
+                else values.make_value(GraphNode(node.kind, node.label, data=data))
+            )
         if self._has_new_size(node, was) and view:
             return live
         items = self._items(node, view, was)[1]
@@ -356,15 +367,15 @@ class Writer:
             self._waiting.append(lambda: self._fill(node, live, like, was))
         return live
 
-    def _is_of_library(self, node: Node) -> bool:
+    def _is_of_library(self, node: GraphNode) -> bool:
         return not is_own_module(node.label.partition(":")[0]) and bool(names.libraries_of([node.label]))
 
-    def _function(self, node: Node) -> Any:
+    def _function(self, node: GraphNode) -> Any:
         found, code = names.find_callable(node.label, self._libraries), node.parts().get(views.CODE)
         is_found = code is None or (type(found) is types.FunctionType and names.label_of_code(found) == code)
         return found if is_found else names.new_closure(node.label, str(code), self._libraries)
 
-    def _fill(self, node: Node, target: Any, like: Any, was: _Was) -> None:
+    def _fill(self, node: GraphNode, target: Any, like: Any, was: _Was) -> None:
         view = _view(like, node)
         if view is not None and view.kind is Kind.STATE:  # formats 5 and 6 have the parts of Grain's iterators
             return
@@ -381,7 +392,9 @@ class Writer:
             if is_stale or old is None or len(old) != len(new) or not all(map(_is_same, old, new)):
                 views.set_items(target, keys, items)
 
-    def _fill_attributes(self, node: Node, target: Any, view: Node | None, was: _Was, *, is_new: bool = False) -> None:
+    def _fill_attributes(
+        self, node: GraphNode, target: Any, view: GraphNode | None, was: _Was, *, is_new: bool = False
+    ) -> None:
         here = dict(zip(view.names, view.values, strict=True)) if view is not None else {}
         first, fresh = compare.unassigned(node, was.first), was.fresh.parts() if was.fresh is not None else {}
         is_inner = node.kind is Kind.SCOPE and was.first is None
@@ -404,7 +417,7 @@ class Writer:
                 if name in first or (is_module and was.first is None and name[0] in views.MEMBERS):
                     views.set_attribute(target, name, MISSING)
 
-    def _items(self, node: Node, view: Node | None, was: _Was) -> tuple[list[Any] | None, list[Any]]:
+    def _items(self, node: GraphNode, view: GraphNode | None, was: _Was) -> tuple[list[Any] | None, list[Any]]:
         """Return the keys and the items that a container must have, without those that cannot be had."""
         if was.first is None and node.keys is None and not self._rules.renames and not any(map(is_node, node.items)):
             return None, list(node.items)
@@ -432,7 +445,7 @@ class Writer:
 
     # -- tensors -------------------------------------------------------------------------------------------------------
 
-    def _of_model(self, index: int, node: Node, live: Any, first: Node | None, *, is_member: bool) -> Any:
+    def _of_model(self, index: int, node: GraphNode, live: Any, first: GraphNode | None, *, is_member: bool) -> Any:
         """A model shows best which tensor is which: a variable may be in another place of its list."""
         twin = self._pairs.get(node.first) if node.first is not None else None
         if is_member:
@@ -452,7 +465,7 @@ class Writer:
             live.requires_grad_(bool(described.grad))
         return live
 
-    def _lacks(self, node: Node, live: Any) -> bool:
+    def _lacks(self, node: GraphNode, live: Any) -> bool:
         """Return whether the set-up has not made this constant. Then the first round had, such as a row in a shuffle
         buffer, and what stands in its place now may be another one."""
         if live is MISSING or id(live) in self._of_set_up:
@@ -463,13 +476,18 @@ class Writer:
     def _tensor(self, index: int, live: Any, like: Any, was: _Was, is_member: bool) -> Any:
         node = self._graph[index]
         described, is_old = Described(*node.data), was.first is not None and live is not MISSING
-        if described.holds == Holds.CONSTANT and node.first is not None and self._first and self._lacks(node, live):
+        if (
+            described.holds == ValueSource.CONSTANT
+            and node.first is not None
+            and self._first
+            and self._lacks(node, live)
+        ):
             if (made := self._tensors.constant(self._first[node.first])) is not MISSING or live is MISSING:
                 return made
             self.lost.add(index)
-        if described.holds == Holds.CONSTANT or (described.holds == Holds.VIEW and is_old):
+        if described.holds == ValueSource.CONSTANT or (described.holds == ValueSource.VIEW and is_old):
             return live
-        if described.holds == Holds.VIEW:
+        if described.holds == ValueSource.VIEW:
             base = self._rules.in_place.get(id(getattr(live, "_base", None)), MISSING)
             made = self._tensors.view(node, self._place(node.items[0], base))
             if (
@@ -496,8 +514,8 @@ class Writer:
 
     # -- frames and iterators ------------------------------------------------------------------------------------------
 
-    def _fill_scope(self, node: Node, scope: Scope, was: _Was, *, with_loops: bool = True) -> None:
-        view = Node(node.kind, "", list(found := scope.variables()), list(found.values()))
+    def _fill_scope(self, node: GraphNode, scope: Scope, was: _Was, *, with_loops: bool = True) -> None:
+        view = GraphNode(node.kind, "", list(found := scope.variables()), list(found.values()))
         self._fill_attributes(node, scope, view, was)
         frame = scope.frame
         if frame is None or not (self._is_final and with_loops and frames.has_known_layout()):
@@ -518,7 +536,7 @@ class Writer:
                 frames.put_on_stack(frame, slot, made)
             self._is_outermost &= node.kind is not Kind.SCOPE
 
-    def _iterator(self, node: Node, like: Any) -> Any:
+    def _iterator(self, node: GraphNode, like: Any) -> Any:
         view = _view(like, node)
         arguments = self._items(node, view, _Was())[1]
         state = self._place(node.values[0], view.values[0] if view is not None else MISSING)
@@ -551,7 +569,7 @@ class Writer:
         del self._placed[index]
         return MISSING
 
-    def _run_to_yield(self, node: Node, generator: Any, was: _Was) -> bool:
+    def _run_to_yield(self, node: GraphNode, generator: Any, was: _Was) -> bool:
         for _ in range(MAX_YIELDS):
             at, frame = views.yield_of(generator), generator.gi_frame
             if at == views.ENDED:
@@ -582,7 +600,7 @@ def _new_generator(label: str, libraries: Collection[str]) -> Any:
     return function(*[None] * code.co_argcount, **dict.fromkeys(named))
 
 
-def _view(live: Any, node: Node, *, looks: bool = True) -> Node | None:
+def _view(live: Any, node: GraphNode, *, looks: bool = True) -> GraphNode | None:
     """Return the node of an object if it is of the same class as this one. Without ``looks`` it may lack its parts."""
     if live is MISSING or (type(live) in ATOMS and node.label not in ("str", "builtins:str")):
         return None
@@ -592,8 +610,8 @@ def _view(live: Any, node: Node, *, looks: bool = True) -> Node | None:
     return view if view.label == node.label and (view.data == views.NAMED) is (node.data == views.NAMED) else None
 
 
-def _holding(atom: Any) -> Node:
-    return Node(Kind.TUPLE, "", items=[] if atom is None else [atom])
+def _holding(atom: Any) -> GraphNode:
+    return GraphNode(Kind.TUPLE, "", items=[] if atom is None else [atom])
 
 
 def _is_same(a: Any, b: Any) -> bool:

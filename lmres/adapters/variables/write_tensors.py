@@ -16,8 +16,8 @@ from lmres.adapters.capture.tensors import DTYPES, as_bytes, core, spec_of
 from lmres.adapters.capture.transfer import copy_all
 from lmres.adapters.variables.baseline import version_of
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import Node
-from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.nodes import GraphNode
+from lmres.adapters.variables.tensors import Described, ValueSource
 
 
 class TensorWriter:
@@ -36,7 +36,7 @@ class TensorWriter:
         self._written: dict[int, tuple[Any, int]] = {}
         self._parameters: list[Any] = []
 
-    def kept(self, node: Node, live: Any, *, may_build: bool) -> Any:
+    def kept(self, node: GraphNode, live: Any, *, may_build: bool) -> Any:
         """Return the tensor of a model. The restore of the model fills it. ``may_build``: the loop has made it."""
         described = Described(*node.data)
         is_plain = type(live) in (torch.Tensor, torch.nn.Parameter) and not hasattr(live, "ds_tensor")
@@ -50,7 +50,7 @@ class TensorWriter:
         self._parameters += [live] if described.is_sharded else []
         return live
 
-    def constant(self, first: Node) -> Any:
+    def constant(self, first: GraphNode) -> Any:
         """Return a constant that the set-up has not made, from its node in the baseline."""
         described = Described(*first.data)
         if described.raw is None:
@@ -59,14 +59,16 @@ class TensorWriter:
         made = raw.view(DTYPES[described.dtype]).reshape(described.shape)
         return _as_described(made.to(_device(described, None)), described)
 
-    def view(self, node: Node, base: Any) -> Any:
+    def view(self, node: GraphNode, base: Any) -> Any:
         if not isinstance(base, torch.Tensor):
             return MISSING
         described = Described(*node.data)
         made = (base.detach() if base.requires_grad else base).as_strided(described.shape, *described.where)
         return made.detach() if made.shape == base.shape else made  # ``detach_`` refuses a view
 
-    def stored(self, index: int, node: Node, live: Any, *, in_place: bool, keeps_shape: bool, rebinds: bool) -> Any:
+    def stored(
+        self, index: int, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool, rebinds: bool
+    ) -> Any:
         """Return a tensor with the stored values: ``live`` if it may be changed ``in_place``. ``keeps_shape``: its
         shape follows from a new setting. ``rebinds``: the program is about to use this very object."""
         described = Described(*node.data)
@@ -121,9 +123,9 @@ class TensorWriter:
         self.shards[name] = like if is_place else torch.empty_like(like, dtype=DTYPES[described.dtype]).detach()
         return self.shards[name]
 
-    def array(self, node: Node, live: Any, *, in_place: bool, keeps_shape: bool) -> Any:
+    def array(self, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool) -> Any:
         described = Described(*node.data)
-        if described.holds != Holds.STORED:
+        if described.holds != ValueSource.STORED:
             return live
         raw = as_bytes(self._source(described))
         if not node.label.startswith("numpy"):
@@ -156,7 +158,7 @@ def _as_described(made: torch.Tensor, described: Described) -> torch.Tensor:
     return made.requires_grad_() if described.grad else made
 
 
-def file_at(node: Node, path: str, live: Any) -> Any:
+def file_at(node: GraphNode, path: str, live: Any) -> Any:
     """Return the open file of a node, at its position. A log that is not appended to loses the lines of lost steps."""
     _, mode, encoding, at = node.data
     is_open = not getattr(live, "closed", True) and (not path or getattr(live, "name", None) == path)

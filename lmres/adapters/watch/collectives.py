@@ -17,7 +17,15 @@ from typing import Any
 import torch
 
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.runtime.page import OP_BYTES, SHAPE_BYTES
+from lmres.adapters.runtime.page import (
+    COUNTERS,
+    COUNTERS_AT,
+    OP_BYTES,
+    PARTNERS,
+    PARTNERS_AT,
+    PARTNERS_WITHIN_STEPS,
+    SHAPE_BYTES,
+)
 from lmres.adapters.watch.marks import (
     BACKWARD,
     COLLECTIVE,
@@ -231,3 +239,23 @@ def _names(library: str) -> list[str]:
     start = f"{library}::"
     names = {name[len(start) :] for name in torch._C._dispatch_get_all_op_names() if name.startswith(start)}
     return sorted(name for name in names if "." not in name)
+
+
+class Partners:
+    """Writes the partners of a step to the page when the next step's first send or receive begins."""
+
+    def __init__(self, page: Any) -> None:
+        self._page = page
+        self._step = 0
+        self._sent: set[int] = set()
+        self._received: set[int] = set()
+
+    def note(self, distance: int, *, sends: bool) -> None:
+        """Record a send or a receive. ``distance``: the other rank minus this one."""
+        step = COUNTERS.unpack_from(self._page, COUNTERS_AT)[0]
+        if step != self._step:
+            both = self._sent & self._received
+            if both and step - self._step <= PARTNERS_WITHIN_STEPS:
+                PARTNERS.pack_into(self._page, PARTNERS_AT, step, min(both), max(both))
+            self._step, self._sent, self._received = step, set(), set()
+        (self._sent if sends else self._received).add(distance)

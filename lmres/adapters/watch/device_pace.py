@@ -17,7 +17,7 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, PACE, PACE_AT
 from lmres.adapters.watch.stream_times import WAITING, StreamTimes
-from lmres.adapters.watch.timeline import MARK, DeviceTimeline, Span
+from lmres.adapters.watch.timeline import MARK, DeviceSpan, DeviceTimeline
 from lmres.scout.hangs.report import PHASES, WORK_PHASES
 
 _WORK = tuple(WORK_PHASES.index(phase) if phase in WORK_PHASES else WAITING for phase in PHASES)
@@ -71,7 +71,7 @@ class DevicePacer:
         untraced(wait_event.__code__, all_below=True)
         patches.put(table.STREAMS, torch.cuda.Stream, "wait_event", functools.wraps(original)(wait_event))
 
-    def _completed(self, span: Span) -> None:
+    def _completed(self, span: DeviceSpan) -> None:
         times = self._times
         times.align(span.queued_ns, span.begin_ns)
         times.align(span.pending_ns, span.end_ns)
@@ -83,7 +83,7 @@ class DevicePacer:
             if span.kind != MARK or span.tag in (_BEFORE_WAIT, _AFTER_WAIT):
                 times.waited(span.returned_ns, span.end_ns)
 
-    def _changed(self, span: Span, change: _Change) -> None:
+    def _changed(self, span: DeviceSpan, change: _Change) -> None:
         times, began = self._times, self._began
         is_measured = span.stream == self._stream
         if not is_measured and began is not None and change.phase not in _LEARNING:

@@ -58,8 +58,8 @@ from lmres.adapters.runtime.page import (
     TIMES,
     TIMES_AT,
 )
+from lmres.adapters.watch.collectives import Partners
 from lmres.adapters.watch.device_pace import DevicePacer
-from lmres.adapters.watch.partners import Partners
 from lmres.adapters.watch.timeline import DeviceTimeline
 from lmres.scout.hangs.report import PHASES
 

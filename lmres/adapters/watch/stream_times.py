@@ -38,7 +38,7 @@ def _by_phase() -> list[int]:
 
 
 @dataclass(slots=True)
-class Times:
+class PhaseTimes:
     """Nanoseconds spent in ``steps`` steps. The lists follow ``WORK_PHASES``."""
 
     steps: int = 0
@@ -54,11 +54,11 @@ class StreamTimes:
     """Add up the times between the events of one stream. They must be given in the host's order."""
 
     def __init__(self) -> None:
-        self.total = Times()
+        self.total = PhaseTimes()
         """Of all complete steps."""
         self.phase = WAITING
         """What the host does after the last event: an index into ``WORK_PHASES``, or ``WAITING``."""
-        self._step: Times | None = None
+        self._step: PhaseTimes | None = None
         self._steady = [(0, 0)] * len(WORK_PHASES)
         """For each phase: the host's whole time and its work, in the step since which the first has stayed alike."""
         self._recent: deque[tuple[int, list[int]]] = deque(maxlen=MOST_STEPS)
@@ -102,7 +102,7 @@ class StreamTimes:
 
     def next_step(self, completed: int) -> None:
         """Begin a step at the last event. ``completed``: steps since the last call; 0 drops what has been measured."""
-        step, total, self._step = self._step, self.total, Times()
+        step, total, self._step = self._step, self.total, PhaseTimes()
         if step is None or self._last is None or completed <= 0:
             return
         now, recent = self._last[1], self._recent

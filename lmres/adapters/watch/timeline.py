@@ -45,7 +45,7 @@ _POLLER_S = 2.0
 _THREAD_LOCAL = 1  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL
 
 
-class Span:
+class DeviceSpan:
     """One call on the device's timeline. A ``MARK`` has one event, which is its beginning and its end.
 
     ``queued_ns`` and ``returned_ns``: the host's clock before and after the call. ``begin_ns`` and ``end_ns``: the
@@ -72,13 +72,13 @@ class DeviceTimeline:
         """True from the first collective on a device."""
         self.waiters: set[int] = set()
         """The threads whose waits get spans. Other threads wait for what the host does, such as a checkpoint."""
-        self.listeners: list[Callable[[Span], None]] = []
+        self.listeners: list[Callable[[DeviceSpan], None]] = []
         """The poller calls these with each completed span, in the host's order."""
         self.dropped = 0
         self._page = page
         self._on_started = on_started
         self._device = 0
-        self._spans: deque[Span] = deque()
+        self._spans: deque[DeviceSpan] = deque()
         self._free: defaultdict[int, list[Any]] = defaultdict(list)
         self._queued = 0
         self._listing = threading.RLock()  # a signal handler of the program may interrupt and call this again
@@ -95,7 +95,7 @@ class DeviceTimeline:
 
     # -- the program's threads ----------------------------------------------------------------------------------------
 
-    def launch(self, device: int, group: Any, number: int) -> Span | None:
+    def launch(self, device: int, group: Any, number: int) -> DeviceSpan | None:
         """Open the span of a collective. The first one starts the timeline."""
         self._device = device
         if self._thread is None:
@@ -112,14 +112,16 @@ class DeviceTimeline:
         """Record one event on the current stream."""
         self.open(MARK, tag=tag)
 
-    def open(self, kind: int, *, group: Any = None, number: int = 0, tag: Any = None, sure: bool = True) -> Span | None:
+    def open(
+        self, kind: int, *, group: Any = None, number: int = 0, tag: Any = None, sure: bool = True
+    ) -> DeviceSpan | None:
         """Record the first event of a span. Unless it is ``sure`` to be closed, the poller sees it only after that."""
         if not self.on or self._in_capture:
             return None
         if len(self._spans) >= MAX_SPANS:
             self.dropped += 1
             return None
-        span = Span(kind, self._device, group, number, tag)
+        span = DeviceSpan(kind, self._device, group, number, tag)
         try:
             if torch.cuda.is_current_stream_capturing():
                 return None
@@ -135,7 +137,7 @@ class DeviceTimeline:
             return None
         return span
 
-    def close(self, span: Span | None) -> None:
+    def close(self, span: DeviceSpan | None) -> None:
         """Record the second event of a span."""
         if span is None or not self.on:
             return
@@ -190,7 +192,7 @@ class DeviceTimeline:
     def _capture_ends(self) -> None:
         self._in_capture = self._graph_waits = False
 
-    def _list(self, span: Span) -> None:
+    def _list(self, span: DeviceSpan) -> None:
         with self._listing:
             span.is_listed = True
             self._count()
@@ -201,7 +203,7 @@ class DeviceTimeline:
             self._queued += 1
             NOTE.pack_into(self._page, QUEUED_AT, self._queued)
 
-    def _record(self, span: Span) -> Any:
+    def _record(self, span: DeviceSpan) -> Any:
         try:
             event = self._free[span.device].pop()
         except IndexError:
@@ -209,7 +211,7 @@ class DeviceTimeline:
         event.record(span.stream)
         return event
 
-    def _interrupted(self, span: Span, error: BaseException) -> None:
+    def _interrupted(self, span: DeviceSpan, error: BaseException) -> None:
         span.is_void = True
         if not isinstance(error, Exception):
             raise error
@@ -277,7 +279,7 @@ class DeviceTimeline:
         self._completed(span)
         return True
 
-    def _completed(self, span: Span) -> None:
+    def _completed(self, span: DeviceSpan) -> None:
         """Call the listeners. The span's last event is kept, because the next time is measured from it."""
         last, last_ns = self._clock
         if self.listeners:

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import xxhash
 
 from lmres.adapters.capture.collect import collect
-from lmres.adapters.capture.equals import equals
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.layout import equals
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import quiet
 from lmres.adapters.program.engine import ResumeEngine
 from lmres.adapters.replay import machine
@@ -209,9 +209,9 @@ class CorruptionSearch:
     def _state(self, step: int) -> _Check:
         """Digest the state. The host waits for its device, which reads the state once."""
         engine, averaged = self._engine, self._averaged
-        state = State(roots=tuple(engine.objects.roots), optimizers=tuple(engine.objects.optimizers))
+        state = TrainingState(roots=tuple(engine.objects.roots), optimizers=tuple(engine.objects.optimizers))
         try:
-            snapshot = collect(State(roots=tuple(averaged())) if averaged is not None else state)
+            snapshot = collect(TrainingState(roots=tuple(averaged())) if averaged is not None else state)
             with quiet():
                 digest = str(LateDigest([item.tensor for item in snapshot.shared]))
         except Exception as error:  # the training goes on without this comparison

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import torch
 
-from lmres.adapters.capture.state import ProgramSnapshot
+from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.capture.tensors import bits, bytes_of, memory_of, quiet
 from lmres.gemini.memory import digest_of
 
@@ -23,7 +23,7 @@ _STATE_BYTES_PER_ELEMENT = 2400
 """A GPU needs 24 bytes for each element of a block. That shall be at most a hundredth of the state."""
 
 
-def large_tensors(snapshot: ProgramSnapshot) -> dict[str, torch.Tensor]:
+def large_tensors(snapshot: CollectedState) -> dict[str, torch.Tensor]:
     """Return the tensors that are worth comparing, by name."""
     return {
         item.name: item.tensor for item in (*snapshot.shared, *snapshot.own) if item.tensor.nbytes >= LEAST_TENSOR_BYTES
@@ -52,7 +52,7 @@ def _block_for(state_bytes: int) -> int:
     return max(LEAST_BLOCK, min(BLOCK, 1 << (state_bytes // _STATE_BYTES_PER_ELEMENT).bit_length() >> 1))
 
 
-def without_items(snapshot: ProgramSnapshot, names: Collection[str]) -> ProgramSnapshot:
+def without_items(snapshot: CollectedState, names: Collection[str]) -> CollectedState:
     """Return a snapshot that describes these tensors, but does not have them."""
     shared, own = (tuple(item for item in part if item.name not in names) for part in (snapshot.shared, snapshot.own))
     return replace(snapshot, shared=shared, own=own)

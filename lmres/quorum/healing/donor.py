@@ -20,8 +20,8 @@ from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import Graph, Kind, Node, is_node, same
-from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node, same
+from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.walk import Walk
 
 NEAR_BATCHES = 32
@@ -112,7 +112,7 @@ def is_as_before(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
         return True
     node, old = graph[part[0]], first[was[0]]
     if node.kind in (Kind.TENSOR, Kind.ARRAY):
-        return Described(*node.data).holds == Holds.CONSTANT
+        return Described(*node.data).holds == ValueSource.CONSTANT
     parts = [*node.values, *node.items]
     is_plain = node.kind in (Kind.OBJECT, Kind.TUPLE, Kind.VALUE) and not any(map(is_node, parts))
     return is_plain and same(parts, [*old.values, *old.items])
@@ -141,13 +141,13 @@ class Donor(OtherRank):
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
         names = {name for name, item in self._captured.items.items() if item in self._lacking}
         tensors = ((at, node) for at, node in enumerate(self._captured.graph) if node.kind in (Kind.TENSOR, Kind.ARRAY))
-        lacking = {at for at, node in tensors if node.data[0] == Holds.STORED and node.data[1][0] in names}
+        lacking = {at for at, node in tensors if node.data[0] == ValueSource.STORED and node.data[1][0] in names}
         return lacking | super().own_nodes(twins, present)
 
     def _is_taken(self, tensor: Any) -> bool:
         return tensor in self._taken
 
-    def _own_parts(self, index: int, here: Node, live: Any) -> Iterator[Any]:
+    def _own_parts(self, index: int, here: GraphNode, live: Any) -> Iterator[Any]:
         yield from self._unchanged.get(index, ())
         yield from super()._own_parts(index, here, live)
 

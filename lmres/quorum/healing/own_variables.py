@@ -33,9 +33,8 @@ from lmres.adapters.variables import compare, nodes, views
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.frozen import freeze, thaw
 from lmres.adapters.variables.nodes import Graph, Kind, is_node
-from lmres.adapters.variables.own import own_paths
-from lmres.adapters.variables.scopes import Scope, scopes
-from lmres.adapters.variables.tensors import Described, Holds
+from lmres.adapters.variables.scopes import Scope, own_paths, scopes
+from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.walk import Walk
 from lmres.quorum.collectives.threads import Threads
 from lmres.quorum.collectives.torch_store import RunStore
@@ -209,9 +208,9 @@ def _is_plain(graph: Graph, part: Any) -> bool:
             node = graph[each[0]]
             if node.kind in (Kind.TENSOR, Kind.ARRAY):
                 described = Described(*node.data)
-                is_joined = described.holds == Holds.VIEW and graph[node.items[0][0]].first is None
+                is_joined = described.holds == ValueSource.VIEW and graph[node.items[0][0]].first is None
                 if (
-                    not (described.holds == Holds.STORED or is_joined)
+                    not (described.holds == ValueSource.STORED or is_joined)
                     or described.is_sharded
                     or math.prod(described.shape) > MAX_ELEMENTS
                 ):

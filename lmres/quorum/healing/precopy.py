@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from lmres.adapters.capture.state import ProgramSnapshot
+from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.capture.tensors import memory_of
 from lmres.adapters.program.engine import ResumeEngine
 from lmres.adapters.runtime.interrupts import pass_on
@@ -202,7 +202,7 @@ class PreCopyReceiver:
     def is_running(self) -> bool:
         return self._link is not None
 
-    def before_reconfiguration(self, last: ForNewcomer, snapshot: Callable[[], ProgramSnapshot]) -> None:
+    def before_reconfiguration(self, last: ForNewcomer, snapshot: Callable[[], CollectedState]) -> None:
         """Decide what to ask of the others. ``last``: their last answer. ``snapshot`` returns this program's state."""
         replicas = self._replicas
         if not self._has_decided:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 
 import torch
 
-from lmres.adapters.capture.state import ProgramSnapshot
+from lmres.adapters.capture.state import CollectedState
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.replicas import Replicas
@@ -78,7 +78,7 @@ class HealReceiver:
             replicas.note_lost_state()
         return received
 
-    def next(self, last: ForNewcomer, snapshot: Callable[[], ProgramSnapshot], *, is_ready: bool) -> ForNewcomer:
+    def next(self, last: ForNewcomer, snapshot: Callable[[], CollectedState], *, is_ready: bool) -> ForNewcomer:
         """Return the answer after ``last``. ``is_ready``: the others would not wait long for this program's loaders.
         ``snapshot`` returns its state."""
         replicas, precopy, step = self._replicas, self._precopy, last.step

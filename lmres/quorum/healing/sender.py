@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture.image import in_pieces, plan_layout
-from lmres.adapters.capture.state import ProgramSnapshot
+from lmres.adapters.capture.layout import in_pieces, plan_layout
+from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.program.engine import Arguments, Moment, ResumeEngine
 from lmres.adapters.program.route import Route
 from lmres.adapters.snapshots.contents import FIRST_GRAPH, FIRST_RNG, GRAPH
@@ -39,7 +39,7 @@ VARIABLE_BYTES = 1 << 20
 def give(
     engine: ResumeEngine,
     replicas: Replicas,
-    snapshot: Callable[[Moment], ProgramSnapshot],
+    snapshot: Callable[[Moment], CollectedState],
     route: SharedRoute,
     *before: Callable[[int], None],
     variables: OwnVariables | None = None,
@@ -59,7 +59,7 @@ class HealSender:
         self,
         engine: ResumeEngine,
         replicas: Replicas,
-        snapshot: Callable[[Moment], ProgramSnapshot],
+        snapshot: Callable[[Moment], CollectedState],
         route: SharedRoute,
         before: Sequence[Callable[[int], None]],
         variables: OwnVariables | None,
@@ -70,7 +70,7 @@ class HealSender:
         self._told: set[tuple[Any, ...]] = set()
         self._first_step: int | None = None
         self._sender: PreCopySender | None = None
-        self._digested: tuple[ProgramSnapshot, dict[str, str]] | None = None
+        self._digested: tuple[CollectedState, dict[str, str]] | None = None
         """The state in the present reconfiguration, with its digests."""
 
     def at_boundary(self, step: int, frame: FrameType, arguments: Arguments | None) -> None:
@@ -142,7 +142,7 @@ class HealSender:
             self._digested = snapshot, digests(large_tensors(snapshot))
         return self._digested[1]
 
-    def _snapshot(self) -> ProgramSnapshot:
+    def _snapshot(self) -> CollectedState:
         assert self._moment is not None
         return self._digested[0] if self._digested is not None else self._take_snapshot(self._moment)
 
@@ -167,7 +167,7 @@ class HealSender:
         )
 
 
-def _beside_variables(snapshot: ProgramSnapshot) -> frozenset[str]:
+def _beside_variables(snapshot: CollectedState) -> frozenset[str]:
     items = dict(snapshot.meta["extra_tensors"])
     notes, variables = {items[name] for name in (GRAPH, FIRST_GRAPH, FIRST_RNG)}, set(items.values())
     return frozenset(

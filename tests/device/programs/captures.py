@@ -11,9 +11,9 @@ from torch import nn
 from lmres.adapters.capture import fingerprint, reductions
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
-from lmres.adapters.capture.image import plan_layout
-from lmres.adapters.capture.restore import apply, read
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.layout import plan_layout, read
+from lmres.adapters.capture.restore import apply
+from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import DTYPES, as_bytes, bits, is_finite
 from lmres.adapters.proof.evidence import hash_of_batch
 from lmres.adapters.variables.baseline import Baseline
@@ -84,7 +84,9 @@ def no_large_temporary():
         narrow = torch.randn(1 << 19).to(torch.float8_e4m3fn).cuda()
         model = holder(channels_last.cuda(), odd, narrow, torch.randn(512, 512).cuda())
         average = holder(torch.randn(1 << 17).cuda())
-        return State(roots=(model,), extra_tensors={"t": torch.randn(400, 400).cuda().t()}, states={"a": average})
+        return TrainingState(
+            roots=(model,), extra_tensors={"t": torch.randn(400, 400).cuda().t()}, states={"a": average}
+        )
 
     def tensors(state):
         return [*state.roots[0], *state.states["a"], state.extra_tensors["t"]]
@@ -119,7 +121,7 @@ def a_bundle_needs_no_memory_on_the_device():
 @case
 def the_step_waits_for_a_late_copy_and_the_host_does_not():
     model, counter = holder(torch.ones(1000).cuda(), torch.ones(9)), torch.ones(5).cuda()
-    slot = Slot(State(roots=(model,), extra_tensors={"counter": counter}))
+    slot = Slot(TrainingState(roots=(model,), extra_tensors={"counter": counter}))
     for value in (1, 2):  # with and without the sums
         gate, syncs = slot.hold_stream(), fakecuda.host_syncs()
         pending = slot.start()
@@ -137,7 +139,7 @@ def the_step_waits_for_a_late_copy_and_the_host_does_not():
 @case
 def a_state_on_the_host_with_a_batch_on_the_device():
     batch = torch.ones(5).cuda()
-    slot = Slot(State(roots=(holder(torch.ones(9)),), extra_tensors={"batch": batch}))
+    slot = Slot(TrainingState(roots=(holder(torch.ones(9)),), extra_tensors={"batch": batch}))
     gate = fakecuda.hang()
     pending = slot.start()
     batch += 1
@@ -153,7 +155,7 @@ def memory_is_not_reused_under_the_copy_and_not_kept_longer():
     optimizer = torch.optim.SGD(model.parameters())
     state = optimizer.state[model[0]]
     state["average"] = torch.ones(1 << 16).cuda()
-    slot = Slot(State(roots=(model,), optimizers=(optimizer,)))
+    slot = Slot(TrainingState(roots=(model,), optimizers=(optimizer,)))
     gate = slot.hold_stream()
     pending = slot.start()
     state["average"] = None
@@ -176,7 +178,7 @@ def untracked_changes_are_found():
     )
     for change in changes:
         model = holder(torch.linspace(1, 2, 1024).cuda())
-        slot = Slot(State(roots=(model,)))
+        slot = Slot(TrainingState(roots=(model,)))
         pending = slot.start()
         change(model[0])
         assert pending.finish().torn
@@ -205,7 +207,7 @@ def values_that_are_not_finite_are_found():
             assert not found(spoilt) and not is_finite(spoilt), (dtype, bad)
     many = holder(*(torch.ones(3).cuda() for _ in range(reductions.BATCH + 2)))
     many[-1].data[1] = float("nan")
-    assert not Slot(State(roots=(many,))).start().finish().finite
+    assert not Slot(TrainingState(roots=(many,))).start().finish().finite
 
 
 @case
@@ -213,7 +215,7 @@ def a_wrong_guess_is_found_and_not_repeated():
     model = nn.Linear(4, 4).cuda()
     for parameter in model.parameters():
         parameter.grad = torch.zeros_like(parameter)
-    slot = Slot(State(roots=(model,)))
+    slot = Slot(TrainingState(roots=(model,)))
     slot.start().finish()
     assert [guess.settle() for guess in slot.guesses] == [True] and "grad.r0.p.bias" not in slot.image().tensors
     model.bias.grad[2] = -0.0
@@ -233,14 +235,14 @@ def a_wrong_guess_is_found_and_not_repeated():
 
 @case
 def memories_stay_pinned_while_they_are_used():
-    slot = Slot(State(roots=(holder(torch.ones(9).cuda()),)))
+    slot = Slot(TrainingState(roots=(holder(torch.ones(9).cuda()),)))
     memories = [memoryview(mmap.mmap(-1, 1 << 16)) for _ in range(12)]
     slot.copier.keep(memories)
     slot.copier._wait_for_threads()
     assert (fakecuda.stats["registered"], fakecuda.stats["unregistered"]) == (14, 2)
     for step in range(18):
         slot.shared, slot.own = memories[step % 6 * 2 :][:2]
-        slot.state = State(roots=slot.state.roots, extra_tensors={"batch": torch.ones(step, device="cuda")})
+        slot.state = TrainingState(roots=slot.state.roots, extra_tensors={"batch": torch.ones(step, device="cuda")})
         assert slot.start().finish().torn == ""
     assert (fakecuda.stats["registered"], fakecuda.stats["unregistered"]) == (14, 2)
     slot.copier.forget()
@@ -249,7 +251,7 @@ def memories_stay_pinned_while_they_are_used():
 
 @case
 def memory_that_cannot_be_pinned_still_works():
-    slot = Slot(State(roots=(holder(torch.ones(9).cuda()),)))
+    slot = Slot(TrainingState(roots=(holder(torch.ones(9).cuda()),)))
     assert slot.copier._pins.refused == 2
     assert slot.start().finish().torn == "" and slot.image().tensors["r0.p.0"].eq(1).all()
 
@@ -260,7 +262,7 @@ def a_replica_that_stores_nothing_has_the_same_checksum():
         model = holder(torch.arange(99.0).cuda(), torch.arange(7).half().cuda(), torch.arange(5.0))
         if change is not None:
             model[change].data[1] = 7
-        slot = Slot(State(roots=(model,)))
+        slot = Slot(TrainingState(roots=(model,)))
         copied = slot.start(wants_checksum=True, **how).finish()
         assert copied.torn == "" and any(slot.shared[:512]) is not bool(how)
         return copied.checksum
@@ -273,7 +275,7 @@ def a_replica_that_stores_nothing_has_the_same_checksum():
 @case
 def a_restore_is_ordered_with_side_streams():
     model = holder(torch.ones(9).cuda())
-    slot = Slot(State(roots=(model,)))
+    slot = Slot(TrainingState(roots=(model,)))
     slot.start().finish()
     drawn = torch.rand(4, device="cuda").cpu()
     side = torch.cuda.Stream()
@@ -291,7 +293,7 @@ def a_restore_is_ordered_with_side_streams():
 @case
 def a_restore_leaves_a_device_alone_that_has_none_of_its_tensors():
     torch.cuda.init()
-    slot = Slot(State(roots=(holder(torch.ones(9)),)))
+    slot = Slot(TrainingState(roots=(holder(torch.ones(9)),)))
     slot.start().finish()
     apply(slot.state, slot.image())
     assert fakecuda.host_syncs() == 0, fakecuda.syncs
@@ -332,7 +334,7 @@ def memory_that_cannot_be_read_is_refused():
     model = holder(torch.ones(9).cuda())
     assert refuses(ValueError, lambda: as_bytes(model[0]))
     model[0].untyped_storage().resize_(0)
-    assert refuses(CaptureError, lambda: Collector().collect(State(roots=(model,))))
+    assert refuses(CaptureError, lambda: Collector().collect(TrainingState(roots=(model,))))
 
 
 if __name__ == "__main__":

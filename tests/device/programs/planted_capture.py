@@ -19,8 +19,8 @@ from torch import cuda, nn
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.copy_cuda import DeviceCopy
-from lmres.adapters.capture.image import plan_layout
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.layout import plan_layout
+from lmres.adapters.capture.state import TrainingState
 
 WIDTH = 16
 ORDERS = ("copy stream first", "program's stream first", "host first")
@@ -82,7 +82,7 @@ class Training:
         self.copier, self.steps = copier, 0
         self.model = nn.Linear(WIDTH, WIDTH, bias=False, device="cuda")
         self.model.weight.detach().zero_()
-        self.state = State(roots=(self.model,), optimizers=(torch.optim.SGD(self.model.parameters()),))
+        self.state = TrainingState(roots=(self.model,), optimizers=(torch.optim.SGD(self.model.parameters()),))
         self.memories = {name: memoryview(mmap.mmap(-1, 1 << 16)) for name in ("shared", "own")}
 
     def step(self):

@@ -22,9 +22,9 @@ from torch.optim import lr_scheduler as schedules
 
 from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.copy import Copier
-from lmres.adapters.capture.image import plan_layout
-from lmres.adapters.capture.restore import apply, read
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.layout import plan_layout, read
+from lmres.adapters.capture.restore import apply
+from lmres.adapters.capture.state import TrainingState
 
 BEFORE, AFTER = 3, 4
 
@@ -78,8 +78,8 @@ class Program:
         self.average = {name: value.detach().clone() for name, value in self.model.named_parameters()}
         self.closure, self.keep_grads, self.metric = closure, keep_grads, metric
 
-    def state(self) -> State:
-        return State(
+    def state(self) -> TrainingState:
+        return TrainingState(
             roots=(self.model,),
             optimizers=(self.optimizer,),
             schedulers=() if self.scheduler is None else (self.scheduler,),
@@ -244,7 +244,7 @@ def after_steps(name: str, steps: int = 1, seeded: int = 1) -> Program:
     return program
 
 
-def to_bytes(state: State, copier: Copier | None = None) -> tuple[bytes, bytes]:
+def to_bytes(state: TrainingState, copier: Copier | None = None) -> tuple[bytes, bytes]:
     """Return the own and the shared part of the image."""
     snapshot = collect(state)
     layout = plan_layout(snapshot)
@@ -255,11 +255,11 @@ def to_bytes(state: State, copier: Copier | None = None) -> tuple[bytes, bytes]:
     return bytes(own), bytes(shared)
 
 
-def from_bytes(state: State, image: tuple[bytes, bytes]) -> tuple[str, ...]:
+def from_bytes(state: TrainingState, image: tuple[bytes, bytes]) -> tuple[str, ...]:
     return apply(state, read(memoryview(image[0]), memoryview(image[1])))
 
 
-def digest(state: State) -> str:
+def digest(state: TrainingState) -> str:
     """Return a digest of everything that is captured, bit for bit."""
     own, shared = to_bytes(state)
     return xxhash.xxh3_128_hexdigest(own + shared)

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from lmres.adapters.capture.collect import Collector, collect
-from lmres.adapters.capture.image import plan_layout
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.layout import plan_layout
+from lmres.adapters.capture.state import TrainingState
 from lmres.errors import CaptureError
 from tests.unit.adapters import capture_kit as kit
 
@@ -32,7 +32,7 @@ def test_parameters_and_optimizer_state_are_shared_and_the_rest_is_own() -> None
 
 
 def test_tied_parameters_are_one_item() -> None:
-    snapshot = collect(State(roots=(kit.Net(),)))
+    snapshot = collect(TrainingState(roots=(kit.Net(),)))
     parameters = dict(snapshot.meta["roots"][0]["parameters"])
     assert parameters["third.weight"] == parameters["second.weight"] == "r0.p.second.weight"
     assert names(snapshot.shared).count("r0.p.second.weight") == 1
@@ -40,7 +40,9 @@ def test_tied_parameters_are_one_item() -> None:
 
 def test_a_tensor_of_the_program_that_is_a_parameter_is_not_stored_again() -> None:
     model = nn.Linear(3, 3)
-    snapshot = collect(State(roots=(model,), extra_tensors={"alias": model.weight.data, "flat": model.weight.view(-1)}))
+    snapshot = collect(
+        TrainingState(roots=(model,), extra_tensors={"alias": model.weight.data, "flat": model.weight.view(-1)})
+    )
     assert snapshot.meta["extra_tensors"] == [["alias", "r0.p.weight"], ["flat", "x.flat"]]
 
 
@@ -48,13 +50,13 @@ def test_views_of_one_storage_are_separate_items() -> None:
     flat = torch.arange(12.0)
     model = nn.Module()
     model.a, model.b = nn.Parameter(flat[:6].view(2, 3)), nn.Parameter(flat[6:])
-    assert names(collect(State(roots=(model,))).shared) == ["r0.p.a", "r0.p.b"]
+    assert names(collect(TrainingState(roots=(model,))).shared) == ["r0.p.a", "r0.p.b"]
 
 
 def test_a_parameter_that_only_an_optimizer_has() -> None:
     lonely = nn.Parameter(torch.ones(2))
     optimizer = torch.optim.SGD([lonely], lr=0.1)
-    snapshot = collect(State(optimizers=(optimizer,)))
+    snapshot = collect(TrainingState(optimizers=(optimizer,)))
     assert names(snapshot.shared) == ["o0.g0.p0"]
     assert snapshot.shared[0].parameter
 
@@ -63,7 +65,7 @@ def test_a_parameter_that_only_an_optimizer_has() -> None:
 def test_gradients_are_missing_zero_or_tensors(value: float, stored: str | None) -> None:
     model = nn.Linear(2, 2)
     model.weight.grad = torch.full((2, 2), value)
-    snapshot = collect(State(roots=(model,)))
+    snapshot = collect(TrainingState(roots=(model,)))
     assert snapshot.meta["grads"] == {"r0.p.weight": stored}
 
 
@@ -79,7 +81,7 @@ def test_an_unsupported_tensor_raises_an_error_with_its_name(tensor: torch.Tenso
     model = nn.Module()
     model.register_buffer("odd", tensor)
     with pytest.raises(CaptureError, match=rf"buffer 'odd'.*root 0.*{words}"):
-        collect(State(roots=(model,)))
+        collect(TrainingState(roots=(model,)))
 
 
 def test_a_tensor_class_with_its_own_operations_is_refused() -> None:
@@ -89,7 +91,7 @@ def test_a_tensor_class_with_its_own_operations_is_refused() -> None:
             return super().__torch_function__(func, types, args, kwargs or {})
 
     with pytest.raises(CaptureError, match=r"tensor 'odd'.*Own"):
-        collect(State(extra_tensors={"odd": torch.ones(2).as_subclass(Own)}))
+        collect(TrainingState(extra_tensors={"odd": torch.ones(2).as_subclass(Own)}))
 
 
 def test_a_tensor_class_that_only_adds_attributes_is_captured() -> None:
@@ -98,12 +100,12 @@ def test_a_tensor_class_that_only_adds_attributes_is_captured() -> None:
 
     model = nn.Module()
     model.a = Named(torch.ones(2))
-    assert names(collect(State(roots=(model,))).shared) == ["r0.p.a"]
+    assert names(collect(TrainingState(roots=(model,))).shared) == ["r0.p.a"]
 
 
 def test_a_parameter_without_a_size_is_refused() -> None:
     with pytest.raises(CaptureError, match="no size yet"):
-        collect(State(roots=(nn.LazyLinear(3),)))
+        collect(TrainingState(roots=(nn.LazyLinear(3),)))
 
 
 def test_an_unsupported_value_raises_an_error_with_its_place() -> None:
@@ -130,7 +132,7 @@ def test_a_scaler_between_unscale_and_update_is_refused() -> None:
 
 def test_an_added_object_without_the_protocol_is_refused() -> None:
     with pytest.raises(CaptureError, match=r"'mine'.*object"):
-        collect(State(states={"mine": object()}))
+        collect(TrainingState(states={"mine": object()}))
 
 
 def test_an_error_of_the_program_becomes_a_capture_error() -> None:
@@ -141,7 +143,7 @@ def test_an_error_of_the_program_becomes_a_capture_error() -> None:
         def load_state_dict(self, state: dict) -> None: ...
 
     with pytest.raises(CaptureError, match="ZeroDivisionError: of the program"):
-        collect(State(states={"mine": Bad()}))
+        collect(TrainingState(states={"mine": Bad()}))
 
 
 def test_collecting_does_not_change_the_program() -> None:

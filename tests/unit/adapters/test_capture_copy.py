@@ -15,9 +15,9 @@ from torch import nn
 
 from lmres.adapters.capture import copy as under_test
 from lmres.adapters.capture.collect import collect
-from lmres.adapters.capture.copy import FULL_CHECKS_FIRST, Copier, Pending
-from lmres.adapters.capture.image import plan_layout
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.copy import FULL_CHECKS_FIRST, Copier, PendingCopy
+from lmres.adapters.capture.layout import plan_layout
+from lmres.adapters.capture.state import TrainingState
 from lmres.errors import CaptureError
 from lmres.system import linux
 from tests.messages import mentions
@@ -29,12 +29,12 @@ class Slot:
 
     def __init__(self, model: nn.Module | None = None, **options: bool) -> None:
         self.model = model or nn.Sequential(nn.Linear(40, 40), nn.Linear(40, 40))
-        self.state = State(roots=(self.model,))
+        self.state = TrainingState(roots=(self.model,))
         layout = plan_layout(collect(self.state))
         self.shared, self.own = memoryview(bytearray(layout.shared_bytes)), memoryview(bytearray(layout.own_bytes))
         self.copier = Copier(**options)
 
-    def start(self) -> Pending:
+    def start(self) -> PendingCopy:
         snapshot = collect(self.state)
         return self.copier.start(snapshot, plan_layout(snapshot), shared=self.shared, own=self.own)
 
@@ -72,7 +72,7 @@ def test_a_copy_runs_in_the_background_and_is_complete(slot: Slot, held: threadi
     copied = pending.finish()
     assert (copied.torn, copied.finite) == ("", True)
     assert copied.blocking_ms > 0
-    kit.from_bytes(State(roots=(Slot().model,)), (bytes(slot.own), bytes(slot.shared)))
+    kit.from_bytes(TrainingState(roots=(Slot().model,)), (bytes(slot.own), bytes(slot.shared)))
 
 
 def test_a_fleeting_item_of_the_shared_part_is_copied_at_once(slot: Slot, held: threading.Event) -> None:
@@ -204,8 +204,10 @@ def test_a_new_copy_can_start_before_the_old_memory_is_released() -> None:
     assert pending.finish().torn == ""
 
 
-@pytest.mark.parametrize("end", [Pending.finish, lambda pending: None], ids=["finished", "given up"])
-def test_memory_can_be_unmapped_after_its_references_are_dropped(slot: Slot, end: Callable[[Pending], object]) -> None:
+@pytest.mark.parametrize("end", [PendingCopy.finish, lambda pending: None], ids=["finished", "given up"])
+def test_memory_can_be_unmapped_after_its_references_are_dropped(
+    slot: Slot, end: Callable[[PendingCopy], object]
+) -> None:
     descriptor = linux.memfd_create("test")
     os.ftruncate(descriptor, len(slot.shared))
     mapped = mmap.mmap(descriptor, len(slot.shared))
@@ -225,7 +227,7 @@ def test_a_finished_copy_keeps_no_tensor_alive(slot: Slot) -> None:
     gone = weakref.ref(slot.model)
     pending.finish()
     slot.model = None
-    slot.state = State()
+    slot.state = TrainingState()
     gc.collect()
     assert gone() is None
 
@@ -240,7 +242,7 @@ def test_the_number_of_remembered_slots_is_limited(slot: Slot) -> None:
 def test_a_replica_that_stores_nothing_has_the_checksum_of_one_that_does(slot: Slot) -> None:
     snapshot = collect(slot.state)
 
-    def start(shared: memoryview) -> Pending:
+    def start(shared: memoryview) -> PendingCopy:
         layout, stores = plan_layout(snapshot), len(shared) > 0
         return Copier().start(snapshot, layout, shared=shared, own=slot.own, stores_shared=stores, wants_checksum=True)
 

@@ -13,9 +13,8 @@ from hypothesis import given, settings
 from safetensors import safe_open
 
 from lmres.adapters.capture.collect import Collector, collect
-from lmres.adapters.capture.image import META, plan_layout
-from lmres.adapters.capture.restore import read
-from lmres.adapters.capture.state import FORMAT, State
+from lmres.adapters.capture.layout import META, plan_layout, read
+from lmres.adapters.capture.state import FORMAT, TrainingState
 from lmres.adapters.capture.tensors import DTYPES, bits, core
 from lmres.errors import CaptureError
 from tests.unit.adapters import capture_kit as kit
@@ -49,11 +48,11 @@ def tensors(draw: Any) -> torch.Tensor:
 @given(st.lists(tensors(), max_size=6))
 def test_any_tensors_are_read_back_bit_for_bit(found: list[torch.Tensor]) -> None:
     named = {str(index): tensor for index, tensor in enumerate(found)}
-    image = kit.to_bytes(State(extra_tensors=named))
+    image = kit.to_bytes(TrainingState(extra_tensors=named))
     here = {name: torch.empty_strided(t.shape, t.stride(), dtype=t.dtype) for name, t in named.items()}
     for tensor in here.values():
         core(tensor).zero_()
-    kit.from_bytes(State(extra_tensors=here), image)
+    kit.from_bytes(TrainingState(extra_tensors=here), image)
     for name, tensor in named.items():
         assert torch.equal(bits(here[name]), bits(tensor)), (tensor.dtype, tensor.shape, tensor.stride())
 
@@ -73,7 +72,7 @@ def test_both_parts_are_one_safetensors_file(tmp_path: Any) -> None:
 
 
 def test_types_unknown_to_safetensors_are_stored_as_bytes() -> None:
-    state = State(extra_tensors={"c": torch.ones(2, 3, dtype=torch.complex128)})
+    state = TrainingState(extra_tensors={"c": torch.ones(2, 3, dtype=torch.complex128)})
     own, shared = kit.to_bytes(state)
     loaded = read(memoryview(own), memoryview(shared))
     assert loaded.tensors["x.c"].dtype == torch.complex128
@@ -81,9 +80,9 @@ def test_types_unknown_to_safetensors_are_stored_as_bytes() -> None:
 
 
 def test_an_empty_state_has_an_image() -> None:
-    own, shared = kit.to_bytes(State())
+    own, shared = kit.to_bytes(TrainingState())
     assert shared == b""
-    assert kit.from_bytes(State(), (own, shared)) == ()
+    assert kit.from_bytes(TrainingState(), (own, shared)) == ()
 
 
 def test_other_values_do_not_move_the_tensors() -> None:
@@ -96,16 +95,16 @@ def test_other_values_do_not_move_the_tensors() -> None:
 
 
 def test_a_header_that_grows_moves_the_own_tensors() -> None:
-    state = State(extra_tensors={"x": torch.arange(3.0)})
+    state = TrainingState(extra_tensors={"x": torch.arange(3.0)})
     first = plan_layout(collect(state))
-    long = State(extra_tensors=state.extra_tensors, extra="x" * 5000)
+    long = TrainingState(extra_tensors=state.extra_tensors, extra="x" * 5000)
     second = plan_layout(collect(long))
     assert len(second.header) > len(first.header)
     assert second.own_bytes - first.own_bytes == len(second.header) - len(first.header)
 
 
 def test_names_with_any_characters() -> None:
-    state = State(extra_tensors={'a"b\\c\n€😀': torch.ones(1)}, extra={"k😀": '\\"'})
+    state = TrainingState(extra_tensors={'a"b\\c\n€😀': torch.ones(1)}, extra={"k😀": '\\"'})
     own, shared = kit.to_bytes(state)
     assert read(memoryview(own), memoryview(shared)).meta["extra"] == {"k😀": '\\"'}
     kit.from_bytes(state, (own, shared))
@@ -162,7 +161,7 @@ def test_reading_causes_no_warnings() -> None:
     program = f"""
 import warnings
 import torch
-from lmres.adapters.capture.restore import read
+from lmres.adapters.capture.layout import read
 from {__name__} import image
 warnings.simplefilter("error")
 own, shared = image()

@@ -8,8 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from lmres.adapters.capture.restore import apply, read
-from lmres.adapters.capture.state import State
+from lmres.adapters.capture.layout import read
+from lmres.adapters.capture.restore import apply
+from lmres.adapters.capture.state import TrainingState
 from lmres.errors import CaptureError
 from tests.unit.adapters import capture_kit as kit
 
@@ -75,7 +76,7 @@ def test_missing_zero_and_other_gradients_are_restored() -> None:
     first.first.bias.grad = torch.zeros(8)
     second.first.weight.grad = kept = torch.ones(8, 6)
     second.last.weight.grad = torch.ones(1, 8)
-    kit.from_bytes(State(roots=(second,)), kit.to_bytes(State(roots=(first,))))
+    kit.from_bytes(TrainingState(roots=(second,)), kit.to_bytes(TrainingState(roots=(first,))))
     assert second.scale.grad == 3.0
     assert second.first.weight.grad is kept and not kept.any()
     assert torch.equal(second.first.bias.grad, torch.zeros(8))
@@ -89,7 +90,7 @@ def test_sparse_gradients_are_restored(coalesced: bool) -> None:
     second(torch.tensor([2])).sum().backward()
     if coalesced:
         first.weight.grad = first.weight.grad.coalesce()
-    kit.from_bytes(State(roots=(second,)), kit.to_bytes(State(roots=(first,))))
+    kit.from_bytes(TrainingState(roots=(second,)), kit.to_bytes(TrainingState(roots=(first,))))
     then, now = first.weight.grad, second.weight.grad
     assert now.is_coalesced() == coalesced
     assert torch.equal(now._indices(), then._indices()) and torch.equal(now._values(), then._values())
@@ -105,7 +106,7 @@ def test_all_random_generators_continue() -> None:
     kit.seed(3)
     own.manual_seed(3)
     draw()
-    state = State(generators=(own,))
+    state = TrainingState(generators=(own,))
     image = kit.to_bytes(state)
     expected = [draw(), draw()]
     kit.from_bytes(state, image)
@@ -123,8 +124,10 @@ def test_added_objects_and_tensors_are_restored() -> None:
         def load_state_dict(self, state: dict[str, Any]) -> None:
             self.value = state
 
-    first = State(states={"meter": Meter(0.1), "tensor": torch.arange(3), "model": nn.Linear(2, 2)})
-    second = State(states={"meter": Meter(0.7), "tensor": torch.zeros(3, dtype=torch.int64), "model": nn.Linear(2, 2)})
+    first = TrainingState(states={"meter": Meter(0.1), "tensor": torch.arange(3), "model": nn.Linear(2, 2)})
+    second = TrainingState(
+        states={"meter": Meter(0.7), "tensor": torch.zeros(3, dtype=torch.int64), "model": nn.Linear(2, 2)}
+    )
     image = kit.to_bytes(first)
     kit.from_bytes(second, image)
     assert kit.to_bytes(second) == image
@@ -168,11 +171,11 @@ class Other(torch.optim.SGD):
     pass
 
 
-def changed(change: Any) -> State:
+def changed(change: Any) -> TrainingState:
     """Return the state of a second program with one difference."""
     program = kit.build("sgd-momentum", 77)
     found = change(program)
-    return found if isinstance(found, State) else program.state()
+    return found if isinstance(found, TrainingState) else program.state()
 
 
 def with_other_optimizer(program: kit.Program) -> None:
@@ -180,7 +183,7 @@ def with_other_optimizer(program: kit.Program) -> None:
 
 
 MISFITS: dict[str, tuple[Any, str]] = {
-    "no root": (lambda p: State(), "the number of roots was 1, but is 0 here"),
+    "no root": (lambda p: TrainingState(), "the number of roots was 1, but is 0 here"),
     "scheduler": (
         lambda p: setattr(p, "scheduler", torch.optim.lr_scheduler.StepLR(p.optimizer, 1)),
         "the number of schedulers was 0, but is 1 here",
@@ -216,7 +219,7 @@ MISFITS: dict[str, tuple[Any, str]] = {
         "shares its memory with '.*' here, but was a separate tensor before",
     ),
     "extra": (lambda p: p.average.pop("scale"), "extra tensors that were captured, but are missing here: 'scale'"),
-    "generator": (lambda p: State(roots=(p.model,), optimizers=(p.optimizer,)), "generators was 1, but is 0"),
+    "generator": (lambda p: TrainingState(roots=(p.model,), optimizers=(p.optimizer,)), "generators was 1, but is 0"),
 }
 
 
@@ -232,7 +235,7 @@ def test_a_state_that_does_not_fit_is_refused_before_any_change(name: str) -> No
 
 
 def test_an_optimizer_may_hold_its_own_views_of_the_parameters() -> None:
-    def made(seed: int) -> State:
+    def made(seed: int) -> TrainingState:
         torch.manual_seed(seed)
         model = nn.Linear(2, 3)
         views = [nn.Parameter(parameter.detach().view(-1)) for parameter in model.parameters()]
@@ -241,7 +244,7 @@ def test_an_optimizer_may_hold_its_own_views_of_the_parameters() -> None:
             view.grad = torch.randn(view.shape)
         optimizer.step()
         optimizer.zero_grad()
-        return State(roots=(model,), optimizers=(optimizer,))
+        return TrainingState(roots=(model,), optimizers=(optimizer,))
 
     image = kit.to_bytes(made(1))
     second = made(2)
@@ -250,9 +253,9 @@ def test_an_optimizer_may_hold_its_own_views_of_the_parameters() -> None:
 
 
 def test_the_message_has_only_the_first_differences() -> None:
-    image = kit.to_bytes(State(roots=(nn.Sequential(*(nn.Linear(2, 2) for _ in range(9))),)))
+    image = kit.to_bytes(TrainingState(roots=(nn.Sequential(*(nn.Linear(2, 2) for _ in range(9))),)))
     with pytest.raises(CaptureError, match="and 14 more") as raised:
-        kit.from_bytes(State(roots=(nn.Sequential(*(nn.Linear(3, 3) for _ in range(9))),)), image)
+        kit.from_bytes(TrainingState(roots=(nn.Sequential(*(nn.Linear(3, 3) for _ in range(9))),)), image)
     assert len(str(raised.value)) < 700
 
 
@@ -268,7 +271,7 @@ def test_other_kinds_of_scheduler_and_scaler() -> None:
 
 def test_a_disabled_scaler() -> None:
     scalers = [torch.amp.GradScaler("cpu", enabled=False) for _ in range(2)]
-    kit.from_bytes(State(scalers=(scalers[1],)), kit.to_bytes(State(scalers=(scalers[0],))))
+    kit.from_bytes(TrainingState(scalers=(scalers[1],)), kit.to_bytes(TrainingState(scalers=(scalers[0],))))
 
 
 def test_an_object_that_rejects_its_state_raises_a_capture_error() -> None:
@@ -279,6 +282,6 @@ def test_an_object_that_rejects_its_state_raises_a_capture_error() -> None:
         def load_state_dict(self, state: dict[str, Any]) -> None:
             raise KeyError("x")
 
-    state = State(states={"odd": Odd()})
+    state = TrainingState(states={"odd": Odd()})
     with pytest.raises(CaptureError, match="restored only in part: KeyError"):
         kit.from_bytes(state, kit.to_bytes(state))

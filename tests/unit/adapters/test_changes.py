@@ -9,7 +9,7 @@ from lmres.adapters.program import process
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.snapshots.contents import command_numbers
 from lmres.adapters.snapshots.own_checkpoint import step_of_counters
-from lmres.adapters.variables.compare import Description, Difference
+from lmres.adapters.variables.compare import Description, VariableDifference
 from lmres.adapters.variables.frames import MISSING
 
 THEN = {"MASTER_PORT": "4001", "host": "node-a", "LMRES_GENERATION": "0", "LMRES_RESUME_STEP": "0"}
@@ -52,17 +52,17 @@ def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_
     ],
 )
 def test_each_difference_has_its_sort(path: str, then: Any, now: Any, sort: str) -> None:
-    assert changes().sort(Difference(path, then, now)) == sort
+    assert changes().sort(VariableDifference(path, then, now)) == sort
 
 
 def test_a_value_of_a_library_is_a_setting_only_if_it_was_typed() -> None:
-    found = Difference("trainer.steps", 10, 20, is_own=False)
+    found = VariableDifference("trainer.steps", 10, 20, is_own=False)
     assert (changes().sort(found), changes(typed=(10, 20)).sort(found)) == ("process", "setting")
 
 
 def test_after_an_own_checkpoint_only_typed_numbers_are_settings() -> None:
     loaded = changes(typed=(10, 20), before_load=())
-    assert [loaded.sort(Difference("x", 0, now)) for now in (7, 20)] == ["loaded", "setting"]
+    assert [loaded.sort(VariableDifference("x", 0, now)) for now in (7, 20)] == ["loaded", "setting"]
 
 
 def test_the_state_replaces_what_the_programs_checkpoint_has_given() -> None:
@@ -77,7 +77,7 @@ def test_the_state_replaces_what_the_programs_checkpoint_has_given() -> None:
 
 @pytest.mark.parametrize(("then", "now", "has_read"), [(0, 40, True), (1, 41, True), (0, 30, False)])
 def test_a_program_that_holds_the_step_to_resume_at(then: int, now: int, has_read: bool) -> None:
-    assert changes().has_read_step([Difference("start", then, now)]) is has_read
+    assert changes().has_read_step([VariableDifference("start", then, now)]) is has_read
 
 
 def test_only_the_numbers_of_the_command_line_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,14 +110,15 @@ def test_what_the_loop_has_set_in_its_process_is_carried_without_secrets(monkeyp
     ],
 )
 def test_the_programs_counters_tell_whether_its_checkpoint_is_newer(counters: list[Any], step: int | None) -> None:
-    found = [Difference("x", then, now, first, is_settled=False) for first, then, now in counters]
+    found = [VariableDifference("x", then, now, first, is_settled=False) for first, then, now in counters]
     assert step_of_counters(found, 10) == step
 
 
 def test_a_loaded_checkpoint_is_no_data() -> None:
     paths = ["saved['model']['module.0.weight']", "saved['optimizer']['state'][0]['exp_avg']", "rows['train']"]
     found = [
-        Difference(path, Description("a tensor with hash 1"), Description("a tensor with hash 2")) for path in paths
+        VariableDifference(path, Description("a tensor with hash 1"), Description("a tensor with hash 2"))
+        for path in paths
     ]
     changes = Changes(then={}, now={}, before_load=set(), is_new_job=True)
     assert [each.path for each in changes.other_data(found, 0.0, ["0.weight"])] == ["rows['train']"]

@@ -1,11 +1,11 @@
 """How the times of events split a step of a GPU rank. Host and device have the same clock unless a test says so."""
 
-from lmres.adapters.watch.stream_times import WAITING, StreamTimes, Times
+from lmres.adapters.watch.stream_times import WAITING, PhaseTimes, StreamTimes
 
 USER, FORWARD, LOADER = 0, 1, 4
 
 
-def step(phase: int, first: tuple[int, int], second: tuple[int, int], *, waited_ns: int = 0) -> Times:
+def step(phase: int, first: tuple[int, int], second: tuple[int, int], *, waited_ns: int = 0) -> PhaseTimes:
     """Return the times between two events, each given as when the host queued it and when the device reached it."""
     times = StreamTimes()
     times.align(0, 0)
@@ -35,7 +35,7 @@ def test_all_waiting_for_input_counts() -> None:
 def test_waiting_of_the_host_for_other_ranks_or_files_is_not_work() -> None:
     times = step(USER, (0, 0), (100, 100), waited_ns=70)
     assert (times.host[USER], times.stream[USER], times.waiting) == (30, 30, 70)
-    assert step(WAITING, (0, 0), (100, 100)) == Times(steps=1, waiting=100)
+    assert step(WAITING, (0, 0), (100, 100)) == PhaseTimes(steps=1, waiting=100)
 
 
 def test_a_step_with_missing_events_is_dropped() -> None:

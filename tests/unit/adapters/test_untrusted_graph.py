@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from lmres.adapters.variables import nodes
-from lmres.adapters.variables.nodes import Graph, Kind, Node
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind
 from lmres.adapters.variables.views import NAMED
 from tests.unit.adapters.variables_kit import Capture, Program
 
@@ -59,21 +59,21 @@ def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     RAN.clear()
 
 
-def written(*made: Node, held: Any = None) -> Any:
+def written(*made: GraphNode, held: Any = None) -> Any:
     """Write a graph whose variable is the first of these nodes, which has the number 2. Return the variable."""
-    graph: Graph = [Node(Kind.SCOPE, "", ["__main__"], [[1]]), Node(Kind.SCOPE, "", ["held"], [[2]]), *made]
+    graph: Graph = [GraphNode(Kind.SCOPE, "", ["__main__"], [[1]]), GraphNode(Kind.SCOPE, "", ["held"], [[2]]), *made]
     program = Program(held)
     with contextlib.suppress(TypeError, IndexError):  # the comparison may refuse it
         program.restore(Capture(nodes.decode(nodes.encode(graph)), [], {}))
     return program.held
 
 
-def named(label: str) -> Node:
-    return Node(Kind.OBJECT, label, data=NAMED)
+def named(label: str) -> GraphNode:
+    return GraphNode(Kind.OBJECT, label, data=NAMED)
 
 
-def listing(*items: Any) -> Node:
-    return Node(Kind.OBJECT, "builtins:list", items=items)
+def listing(*items: Any) -> GraphNode:
+    return GraphNode(Kind.OBJECT, "builtins:list", items=items)
 
 
 CODE = "open('ran', 'w').close()"
@@ -103,28 +103,30 @@ def test_a_foreign_function_is_neither_called_nor_left_where_the_program_calls_i
     text = DANGERS[label]
     assert written(named(label), held=upload) is upload
     shapes = [
-        *([Node(kind, label, items=[text], data=text)] for kind in Kind),
-        [Node(Kind.ITERATOR, label, ["state"], [None], items=[text])],
-        [Node(Kind.GENERATOR, label, data=1)],
-        [Node(Kind.ITERATOR, "builtins:map", ["state"], [None], items=[[3], [4]]), named(label), listing(text)],
+        *([GraphNode(kind, label, items=[text], data=text)] for kind in Kind),
+        [GraphNode(Kind.ITERATOR, label, ["state"], [None], items=[text])],
+        [GraphNode(Kind.GENERATOR, label, data=1)],
+        [GraphNode(Kind.ITERATOR, "builtins:map", ["state"], [None], items=[[3], [4]]), named(label), listing(text)],
         [
-            Node(Kind.TUPLE, "partial", items=[[3], [4], [5]]),
-            *(named(label), listing(text), Node(Kind.OBJECT, "builtins:dict", keys=[])),
+            GraphNode(Kind.TUPLE, "partial", items=[[3], [4], [5]]),
+            *(named(label), listing(text), GraphNode(Kind.OBJECT, "builtins:dict", keys=[])),
         ],
-        [Node(Kind.TUPLE, "method", items=[[3], text]), named(label)],
+        [GraphNode(Kind.TUPLE, "method", items=[[3], text]), named(label)],
     ]
     assert [written(*shape) for shape in shapes] == [None] * len(shapes)
     assert not os.listdir()  # noqa: PTH208
 
 
 def test_a_method_in_c_cannot_be_chosen() -> None:
-    assert written(Node(Kind.TUPLE, "method in C", items=[[3], "__globals__"]), named(f"{__name__}:upload")) is None
+    assert (
+        written(GraphNode(Kind.TUPLE, "method in C", items=[[3], "__globals__"]), named(f"{__name__}:upload")) is None
+    )
 
 
 @pytest.mark.parametrize("kind", [Pickled, Finalized, WithMeta, Items, Row])
 @pytest.mark.parametrize("as_kind", [Kind.OBJECT, Kind.TUPLE, Kind.VALUE, Kind.STATE, Kind.ITERATOR])
 def test_no_code_of_a_class_runs(kind: type, as_kind: Kind) -> None:
-    made = written(Node(as_kind, f"{__name__}:{kind.__name__}", ["state"], [1], keys=["a"], items=[2]))
+    made = written(GraphNode(as_kind, f"{__name__}:{kind.__name__}", ["state"], [1], keys=["a"], items=[2]))
     is_made = type(made) is kind
     del made
     gc.collect(0)
@@ -137,22 +139,22 @@ def test_a_class_gets_no_special_method(name: str, monkeypatch: pytest.MonkeyPat
     """Python would call it, though no line of the program does."""
     kind = type("Plain", (), {})
     monkeypatch.setitem(globals(), "Plain", kind)
-    written(Node(Kind.OBJECT, f"{__name__}:Plain", [name], [[3]], data=NAMED), named(f"{__name__}:upload"))
+    written(GraphNode(Kind.OBJECT, f"{__name__}:Plain", [name], [[3]], data=NAMED), named(f"{__name__}:upload"))
     assert vars(kind).get(name) is not upload
 
 
 @pytest.mark.parametrize("maker", ["builtins:map", "builtins:filter", "itertools:starmap"])
 def test_making_an_iterator_calls_no_function_of_the_program(maker: str) -> None:
-    inner = Node(Kind.ITERATOR, maker, ["state"], [None], items=[[4], [5]])
-    outer = Node(Kind.ITERATOR, "itertools:product", ["state"], [None], items=[[3]])  # it takes all items at once
+    inner = GraphNode(Kind.ITERATOR, maker, ["state"], [None], items=[[4], [5]])
+    outer = GraphNode(Kind.ITERATOR, "itertools:product", ["state"], [None], items=[[3]])  # it takes all items at once
     written(outer, inner, named(f"{__name__}:upload"), listing("anything"))
     assert RAN == []
 
 
 def test_a_partial_calls_no_function_of_the_program() -> None:
-    calls = Node(Kind.ITERATOR, "builtins:map", ["state"], [None], items=[[3], [6]])
-    arguments = calls, Node(Kind.OBJECT, "builtins:dict", keys=[]), listing("anything")
-    written(Node(Kind.TUPLE, "partial", items=[[3], [4], [5]]), named(f"{__name__}:upload"), *arguments)
+    calls = GraphNode(Kind.ITERATOR, "builtins:map", ["state"], [None], items=[[3], [6]])
+    arguments = calls, GraphNode(Kind.OBJECT, "builtins:dict", keys=[]), listing("anything")
+    written(GraphNode(Kind.TUPLE, "partial", items=[[3], [4], [5]]), named(f"{__name__}:upload"), *arguments)
     assert RAN == []
 
 
@@ -163,7 +165,7 @@ def test_nothing_is_imported(kind: Kind, tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setitem(sys.modules, "lazy", type(sys)("lazy"))
     vars(sys.modules["lazy"])["__getattr__"] = spy("lazy import")
     for label in ("not_imported:Thing", "lazy:Thing"):
-        assert [written(Node(kind, label, data=data)) for data in (None, NAMED, 1)] == [None] * 3
+        assert [written(GraphNode(kind, label, data=data)) for data in (None, NAMED, 1)] == [None] * 3
     assert "not_imported" not in sys.modules and not Path("ran").exists() and RAN == []
 
 
@@ -171,18 +173,18 @@ def test_nothing_is_imported(kind: Kind, tmp_path: Path, monkeypatch: pytest.Mon
 def test_a_file_is_neither_created_nor_emptied(mode: str) -> None:
     Path("kept").write_text("kept")
     for name in ("kept", "new"):
-        getattr(written(Node(Kind.FILE, "file", data=[name, mode, None, 0])), "close", tuple)()
+        getattr(written(GraphNode(Kind.FILE, "file", data=[name, mode, None, 0])), "close", tuple)()
     assert os.listdir() == ["kept"] and Path("kept").read_text() == "kept"  # noqa: PTH208
 
 
 def test_numpy_takes_no_pointer_from_a_graph() -> None:
-    assert written(Node(Kind.VALUE, "numpy:O", data=bytes(8))) is None
+    assert written(GraphNode(Kind.VALUE, "numpy:O", data=bytes(8))) is None
 
 
 def test_an_object_keeps_its_class() -> None:
     held = SimpleNamespace()
     made = written(
-        Node(Kind.OBJECT, "types:SimpleNamespace", ["__class__"], [[3]]), named(f"{__name__}:Finalized"), held=held
+        GraphNode(Kind.OBJECT, "types:SimpleNamespace", ["__class__"], [[3]]), named(f"{__name__}:Finalized"), held=held
     )
     assert type(made) is type(held) is SimpleNamespace
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from lmres.adapters.capture import rng, upgrade
-from lmres.adapters.capture.image import read
+from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.resume.old import old_loops, old_paths

@@ -10,7 +10,7 @@ from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.nodes import Graph
 from lmres.adapters.variables.scopes import Scope, is_own_module
 from lmres.adapters.variables.walk import walk
-from lmres.adapters.variables.write import Rules, Writer
+from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
 
 
@@ -33,10 +33,10 @@ class Program:
         graph, first = (nodes.decode(nodes.encode(each)) for each in (found.graph, self.baseline.graph))
         return Capture(graph, first, {name: each.detach().clone() for name, each in found.tensors.items()})
 
-    def restore(self, capture: Capture, **rules: Any) -> list[compare.Difference]:
+    def restore(self, capture: Capture, **rules: Any) -> list[compare.VariableDifference]:
         """Write a state. Return what is not as it was captured."""
         graph, first, tensors = capture
-        writer = Writer(graph, TensorWriter(tensors), Rules(**rules), first, self.set_up)
+        writer = GraphWriter(graph, TensorWriter(tensors), WriteRules(**rules), first, self.set_up)
         writer.write(self.roots)
         now = walk(self.roots, self.baseline).graph
         return list(compare.differences(graph, first, now, is_own_module, lost=writer.lost))
@@ -51,7 +51,7 @@ class Capture(NamedTuple):
 class Carried(NamedTuple):
     then: Any
     now: Any
-    differences: list[compare.Difference]
+    differences: list[compare.VariableDifference]
 
 
 def carry(set_up: Callable[[], Any], loop: Callable[[Any], object], new_set_up: Any = None, **rules: Any) -> Carried:

@@ -10,7 +10,7 @@ import torch
 
 from lmres.adapters.program import generators
 from lmres.adapters.resume.other_rank import _keep_offset
-from lmres.adapters.variables.nodes import Kind, Node
+from lmres.adapters.variables.nodes import GraphNode, Kind
 
 
 @pytest.mark.parametrize(
@@ -32,6 +32,6 @@ def test_a_generator_is_known_by_its_seed(make: Callable[[int], Any], draw: Call
 
 @pytest.mark.parametrize(("mine", "start"), [([6, 99, 4], 42), ([6, 99, 3], 41)])
 def test_a_range_with_the_same_stride_keeps_its_offset(mine: list[int], start: int) -> None:
-    donors = Node(Kind.VALUE, "range", data=[41, 99, 4])
-    _keep_offset(donors, Node(Kind.VALUE, "range", data=mine))
+    donors = GraphNode(Kind.VALUE, "range", data=[41, 99, 4])
+    _keep_offset(donors, GraphNode(Kind.VALUE, "range", data=mine))
     assert donors.data == [start, 99, 4]

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from lmres.adapters.runtime import page
-from lmres.adapters.watch.partners import Partners
+from lmres.adapters.watch.collectives import Partners
 from lmres.rendezvous.workers.progress import decode
 from lmres.scout.hangs.report import RankPace
 from lmres.scout.stages import equals

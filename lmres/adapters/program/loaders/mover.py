@@ -44,7 +44,7 @@ from lmres.adapters.variables import write
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.frozen import classes, thaw
 from lmres.adapters.variables.names import label_of
-from lmres.adapters.variables.nodes import Graph, Node
+from lmres.adapters.variables.nodes import Graph, GraphNode
 from lmres.adapters.variables.opaque import hides
 from lmres.system.log_output import say
 
@@ -77,7 +77,7 @@ class Mover:
         self._passes, self._graph, self._is_others = passes, graph, is_others
         self._moved: dict[int, tuple[Any, int]] = {}
 
-    def __call__(self, node: Node, live: Any, put: write.Place) -> tuple[Any, bool]:
+    def __call__(self, node: GraphNode, live: Any, put: write.Place) -> tuple[Any, bool]:
         """See ``Rules.move_pass``."""
         known, count = self._moved.get(id(node), (None, 0))
         mine = pass_of(live)
@@ -120,7 +120,7 @@ class Mover:
         self._moved[id(node)] = iterator, _pass(iterator).delivered
         return iterator, known is None or not is_written
 
-    def _iterator(self, node: Node, live: Any, loader: Any) -> Any:
+    def _iterator(self, node: GraphNode, live: Any, loader: Any) -> Any:
         taken = {id(each) for each, _ in self._moved.values()}
         for each in (live, *self._passes):
             mine = pass_of(each)

@@ -28,7 +28,7 @@ from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import views
 from lmres.adapters.variables.frozen import freeze
 from lmres.adapters.variables.names import label_of
-from lmres.adapters.variables.nodes import Kind, Node
+from lmres.adapters.variables.nodes import GraphNode, Kind
 
 _PASS = "_lmres_pass"
 HELD_BATCHES = 2
@@ -150,10 +150,10 @@ def _hash_of(indices: Any) -> int:
     return zlib.crc32(repr([each for each in listed if type(each) is int or " at 0x" not in repr(each)]).encode())
 
 
-def _view(iterator: Any) -> Node:
+def _view(iterator: Any) -> GraphNode:
     mine, label = pass_of(iterator), label_of(type(iterator))
     if mine is None or (loader := mine.loader()) is None:
-        return Node(Kind.HIDDEN, label)
+        return GraphNode(Kind.HIDDEN, label)
     parts = {"loader": loader}
     mine.origin = mine.origin or (streams.origin_of(loader.dataset) if mine.delivered and not mine.is_over else None)
     if mine.origin is not None:
@@ -166,7 +166,7 @@ def _view(iterator: Any) -> Node:
         parts["state"] = iterator.state_dict()
     elif "stream" in parts:
         parts["state"] = streams.state_of(iterator._dataset_fetcher)
-    return Node(Kind.PASS, label, list(parts), list(parts.values()), data=list(mine.place(iterator)))
+    return GraphNode(Kind.PASS, label, list(parts), list(parts.values()), data=list(mine.place(iterator)))
 
 
 class Passes:

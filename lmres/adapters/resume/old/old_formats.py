@@ -52,7 +52,7 @@ from lmres.adapters.snapshots.contents import LEFT, ProgramContents
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.spi.registry import used_frameworks
 from lmres.adapters.variables.bytecode import flow_of
-from lmres.adapters.variables.compare import Difference
+from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import BESIDE, same
 from lmres.adapters.variables.scopes import Scope
@@ -125,7 +125,7 @@ class OldWriter(ProgramWriter):
             if type(then) in _PLAIN and same(then, old_paths.read(self._scopes, path))
         }
         self.at_set_up = [
-            Difference(path.partition(":")[2] or path, then, now, first.get(path, MISSING), path not in changed)
+            VariableDifference(path.partition(":")[2] or path, then, now, first.get(path, MISSING), path not in changed)
             for path, then in self._values.items()
             if type(then) in _PLAIN
             and type(now := old_paths.read(self._scopes, path)) in _PLAIN

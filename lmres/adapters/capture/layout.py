@@ -23,9 +23,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 import torch
+import xxhash
 
-from lmres.adapters.capture.state import Item, ProgramSnapshot
-from lmres.adapters.capture.tensors import DTYPES, FORMAT_NAMES, NAMES, bytes_of, quiet
+from lmres.adapters.capture.state import CollectedState, Item
+from lmres.adapters.capture.tensors import DTYPES, FORMAT_NAMES, NAMES, bytes_of, quiet, without_replica
 from lmres.adapters.capture.transfer import to_host
 from lmres.adapters.capture.upgrade import check_format, upgrade
 from lmres.errors import CaptureError
@@ -55,7 +56,7 @@ class Layout:
         return self.shared_bytes + self.own_bytes
 
 
-def plan_layout(snapshot: ProgramSnapshot) -> Layout:
+def plan_layout(snapshot: CollectedState) -> Layout:
     """Return the positions of all items."""
     entries: dict[str, Any] = {}
     types: dict[str, Any] = {}
@@ -99,7 +100,7 @@ def _header(meta: dict[str, Any], entries: dict[str, Any]) -> bytes:
     return (length - 8).to_bytes(8, "little") + body.ljust(length - 8)
 
 
-def in_pieces(snapshot: ProgramSnapshot, layout: Layout) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+def in_pieces(snapshot: CollectedState, layout: Layout) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
     """Return the own and the shared part as tensors of bytes that follow one another. They are the program's memory, so
     they must be used before it continues."""
     with quiet():
@@ -115,14 +116,14 @@ def _in_order(items: Sequence[Item], offsets: Sequence[int]) -> list[torch.Tenso
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Loaded:
+class LoadedSnapshot:
     """An image that was read. ``tensors`` are views of its memory, which must stay mapped while they are used."""
 
     meta: dict[str, Any]
     tensors: Mapping[str, torch.Tensor]
 
 
-def read(own: memoryview, shared: memoryview) -> Loaded:
+def read(own: memoryview, shared: memoryview) -> LoadedSnapshot:
     """Read an image from its two parts of exactly their lengths, and return it in the present format (``upgrade``).
     Raises CaptureError if it is not an image."""
     try:
@@ -158,7 +159,7 @@ def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, Pla
     return meta, items
 
 
-def _read(own: memoryview, shared: memoryview) -> Loaded:
+def _read(own: memoryview, shared: memoryview) -> LoadedSnapshot:
     length = int.from_bytes(own[:8], "little") + 8
     meta, items = parse_header(bytes(own[8:length]))
     own_tensor, shared_tensor = _as_tensor(own[length:]), _as_tensor(shared)
@@ -170,7 +171,7 @@ def _read(own: memoryview, shared: memoryview) -> Loaded:
         part = shared_tensor[begin - border : end - border] if begin >= border else own_tensor[begin:end]
         tensors[name] = _view(part, dtype, shape)
     upgrade(meta, tensors)
-    return Loaded(meta=meta, tensors=tensors)
+    return LoadedSnapshot(meta=meta, tensors=tensors)
 
 
 def _view(part: torch.Tensor, dtype: torch.dtype, shape: list[int]) -> torch.Tensor:
@@ -188,3 +189,17 @@ def _as_tensor(memory: memoryview) -> torch.Tensor:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns that read-only memory must not be written to
         return torch.frombuffer(memory, dtype=torch.uint8)
+
+
+def equals(snapshot: CollectedState, machine: str) -> str:
+    """Return a text that is the same on equal ranks. ``machine``: the kind of machine."""
+    notes = snapshot.meta["items"]
+    items = [
+        (item.name, NAMES[item.tensor.dtype], list(item.tensor.shape), _layout(notes.get(item.name)))
+        for item in snapshot.shared
+    ]
+    return xxhash.xxh3_64_hexdigest(msgspec.json.encode((items, machine)))
+
+
+def _layout(note: dict[str, Any] | None) -> Any:
+    return {**note, "shard": without_replica(note["shard"])} if note is not None and "shard" in note else note
