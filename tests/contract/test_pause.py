@@ -22,7 +22,7 @@ from lmres.adapters.runtime import agent_link
 from lmres.adapters.bootstrap.attach import attach
 from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.resume import pause as pausing
+from lmres.adapters.snapshots import pause as pausing
 from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
 attach(os.environ["LMRES_WORKER_FDS"])
 session = agent_link.current()

@@ -11,15 +11,15 @@ from lmres.adapters.capture import rng
 from lmres.adapters.frameworks import builtin, own
 from lmres.adapters.interpose import patches
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.program.engine import ResumeEngine, Return
+from lmres.adapters.program.engine import ProgramEngine, ResumeListener
 from lmres.adapters.program.limits import Limits
 from lmres.adapters.program.loaders.passes import Passes
 from lmres.adapters.program.outputs import tensorboard
 from lmres.adapters.program.outputs.trackers import Trackers
 from lmres.adapters.program.patches import compute, steps
-from lmres.adapters.proof.evidence import Evidence
-from lmres.adapters.proof.verdict import Verdict
-from lmres.adapters.resume.way_back import Failure, WayBack
+from lmres.adapters.proof.proof import ResumeProof
+from lmres.adapters.proof.step_hashes import StepHashes
+from lmres.adapters.resume.resumer import Failure, Resumer
 from lmres.adapters.runtime import agent_link, graphs
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.settings import ResumeSettings
@@ -39,14 +39,14 @@ LIMIT_S = 30.0
 class Attachment:
     """Holds what was installed in this process."""
 
-    engine: ResumeEngine
+    engine: ProgramEngine
     checkpointer: Checkpointer
     contents: ProgramContents
     saves: OwnCheckpoints
-    evidence: Evidence
-    verdict: Verdict
+    hashes: StepHashes
+    proof: ResumeProof
     end: TrainingEnd
-    way_back: Return | None = None
+    resumer: ResumeListener | None = None
 
     def settle(self) -> None:
         """Clean up after the program has failed, and finish the current capture. A capture shows whether the state is
@@ -59,8 +59,8 @@ class Attachment:
     def start_at_step(self) -> None:
         """Note that the program starts its loop at the step to resume by itself."""
         self.checkpointer.is_at_forwards = True
-        if self.way_back is not None:
-            self.way_back.starts_at_step()
+        if self.resumer is not None:
+            self.resumer.starts_at_step()
 
     def leave_child(self) -> None:
         """Switch protection off in a forked child, which is not the worker."""
@@ -69,8 +69,8 @@ class Attachment:
         atexit.unregister(self.engine.ended)
 
     def _stop_seeking(self) -> None:
-        if self.way_back is not None and self.engine.way_back is not None:
-            self.way_back.stop()
+        if self.resumer is not None and self.engine.resumer is not None:
+            self.resumer.stop()
             self.engine.lead_with(None)
 
 
@@ -96,13 +96,13 @@ def build(
         if on_aside is not None and restored is not None:
             engine.step_aside_at_forward(on_aside)
 
-    engine = ResumeEngine(
+    engine = ProgramEngine(
         resume_step=settings.resume_step if restored is not None else 0,
         on_step=stepped,
         on_problem=report.off,
         limit=Limits(LIMIT_S, lambda: PAUSE_ROUNDS * vault.round_s),
     )
-    for ours in (ResumeEngine.forward, ResumeEngine.attempted, ResumeEngine.before_step):
+    for ours in (ProgramEngine.forward, ProgramEngine.attempted, ProgramEngine.before_step):
         untraced(ours.__code__, all_below=True)
     inner_step = steps.InnerStep()
     forwards = compute.install(engine, inner_step)
@@ -110,21 +110,21 @@ def build(
     tensorboard.install(engine)
     Trackers(engine)
     contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
-    saves, evidence = OwnCheckpoints(engine, report, settings.job_began_s), Evidence(vault.log)
-    verdict = Verdict(engine, evidence, settings, report, on_failure)
-    checkpointer = Checkpointer(engine, settings, vault, report, contents, saves, evidence, verdict)
+    saves, hashes = OwnCheckpoints(engine, report, settings.job_began_s), StepHashes(vault.log)
+    proof = ResumeProof(engine, hashes, settings, report, on_failure)
+    checkpointer = Checkpointer(engine, settings, vault, report, contents, saves, hashes, proof)
     engine.protect_with(checkpointer)
     session = agent_link.current()
     end = TrainingEnd(engine, checkpointer, contents, report, session.signals if session else None)
     engine.end_with(end)
-    attachment = Attachment(engine, checkpointer, contents, saves, evidence, verdict, end)
+    attachment = Attachment(engine, checkpointer, contents, saves, hashes, proof, end)
     if restored is not None:
-        attachment.way_back = WayBack(
-            *(engine, contents, saves, verdict, evidence, settings, restored, report),
+        attachment.resumer = Resumer(
+            *(engine, contents, saves, proof, hashes, settings, restored, report),
             on_arrival=checkpointer.reserve_like,
             fail=on_failure,
         )
-        engine.lead_with(attachment.way_back)
+        engine.lead_with(attachment.resumer)
     for framework in builtin.FRAMEWORKS:
         framework.install(engine, forwards)
     if settings.adapter is not None:

@@ -10,7 +10,7 @@ format release     differs from the next line in
 4                  values and tensors by path, at a forward; no graph of the variables, and no route to the loop
 5                  no extra state of modules, and no tensor subclasses (``subclasses``)
 6                  the parts of Grain's iterators, not their states
-7                  no state at the exit of a loop (``resume.loop_end``)
+7                  no state at the exit of a loop (``program.loop_end``)
 8                  no learning rates beside the state of a ``Manager``; fewer variables in ``life``
 9                  under ``lmres.enable``, all parts in the files of each rank, and gradients in the own part
 10                 no changes of the structure, no counts of sources, no finished futures
@@ -20,7 +20,7 @@ format release     differs from the next line in
 Two releases wrote the number 1, so they are told apart by what an image holds. The names of the notes are spelled out
 here, because they are those of the stored files.
 
-A graph and a route cannot be made from the older notes, so ``resume.old_formats`` restores those. The log of formats 1
+A graph and a route cannot be made from the older notes, so ``resume.old`` restores those. The log of formats 1
 to 4 is not read. Their pickled notes are dropped unread.
 """
 

@@ -190,7 +190,7 @@ REPLAY_WARNINGS = Patch(
 
 # -- after a failure ---------------------------------------------------------------------------------------------------
 
-FENCE = Patch(
+SANDBOX = Patch(
     "builtins.open io.open os.remove os.unlink os.rmdir os.mkdir os.rename os.replace",
     when="in a restarted worker, until its state is restored",
     purpose="keep the files that the loop has written",
@@ -250,7 +250,7 @@ LIGHTNING = Patch(
     " lightning.fabric.loggers.tensorboard.TensorBoardLogger._get_next_version"
     " lightning.pytorch.loggers.tensorboard.TensorBoardLogger._get_next_version",
     when=f"{IMPORTED}, also as `pytorch_lightning`",
-    purpose="continue logs and checkpoints in place; fence the step of a resume; go on without rank 0 in quorum mode",
+    purpose="continue logs and checkpoints in place; hide the step of a resume; go on without rank 0 in quorum mode",
     reason="callbacks do not reach these",
 )
 MEGATRON = Patch(

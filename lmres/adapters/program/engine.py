@@ -5,7 +5,7 @@ phase   ends                                                             what th
 ======= ================================================================ ==========================================
 setup   at the first training forward, or the first loop of the route    it runs as in any start
 seek    when the state is restored                                       its first round and the heads of its loops
-                                                                         run, behind a fence
+                                                                         run, in a sandbox
 live    with the process                                                 it trains
 ======= ================================================================ ==========================================
 
@@ -65,8 +65,8 @@ class Protection(Protocol):
     def release(self) -> None: ...
 
 
-class Return(Protocol):
-    """What the engine tells the ``WayBack``, until that has called ``go_on``."""
+class ResumeListener(Protocol):
+    """What the engine tells the ``Resumer``, until that has called ``go_on``."""
 
     def before_module(self, module: Any) -> None: ...
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None: ...
@@ -98,7 +98,7 @@ class _Ours:
 
     __slots__ = ("_engine", "_main", "on_change")
 
-    def __init__(self, engine: ResumeEngine) -> None:
+    def __init__(self, engine: ProgramEngine) -> None:
         self._engine, self._main = engine, threading.get_ident()
         self.on_change: Callable[[], None] | None = None
 
@@ -119,7 +119,7 @@ class _Ours:
             self.on_change()
 
 
-class ResumeEngine(ReleasedEngine):
+class ProgramEngine(ReleasedEngine):
     """Keeps the program's position. ``spi.engine`` describes what has no description here."""
 
     def __init__(
@@ -148,7 +148,7 @@ class ResumeEngine(ReleasedEngine):
         self.lost_times: Sequence[tuple[float, float]] = []
         """For each restart, when the restored state was captured and when the next process began (Unix seconds)."""
         self.checkpointer: Protection | None = None
-        self.way_back: Return | None = None
+        self.resumer: ResumeListener | None = None
         self.replica: Replica | None = None
         self.ending: Ending | None = None
         self.has_left_loop = False
@@ -182,9 +182,9 @@ class ResumeEngine(ReleasedEngine):
         self.checkpointer = checkpointer
         self.objects.roots.on_drop = self.objects.optimizers.on_drop = checkpointer.release
 
-    def lead_with(self, way_back: Return | None) -> None:
-        """Tell ``way_back`` what the program does until it has arrived. None: it has given up."""
-        self.way_back = way_back
+    def lead_with(self, resumer: ResumeListener | None) -> None:
+        """Tell ``resumer`` what the program does until it has arrived. None: it has given up."""
+        self.resumer = resumer
 
     def end_with(self, ending: Ending) -> None:
         self.ending = ending
@@ -207,8 +207,8 @@ class ResumeEngine(ReleasedEngine):
 
     def go_on(self, step: int, stepped: Sequence[int] = ()) -> None:
         """Let the program train from this step on. ``stepped``: the optimizers that have made it, by their numbers."""
-        is_judged = self.way_back is not None  # after the next step, which needs protection until then
-        self.phase, self.way_back, self.steps, self.started_at = "live", None, step, step
+        is_judged = self.resumer is not None  # after the next step, which needs protection until then
+        self.phase, self.resumer, self.steps, self.started_at = "live", None, step, step
         self.rounds, self._stepped_by, self._has_forward = Rounds(step, stepped), None, False
         if not is_judged:
             self._give_up_if_refused()
@@ -244,9 +244,9 @@ class ResumeEngine(ReleasedEngine):
 
     def _first_forward(self, frame: FrameType, arguments: Arguments) -> None:
         is_in_loop = bool(self.tried("its loops cannot be inspected", self.loops.at_forward, frame))
-        if self.way_back is not None:
-            self.way_back.at_forward(frame, arguments, is_in_loop=is_in_loop)
-            if self.way_back is not None:
+        if self.resumer is not None:
+            self.resumer.at_forward(frame, arguments, is_in_loop=is_in_loop)
+            if self.resumer is not None:
                 return
         elif self.phase == "setup":
             self.go_on(self.steps)
@@ -292,12 +292,12 @@ class ResumeEngine(ReleasedEngine):
             self.refuse("an optimizer step is part of a CUDA graph, where the state cannot be captured")
             return
         self.attempts += 1
-        self.has_left_loop, watches = False, self.is_protected and self.way_back is None
+        self.has_left_loop, watches = False, self.is_protected and self.resumer is None
         is_in_loop = self.tried("its loops cannot be inspected", self.loops.at_step, sys._getframe(1), watches)
-        if self.way_back is not None:
+        if self.resumer is not None:
             if is_in_loop:
                 self.rounds.add(id(optimizer))
-                self.way_back.stepped_in_loop()
+                self.resumer.stepped_in_loop()
             self.evaluation_counts |= self.ours.on_change is None
             return
         had_forward, self._has_forward = self._has_forward, False
@@ -363,7 +363,7 @@ class ResumeEngine(ReleasedEngine):
 
     def step_aside(self) -> None:
         """Switch all patches off for the rest of this process."""
-        self.inside, self.checkpointer, self.way_back = ASIDE, None, None
+        self.inside, self.checkpointer, self.resumer = ASIDE, None, None
         self.loops.end.stop()
         self.loops.stop_tracing()
 
@@ -376,8 +376,8 @@ class ResumeEngine(ReleasedEngine):
         self.objects.roots.on_drop = self.objects.optimizers.on_drop = None  # from now on Python drops everything
         self.loops.end.stop()
         self.loops.stop_tracing()
-        if self.way_back is not None:
-            self.way_back.ended()
+        if self.resumer is not None:
+            self.resumer.ended()
 
     def refuse(self, reason: str) -> None:
         if self.phase == "setup":
@@ -386,7 +386,7 @@ class ResumeEngine(ReleasedEngine):
             self.give_up(reason)
 
     def give_up(self, reason: str) -> None:
-        if self.way_back is not None:  # the state is restored first
+        if self.resumer is not None:  # the state is restored first
             self.refused = reason
             return
         self.checkpointer = None

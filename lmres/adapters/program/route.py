@@ -68,7 +68,7 @@ class Running(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class StackPlace:
     """What a stack shows. ``problem``: why a new process could not be brought there."""
 
     loops: Sequence[Running]
@@ -81,7 +81,7 @@ def calls_to(frame: FrameType) -> list[tuple[FrameType, Any]]:
     return [pair for pair in found if pair[1] is not None]
 
 
-def _place(innermost: FrameType) -> Place:
+def _place(innermost: FrameType) -> StackPlace:
     depths: dict[int, int] = {}
     frame: FrameType | None = innermost
     while frame is not None:
@@ -96,7 +96,7 @@ def _place(innermost: FrameType) -> Place:
             calls.append(statement.text)
         if problem := _problem(each, running[at + 1 :]):
             problems.append((len(loops), problem))
-    return Place(loops, next((problem for before, problem in problems if before < len(loops) or not loops), ""))
+    return StackPlace(loops, next((problem for before, problem in problems if before < len(loops) or not loops), ""))
 
 
 def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
@@ -143,7 +143,7 @@ class LoopWatch:
         self.end = LoopEnd(self._left)
         self._on_left = on_left
         self._exit: Exit | None = None
-        self._places: dict[tuple[int, ...], Place] = {}
+        self._places: dict[tuple[int, ...], StackPlace] = {}
         self._with_forwards: set[Site] = set()
         self._homes: dict[Site, Running] = {}
         self._stepped: dict[Site, Mapping[str, Any]] = {}
@@ -152,7 +152,7 @@ class LoopWatch:
         self._heads: dict[int, set[int]] = {}
         self._tracing = Tracing()
 
-    def place(self, frame: FrameType) -> Place:
+    def place(self, frame: FrameType) -> StackPlace:
         key: list[int] = []
         each: FrameType | None = frame
         while each is not None:

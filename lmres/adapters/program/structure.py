@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.capture.program import class_name, walk
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.route import Route
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.names import REPORTERS
@@ -41,7 +41,7 @@ _HOOKS = {
 _HOOKS_OF_TENSORS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
-class Change(NamedTuple):
+class StructureChange(NamedTuple):
     """A module or an optimizer, described as it was first seen and as it is."""
 
     name: str
@@ -58,7 +58,7 @@ class Stretch(NamedTuple):
     route: Any
     graph: bytes
     first: bytes
-    changes: Sequence[Change]
+    changes: Sequence[StructureChange]
     end_step: int = 0
     end: Any = None
 
@@ -74,13 +74,13 @@ def unpack(text: str) -> list[Stretch]:
 class Structure:
     """Follows the structure of one process."""
 
-    def __init__(self, engine: ResumeEngine) -> None:
+    def __init__(self, engine: ProgramEngine) -> None:
         self.last: Stretch | None = None
         """The beginning of the next stretch: the last state that was captured or restored."""
         self._engine = engine
         self._first: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 
-    def look(self, walked: Walk | None = None) -> list[Change]:
+    def look(self, walked: Walk | None = None) -> list[StructureChange]:
         """Describe all parts. What a loop has added counts as changed if it is a whole model, or has hooks.
         ``walked`` shows the wrappers that the loop has put around a model, and has not called yet."""
         found = []
@@ -89,7 +89,7 @@ class Structure:
             if part not in self._first:
                 is_added = self._engine.attempts > 0 and (name == "the model" or " hook " in text.replace("-", " "))
                 self._first[part] = "" if is_added else text
-            found.append(Change(name, self._first[part] if is_recent else text, text))
+            found.append(StructureChange(name, self._first[part] if is_recent else text, text))
         return found
 
     def _parts(self, walked: Walk | None) -> Iterator[tuple[str, Any, bool]]:
@@ -106,7 +106,7 @@ class Structure:
         for _, used, optimizer in engine.objects.optimizers.all():
             yield "the optimizer", optimizer, used >= engine.steps - 1
 
-    def changes(self, walked: Walk, route: Route, graph: bytes, first: bytes) -> list[Change]:
+    def changes(self, walked: Walk, route: Route, graph: bytes, first: bytes) -> list[StructureChange]:
         """Return the changes for a state with this route and these graphs. Keep the stretch that has led to them."""
         engine, last = self._engine, self.last
         known = {each[::2]: each for each in last.changes} if last is not None else {}
@@ -121,7 +121,9 @@ class Structure:
         self.last = Stretch(engine.steps, route, graph, first, changes)
         return changes
 
-    def differences(self, changes: Sequence[Change], walked: Walk | None, *, has_new_settings: bool) -> list[str]:
+    def differences(
+        self, changes: Sequence[StructureChange], walked: Walk | None, *, has_new_settings: bool
+    ) -> list[str]:
         """Return how this process differs from one with these changes. With new settings a part may be another one
         from the start, so it differs only if it is as it was before the change."""
         here = self.look(walked)

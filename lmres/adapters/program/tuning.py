@@ -26,7 +26,7 @@ _Groups = list[dict[str, Any]]
 _Schedules = list[tuple[Any, Any]]
 
 
-class Stretch(NamedTuple):
+class EpochChange(NamedTuple):
     """How an epoch has changed: its batches then and now, and how many of them are done."""
 
     length: float = 1
@@ -94,7 +94,7 @@ class Tuning:
         inner = {id(part) for each in schedules for part in getattr(each, "_schedulers", ())}
         self._schedules = [(each, _state_of(each)) for each in schedules if id(each) not in inner]
 
-    def apply(self, changed: Collection[VariableDifference], stretch: Stretch, *, has_total: bool = False) -> None:
+    def apply(self, changed: Collection[VariableDifference], stretch: EpochChange, *, has_total: bool = False) -> None:
         """Call it after the restore. ``has_total``: a number of steps in the program's variables has followed the
         ``stretch``.
 

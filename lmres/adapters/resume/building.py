@@ -19,14 +19,14 @@ from typing import Any
 import torch
 
 from lmres.adapters.program import structure
-from lmres.adapters.program.engine import ROUND_BEGAN, ResumeEngine
+from lmres.adapters.program.engine import ROUND_BEGAN, ProgramEngine
 from lmres.adapters.program.route import Route, Running, Site
 from lmres.adapters.program.structure import Stretch
 from lmres.adapters.proof import ranks
 from lmres.adapters.proof.lessons import Lessons
-from lmres.adapters.resume.fence import Fence
 from lmres.adapters.resume.program_writer import ProgramWriter
-from lmres.adapters.resume.rounds import Rounds
+from lmres.adapters.resume.rounds import RoundRunner
+from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import ProgramContents
@@ -44,11 +44,11 @@ class Builder:
 
     def __init__(
         self,
-        engine: ResumeEngine,
+        engine: ProgramEngine,
         contents: ProgramContents,
         captured: Captured,
         seeker: Seeker,
-        fence: Fence,
+        sandbox: Sandbox,
         lessons: Lessons,
         final: ProgramWriter,
         failing: Callable[[], contextlib.AbstractContextManager[None]],
@@ -58,8 +58,8 @@ class Builder:
         self.steps = 0
         """The steps that the rounds have made."""
         self._engine, self._contents, self._captured, self._seeker = engine, contents, captured, seeker
-        self._fence, self._lessons, self._final, self._failing = fence, lessons, final, failing
-        self._rounds = Rounds(engine, seeker, captured.route, self._go_on)
+        self._sandbox, self._lessons, self._final, self._failing = sandbox, lessons, final, failing
+        self._rounds = RoundRunner(engine, seeker, captured.route, self._go_on)
         self._stretch: Stretch | None = None
         self._later: list[Stretch] | None = None
         """None until the first round is over."""
@@ -99,7 +99,7 @@ class Builder:
 
     def _run(self, steps: int = 1, until: Site | None = None) -> None:
         self._lessons.keep(in_round=True)
-        self._fence.begin_round()
+        self._sandbox.begin_round()
         if (compiler := sys.modules.get("torch._dynamo.callback")) is not None and self._later is None:
             self._untrace_compiler(compiler.callback_handler)
         self._rounds.begin(steps, until)
@@ -121,7 +121,7 @@ class Builder:
         self._rounds.before_module(module, frame)
 
     def at_forward(self, frame: FrameType, arguments: Any) -> None:
-        self._fence.note_forward()
+        self._sandbox.note_forward()
         if self._later is None:
             self._batches += leaves((*arguments[0], *arguments[1].values()), 3)
             self._contents.watch_sources(frame, arguments)
@@ -135,9 +135,9 @@ class Builder:
         return self.is_running and bool(self.steps or site != self._captured.route.running[0])
 
     def _go_on(self, running: Sequence[tuple[FrameType, Running]]) -> bool:
-        """See ``Rounds``."""
+        """See ``RoundRunner``."""
         with self._failing():
-            self._fence.end_round()
+            self._sandbox.end_round()
             self._engine.count_evaluations(counts=self._captured.notes.get("evaluation_counts", False))
             made = self._stretch.end_step if self._stretch is not None else self._begins_at
             is_same_round = self._later is None and self._has_own_model

@@ -16,16 +16,16 @@ from lmres.adapters.program import process
 from lmres.adapters.program.clocked import Clocked
 from lmres.adapters.program.engine import Arguments
 from lmres.adapters.program.loaders.mover import IN_THREAD, Mover
-from lmres.adapters.program.loaders.passes import Place
-from lmres.adapters.program.loaders.sources import Taken
+from lmres.adapters.program.loaders.passes import PassPlace
+from lmres.adapters.program.loaders.sources import SourceCount
 from lmres.adapters.program.outputs import bars, places
 from lmres.adapters.program.source import Loop, function_of
-from lmres.adapters.proof.evidence import awaited, hash_of_batch
-from lmres.adapters.proof.verdict import Verdict, sentence
+from lmres.adapters.proof.proof import ResumeProof, sentence
+from lmres.adapters.proof.step_hashes import awaited, hash_of_batch
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.fence import NOTHING
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.progress import Head
+from lmres.adapters.resume.sandbox import NOTHING
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import ARGUMENTS, LEFT, ProgramContents, states_of
 from lmres.adapters.spi.engine import Memory
@@ -60,7 +60,7 @@ class ProgramWriter:
         contents: ProgramContents,
         fresh: Walk,
         changes: Changes,
-        verdict: Verdict,
+        proof: ResumeProof,
         other: OtherRank | None,
         *,
         is_last_try: bool = False,
@@ -70,11 +70,11 @@ class ProgramWriter:
         self.has_read = False
         """A source was read up to its place."""
         self._fresh, self._reads_again = fresh, reads_again
-        self._taken = [Taken(*each) for each in captured.notes.get("taken", ())] if other is None else []
+        self._taken = [SourceCount(*each) for each in captured.notes.get("taken", ())] if other is None else []
         self.written: dict[str, Any] = {}
         """What the last write has returned."""
         self.at_set_up = list(compare.differences(captured.graph, captured.first, fresh.graph, is_own_module))
-        self._captured, self._contents, self._changes, self._verdict = captured, contents, changes, verdict
+        self._captured, self._contents, self._changes, self._proof = captured, contents, changes, proof
         self._other = other
         settled = [each for each in self.at_set_up if each.is_settled]
         settings = [each for each in settled if changes.sort(each) == "setting"]
@@ -104,7 +104,7 @@ class ProgramWriter:
             is_switched_off=changes.is_new_job and any(each.now in (None, MISSING, 0) for each in settings),
             is_same_start=not changes.is_new_job and other is None and not changes.typed,
         )
-        self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: verdict.differs(_CROSSED))
+        self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: proof.differs(_CROSSED))
         self._writer = GraphWriter(captured.graph, self._tensors, self._rules, captured.first, fresh)
 
     @property
@@ -134,7 +134,7 @@ class ProgramWriter:
         made, graph = copy.copy(self), earlier.graph
         stays = {at for at, node in enumerate(graph) if node.kind in _NOT_OF_STRETCH or node.data == views.NAMED}
         stays |= {at for at, node in enumerate(graph) if "training" in node.names or "param_groups" in node.names}
-        stays |= {at for at, node in enumerate(graph) if node.kind is Kind.PASS and not Place(*node.data).length}
+        stays |= {at for at, node in enumerate(graph) if node.kind is Kind.PASS and not PassPlace(*node.data).length}
         made.written, made._captured, made._other, made._taken = {}, earlier, None, []
         made._mover = Mover(self._contents.passes, graph, reads_again=True)
         made._rules = WriteRules(
@@ -261,30 +261,30 @@ class ProgramWriter:
 
     # -- at the arrival ------------------------------------------------------------------------------------------------
 
-    def _must_read(self, then: Taken) -> bool:
+    def _must_read(self, then: SourceCount) -> bool:
         graph = self._captured.graph
         return self._reads_again or opaque.is_queue(graph[then.node]) or hides(graph, [then.node])
 
-    def _name(self, then: Taken) -> str:
+    def _name(self, then: SourceCount) -> str:
         graph = self._captured.graph
         return next((path for path, node in nodes.below(graph, [0]) if node is graph[then.node]), "a source")
 
     def read_again(self, frame: FrameType, own_step: int, alive: Callable[[], None]) -> None:
         """Take the items that lie between the counted sources and their places. Call it before ``write``.
         ``own_step``: that of the checkpoint which the program has loaded, or 0."""
-        graph, sources, verdict = self._captured.graph, self._contents.sources, self._verdict
+        graph, sources, proof = self._captured.graph, self._contents.sources, self._proof
         due = [each for each in self._taken if self._must_read(each) and each.node not in self._rules.own]
         present = self._contents.walk(scopes(frame)) if due else self._fresh
         twins = compare.pairs(graph, present.graph) if due else {}
         for then in (each for each in due if each.node in twins):
             source, name = present.objects[twins[then.node]], self._name(then)
             count, is_estimated = sources.lacking(source, then, self._captured.step, own_step)
-            verdict.unseen += [f"the place of {name} is estimated"] * is_estimated
+            proof.unseen += [f"the place of {name} is estimated"] * is_estimated
             if not own_step and sources.begins_otherwise(source, then):
-                verdict.unseen.append(f"the data order differs: {name} has begun with another batch")
+                proof.unseen.append(f"the data order differs: {name} has begun with another batch")
             problem, doubt = sources.take(source, count, name, alive)
-            verdict.faults += filter(None, [problem or f"{name} is past its place" * (count < 0)])
-            verdict.unseen += filter(None, [doubt])
+            proof.faults += filter(None, [problem or f"{name} is past its place" * (count < 0)])
+            proof.unseen += filter(None, [doubt])
             self._rules.own, self.has_read = {*self._rules.own, then.node}, True
 
     def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
@@ -327,20 +327,20 @@ class ProgramWriter:
                     scope.assign(variable, NOTHING)
 
     def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
-        """Walk all again, and hand the verdict what is not as it was captured."""
-        captured, verdict, changes = self._captured, self._verdict, self._changes
+        """Walk all again, and hand the proof what is not as it was captured."""
+        captured, proof, changes = self._captured, self._proof, self._changes
         if self._other is not None:  # much follows from the number of ranks
             return
         with self._contents.shown():
             now = self._contents.walk(self._roots(frame, arguments))
         graphs = captured.graph, captured.first, now.graph
-        found = list(compare.differences(*graphs, is_own_module, self._rules.own, self._writer.lost, verdict.unseen))
+        found = list(compare.differences(*graphs, is_own_module, self._rules.own, self._writer.lost, proof.unseen))
         updated = captured.notes.get("updated", ())
         twins = compare.pairs(captured.graph, now.graph) if self._taken or updated else {}
         self._contents.note_updated(now, {key: twins[at] for key, at in updated if at in twins})
         if moves and arguments is None:
             placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]
-            verdict.faults += [
+            proof.faults += [
                 f"{self._name(each)} is not at its place" for each in self._taken if each.node not in placed
             ]
             self._contents.sources.go_on(now, twins, self._taken, placed)
@@ -354,15 +354,15 @@ class ProgramWriter:
         if not self._has_read_step and moves:
             # Within one job a set-up differs by chance more often than by the user's hand.
             typed = changes.typed if changes.is_new_job and not settings else []
-            (verdict.differences if changes.is_new_job else verdict.doubts).extend(map(str, [*settings, *typed]))
+            (proof.differences if changes.is_new_job else proof.doubts).extend(map(str, [*settings, *typed]))
         of_data = [each for each in self._mover.differences if each != IN_THREAD or not self.has_read]
-        verdict.differences[:0] = of_data
-        verdict.differences += [*map(str, lost), *(self._writer.problems if lost else ())]
-        verdict.faults += [f"{each.path} is the result of a refused call" for each in lost if each.now == _NOTHING]
-        verdict.unseen += [*self._mover.doubts, *(each for each in self._mover.differences if each not in of_data)]
+        proof.differences[:0] = of_data
+        proof.differences += [*map(str, lost), *(self._writer.problems if lost else ())]
+        proof.faults += [f"{each.path} is the result of a refused call" for each in lost if each.now == _NOTHING]
+        proof.unseen += [*self._mover.doubts, *(each for each in self._mover.differences if each not in of_data)]
         self.has_read |= self._mover.has_read
         is_set = self._mover.has_set or not all(map(self._must_read, self._taken))
-        verdict.can_read_again = is_set and not self._reads_again
+        proof.can_read_again = is_set and not self._reads_again
 
     def _is_renamed(self, found: compare.VariableDifference) -> bool:
         return type(found.then) is str and any(found.then.replace(*pair) == found.now for pair in self.renames.items())

@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, DistributedSampler
 
-from lmres.adapters.program.loaders.passes import Place, length_of, pass_of
+from lmres.adapters.program.loaders.passes import PassPlace, length_of, pass_of
 from lmres.adapters.program.source import Loop
-from lmres.adapters.program.tuning import Stretch, is_schedule
+from lmres.adapters.program.tuning import EpochChange, is_schedule
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables import compare
 from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node
@@ -75,7 +75,7 @@ class Progress:
     def __init__(self, captured: Captured, ratio: float) -> None:
         self.heads: list[Head] = []
         """Outermost first."""
-        self.stretch: Stretch | None = None
+        self.stretch: EpochChange | None = None
         """None if the epoch has the same length, or is not known."""
         self.has_total = False
         """Whether the program holds a total that has followed the length of the epoch."""
@@ -125,13 +125,15 @@ class Progress:
         has_followed = _is_rounded(len(whole), length, self._ratio) or _is_near(len(whole) / length, self._ratio)
         return _Rounds(head, node, done, length, whole, self._ratio) if has_followed else None
 
-    def _move_pass(self, twins: Mapping[int, int], present: Walk, rounds: _Rounds | None) -> tuple[Stretch | None, int]:
+    def _move_pass(
+        self, twins: Mapping[int, int], present: Walk, rounds: _Rounds | None
+    ) -> tuple[EpochChange | None, int]:
         """Move the longest running pass. Return how it changes, and the batches in one of the ``rounds`` if those run
         over one epoch, else 0."""
         running = []
         for index, node in enumerate(self._captured.graph):
             if node.kind is Kind.PASS and (twin := twins.get(node.parts()["loader"][0])) is not None:
-                place, loader = Place(*node.data), present.objects[twin]
+                place, loader = PassPlace(*node.data), present.objects[twin]
                 mine = pass_of(present.objects[twins[index]]) if index in twins else None
                 ahead = mine.delivered if mine is not None and mine.loader() is loader and not mine.is_over else 0
                 if (
@@ -153,9 +155,9 @@ class Progress:
         new_done -= new_done % (unit or 1)
         if length != place.length:
             node.data = list(place._replace(delivered=min(new_done + ahead, length), is_over=False, length=length))
-        return Stretch(place.length, length, done, new_done if length != place.length else done), unit
+        return EpochChange(place.length, length, done, new_done if length != place.length else done), unit
 
-    def _share(self, place: Place, loader: Any) -> float:
+    def _share(self, place: PassPlace, loader: Any) -> float:
         """Return the new batches for an old one. The lengths are rounded, so the batch sizes show it better."""
         share = self._ratio * (place.batch_size / loader.batch_size if place.batch_size and loader.batch_size else 1)
         if not _is_rounded(length_of(loader), place.length, share):  # the ranks do not divide the same samples
@@ -165,7 +167,7 @@ class Progress:
             self.batch = round(batch * share), batch
         return share
 
-    def _move_range(self, rounds: _Rounds, unit: int) -> Stretch:
+    def _move_range(self, rounds: _Rounds, unit: int) -> EpochChange:
         head, node, done, length, whole, ratio = rounds
         if self.stretch is None or ratio == 1:
             new_done = math.floor(done * ratio + 1e-9)
@@ -178,9 +180,9 @@ class Progress:
                 _set(head.scope, name, whole[new_done])
                 if head is self.heads[0] and done != new_done:
                     self.counters.append(compare.VariableDifference(name, start - step, whole[new_done]))
-        return Stretch(length, len(whole), done, new_done)
+        return EpochChange(length, len(whole), done, new_done)
 
-    def _count_left(self, inner: Stretch | None, ranges: Sequence[tuple[GraphNode, range] | None]) -> None:
+    def _count_left(self, inner: EpochChange | None, ranges: Sequence[tuple[GraphNode, range] | None]) -> None:
         """``inner``: how the innermost loop changes. It must be the only one, or stand in a range of epochs."""
         outer = ranges[0] if len(ranges) == 2 else None
         if inner is not None and (len(ranges) == 1 or outer is not None):
@@ -191,7 +193,7 @@ class Progress:
                 round((len(now) + 1) * inner.new_length) - inner.new_done,
             )
 
-    def _keep_totals(self, numbers: Sequence[_Number], stretch: Stretch, *, has_scheduler: bool) -> int:
+    def _keep_totals(self, numbers: Sequence[_Number], stretch: EpochChange, *, has_scheduler: bool) -> int:
         """Keep this process's lengths, also in inner functions. Return the largest old total that the loop needs."""
         totals = {}
         for each in numbers:
@@ -208,14 +210,14 @@ class Progress:
         # A scheduler counts by itself. Counters name files and lines of logs, so they change only if they must.
         return max((value for name, value in totals.items() if name in read or not has_scheduler), default=0)
 
-    def _move_with_epoch(self, numbers: Sequence[_Number], stretch: Stretch) -> None:
+    def _move_with_epoch(self, numbers: Sequence[_Number], stretch: EpochChange) -> None:
         moving = [each for each in numbers if type(each.mine) is int and each.value - each.mine == stretch.done != 0]
         for each in filter(_is_as_captured, moving):
             may_count_steps = each.first is not None and (each.is_own or _COUNTER.search(each.name))
             if not may_count_steps or self._head_of(each) is not None:
                 _set(each.node, each.place, each.mine + stretch.new_done)
 
-    def _convert_counters(self, numbers: Sequence[_Number], stretch: Stretch, longest: int) -> None:
+    def _convert_counters(self, numbers: Sequence[_Number], stretch: EpochChange, longest: int) -> None:
         for each in numbers:
             has_changed = each.value != (each.mine if each.first is None else each.first)
             if not (each.is_own and has_changed and 0 < each.value <= longest and _COUNTER.search(each.name)):
@@ -229,7 +231,7 @@ class Progress:
                 for node in counting:
                     _set(node, 1, count + 1)
 
-    def _extend_trainers(self, numbers: Sequence[_Number], stretch: Stretch, fresh: Graph) -> None:
+    def _extend_trainers(self, numbers: Sequence[_Number], stretch: EpochChange, fresh: Graph) -> None:
         pairs = compare.pairs(self._captured.first, fresh)
         for each in numbers:
             if each.name == "max_steps" and not each.is_own and each.node.first in pairs and type(each.first) is int:

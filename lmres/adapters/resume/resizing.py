@@ -15,7 +15,7 @@ import torch
 
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.program.registry import ProgramObjects
-from lmres.adapters.proof.verdict import Verdict, sentence
+from lmres.adapters.proof.proof import ResumeProof, sentence
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.progress import Head, Progress
 from lmres.adapters.runtime.interrupts import pass_on
@@ -78,10 +78,12 @@ def _rate(objects: ProgramObjects) -> str:
 class OldRank(OtherRank):
     """The rules for the state of a rank from before the change."""
 
-    def __init__(self, captured: Captured, contents: ProgramContents, resharded: Resharding, verdict: Verdict) -> None:
+    def __init__(
+        self, captured: Captured, contents: ProgramContents, resharded: Resharding, proof: ResumeProof
+    ) -> None:
         super().__init__(captured, contents)
         self.progress = Progress(captured, resharded.old_count / resharded.count)
-        self._resharded, self._verdict = resharded, verdict
+        self._resharded, self._proof = resharded, proof
 
     def at_head(self, head: Head) -> None:
         self.progress.heads.append(head)
@@ -91,7 +93,7 @@ class OldRank(OtherRank):
             self.progress.convert(twins, present, self._contents.baseline.graph)
         except Exception as error:  # a sampler of the program, for example. The state is worth more than its place
             pass_on(error)
-            self._verdict.differences.append(f"the counts of steps could not be converted ({describe(error):.300})")
+            self._proof.differences.append(f"the counts of steps could not be converted ({describe(error):.300})")
         captured, resharded, lost = self._captured, self._resharded, set()
         trained = [each for each in present.objects if issubclass(type(each), torch.Tensor) and each.requires_grad]
         parameters = [each for each in trained if hasattr(type(each), "device_mesh")]
@@ -111,7 +113,7 @@ class OldRank(OtherRank):
         if lost:
             ids = {id(captured.graph[index]) for index in lost}
             names = {path.partition("[")[0] for path, node in nodes.below(captured.graph, [0]) if id(node) in ids}
-            self._verdict.differences.append(
+            self._proof.differences.append(
                 f"the tensors in {listed(sorted(names))} cannot be resharded and are not restored: use DTensors"
             )
         return lost | super().own_nodes(twins, present)

@@ -1,7 +1,7 @@
 """Restore the models, optimizers, schedulers and scalers of a captured state into the program's objects.
 
 Parameters are restored by name, or the restore fails. Everything else is restored as far as possible, and what is not
-is noted for the verdict: a failure in one of these parts costs exactness, never the state.
+is noted for the proof: a failure in one of these parts costs exactness, never the state.
 """
 
 from __future__ import annotations

@@ -24,10 +24,10 @@ import torch
 
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.program import loop_end
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.route import WITHIN_A_STEP, Route, Running, Site
 from lmres.adapters.program.source import Loop, function_of
-from lmres.adapters.resume.fence import NOTHING, nothing_for, wrap_call
+from lmres.adapters.resume.sandbox import NOTHING, nothing_for, wrap_call
 from lmres.adapters.resume.seeker import Seeker, is_loop
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
@@ -46,13 +46,13 @@ class _Back(BaseException):
     """Ends the functions between the outermost loop and the innermost one."""
 
 
-class Rounds:
-    """Runs rounds behind the seeker's fence. ``on_over`` gets the loops of the last step, each with its frame. It sets
+class RoundRunner:
+    """Runs rounds in the seeker's sandbox. ``on_over`` gets the loops of the last step, each with its frame. It sets
     the seeker's route, and returns whether the next head is in the present round of all outer loops."""
 
     def __init__(
         self,
-        engine: ResumeEngine,
+        engine: ProgramEngine,
         seeker: Seeker,
         route: Route,
         on_over: Callable[[Sequence[tuple[FrameType, Running]]], bool],
@@ -65,7 +65,7 @@ class Rounds:
         self._outermost: Running | None = None
         """Set while the program is on its way back to this loop."""
         self._evaluations: Counter[int] = Counter()
-        untraced(Rounds._catching.__code__)
+        untraced(RoundRunner._catching.__code__)
 
     def begin(self, steps: int = 1, until: Site | None = None) -> None:
         """Let the program make so many steps. With ``until`` it then runs on to the head of that loop."""

@@ -19,13 +19,13 @@ from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.program import loop_end
 from lmres.adapters.program.route import Route, Site, calls_to
 from lmres.adapters.program.source import Loop, Text, function_of
-from lmres.adapters.resume.fence import Fence
+from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.unread import UnreadTensors
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.scopes import module_of
 
 MAX_GUARDED = 5000
-"""So many instructions of a function beside the route are traced, for the fence. Its callers stay guarded."""
+"""So many instructions of a function beside the route are traced, for the sandbox. Its callers stay guarded."""
 
 
 class Stops(Protocol):
@@ -45,18 +45,18 @@ class Stops(Protocol):
 
 class Seeker:
     """``is_loose``: a running loop is found whatever calls lead to it. On an empty route it only shows calls to
-    ``fence`` and ``unread``."""
+    ``sandbox`` and ``unread``."""
 
     def __init__(
-        self, route: Route, stops: Stops, fence: Fence, unread: UnreadTensors | None = None, *, is_loose: bool
+        self, route: Route, stops: Stops, sandbox: Sandbox, unread: UnreadTensors | None = None, *, is_loose: bool
     ) -> None:
         self.on_call_in_loop: Callable[[FrameType], None] | None = None
         """Gets each instruction of a frame on the route that is in a loop."""
         self.after_refusal: Callable[[FrameType], None] = lambda frame: None
-        """Gets each line on the route once the fence has refused a call, outside of rounds."""
+        """Gets each line on the route once the sandbox has refused a call, outside of rounds."""
         self._follow_round: Callable[[FrameType], None] | None = None
         self._unread = unread
-        self.route, self._stops, self._fence, self._is_loose = route, stops, fence, is_loose
+        self.route, self._stops, self._sandbox, self._is_loose = route, stops, sandbox, is_loose
         texts = [text for site in (*route.running, *route.ended) for text in (*site.calls, site.loop)]
         self._functions = {(text.module, text.function) for text in texts}
         self._names = {name for _, name in self._functions}
@@ -94,9 +94,9 @@ class Seeker:
     def keep_tracing(self) -> None:
         """Trace again after Python has dropped our function. But a round computes untraced."""
         if self._is_on:
-            is_traced = self._follow_round is None or self._fence.is_guarding
+            is_traced = self._follow_round is None or self._sandbox.is_guarding
             sys.settrace(self._on_call if is_traced else None)
-            self._fence.watch_calls(is_on=is_traced)
+            self._sandbox.watch_calls(is_on=is_traced)
 
     def end_loop(self, frame: FrameType, loop: Loop) -> None:
         """Let a ``while`` loop in any running frame end with its present round."""
@@ -117,7 +117,7 @@ class Seeker:
         while frame is not None:
             self._on_call(frame, "", None)
             frame = frame.f_back
-        self._fence.on_refused = self.keep_tracing
+        self._sandbox.on_refused = self.keep_tracing
         sys.settrace(self._on_call)
 
     def stop(self) -> None:
@@ -137,12 +137,12 @@ class Seeker:
 
     def _on_call(self, frame: FrameType, event: str, _: Any) -> Any:
         code = frame.f_code
-        if code.co_name in self._fence.WATCHED and event:
-            self._fence.at_call(frame)
+        if code.co_name in self._sandbox.WATCHED and event:
+            self._sandbox.at_call(frame)
         if code.co_name in UnreadTensors.WATCHED and event and self._unread is not None:
             self._unread.at_call(frame)
         is_on_route = code.co_name in self._names and (module_of(frame), code.co_name) in self._functions
-        if not (is_on_route or (self.has_route and self._fence.guards(frame) and self.may_trace(frame))):
+        if not (is_on_route or (self.has_route and self._sandbox.guards(frame) and self.may_trace(frame))):
             return None
         if not isinstance(frame.f_trace, _Follower):  # a generator is called again after each yield
             frame.f_trace = _Follower(self, is_on_route=is_on_route)
@@ -208,7 +208,7 @@ class _Follower:
         if self._is_on_route and event == "line":
             if seeker._follow_round is not None:
                 seeker._follow_round(frame)
-            elif seeker._fence.excuses:
+            elif seeker._sandbox.excuses:
                 seeker.after_refusal(frame)
             self._follow_line(frame)
             self._is_guarded = not seeker.is_on_the_way(frame)
@@ -218,7 +218,7 @@ class _Follower:
             if frame.f_lasti in self._gates:
                 frames.put_on_top(frame, self._gates[frame.f_lasti])
             elif self._is_guarded:
-                seeker._fence.guard_call(frame)
+                seeker._sandbox.guard_call(frame)
             if self._inside and seeker.on_call_in_loop is not None:
                 seeker.on_call_in_loop(frame)
         return self if seeker._is_on else None

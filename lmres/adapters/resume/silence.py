@@ -1,8 +1,8 @@
-"""Keep a round that a resume runs from showing outside, beside the files, commands and requests that the fence holds.
+"""Keep a round that a resume runs from showing outside, beside the files, commands and requests that the sandbox holds.
 
 1. Nothing is printed or logged. What C code writes to the standard error stays, since it may explain a crash.
 2. A call that reports to an experiment tracker is refused.
-3. From the first forward on, no work is handed to another thread or process, which might do it after the fence is down.
+3. From the first forward on, no work is handed to another thread or process, which might do it after the resume.
    Code that loads data may do that. A daemon thread may start, since it may be needed later.
 """
 
@@ -32,7 +32,7 @@ WATCHED = frozenset({"put", "get", "submit", "apply_async", "start", *_REPORTS})
 """The names of the functions that ``at_call`` looks at."""
 
 
-class Silence(contextlib.ExitStack):
+class RoundSilence(contextlib.ExitStack):
     """Holds until it is closed. ``refuse`` ends the program's call. ``guards``: whether a frame is the program's, or a
     callback. Other code of libraries may hand its computing to threads."""
 

@@ -130,7 +130,7 @@ class UnreadTensors:
             self._mode = _BeforeUse(self._use)
             os.register_at_fork(after_in_child=self._in_child)
             torch._C._push_on_torch_dispatch_stack(self._mode)  # without a block, which would have to end in order
-            if sys.getprofile() is None:  # else it is the fence's, which calls ``at_c_call`` too
+            if sys.getprofile() is None:  # else it is the sandbox's, which calls ``at_c_call`` too
                 sys.setprofile(self._on_profile)
             for name in _EXPOSING:
                 patches.wrap(table.UNREAD_MEMORY, torch.Tensor, name, self._exposing)

@@ -23,11 +23,11 @@ from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.layout import equals, plan_layout
 from lmres.adapters.capture.state import CollectedState
-from lmres.adapters.program.engine import Arguments, Moment, ResumeEngine
+from lmres.adapters.program.engine import Arguments, Moment, ProgramEngine
 from lmres.adapters.program.outputs import places
 from lmres.adapters.proof import ranks
-from lmres.adapters.proof.evidence import STEPS, Evidence, awaited, hash_of_batch
-from lmres.adapters.proof.verdict import Verdict
+from lmres.adapters.proof.proof import ResumeProof
+from lmres.adapters.proof.step_hashes import STEPS, StepHashes, awaited, hash_of_batch
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.player import Player
 from lmres.adapters.runtime import graphs
@@ -82,14 +82,14 @@ class Checkpointer(ReleasedCheckpointer):
 
     def __init__(
         self,
-        engine: ResumeEngine,
+        engine: ProgramEngine,
         settings: ResumeSettings,
         vault: WorkerVault,
         report: Reporter,
         contents: ProgramContents,
         own: OwnCheckpoints,
-        evidence: Evidence,
-        verdict: Verdict,
+        hashes: StepHashes,
+        proof: ResumeProof,
     ) -> None:
         self.is_at_forwards = settings.resume == "env"
         """Capture at forwards and not at heads, since the program starts its loop at the step by itself."""
@@ -97,7 +97,7 @@ class Checkpointer(ReleasedCheckpointer):
         """Returns why the state at a boundary must not be captured."""
         self._objected = ""
         self._engine, self._settings, self._vault, self._report = engine, settings, vault, report
-        self._contents, self._own, self._evidence, self._verdict = contents, own, evidence, verdict
+        self._contents, self._own, self._hashes, self._proof = contents, own, hashes, proof
         self._saves = ranks.Saves()
         self._background = Background()
         own.on_save = self._after_own_save
@@ -153,7 +153,7 @@ class Checkpointer(ReleasedCheckpointer):
 
     def note_difference(self, reason: str) -> None:
         """Note why the run differs from the one before the restart."""
-        self._verdict.differs(reason)
+        self._proof.differs(reason)
 
     def replay_with(self, player: Player) -> None:
         """Run the replays of a player whose owner sets their interval and compares their results."""
@@ -178,7 +178,7 @@ class Checkpointer(ReleasedCheckpointer):
                 self.capture_soon()
 
     def _note_save(self) -> None:
-        self._evidence.add("saved", self._engine.steps, self._contents.fingerprint())
+        self._hashes.add("saved", self._engine.steps, self._contents.fingerprint())
         if not self._engine.is_followed:
             self._saves.announce(self._engine.steps + 1)
 
@@ -191,13 +191,13 @@ class Checkpointer(ReleasedCheckpointer):
                 self._begin()
         if not self._contents.set_up and is_in_loop:
             self._guarded(lambda: self._end_set_up(frame))
-        self._verdict.before_step()
+        self._proof.before_step()
         if is_in_loop and not (engine.is_followed or self.is_at_forwards):
             self._guarded(lambda: self._contents.watch_sources(frame, arguments))
         if self._gradients.are_watched:
             self._guarded(lambda: self._check_gradients((frame, arguments)))
-        if engine.steps < self._evidence.until:
-            self._guarded(lambda: self._verdict.note_batch(engine.steps + 1, hash_of_batch(arguments)))
+        if engine.steps < self._hashes.until:
+            self._guarded(lambda: self._proof.note_batch(engine.steps + 1, hash_of_batch(arguments)))
         if player is not None and player.is_looking:
             self._guarded_replay(player.end_looking)
         if player is not None and engine.steps and player.is_due(engine.steps) and engine.steps != self._replayed_step:
@@ -206,8 +206,8 @@ class Checkpointer(ReleasedCheckpointer):
 
     def at_backward(self, tensors: Sequence[Any]) -> None:
         """Handle the beginning of a backward from these tensors."""
-        if self._engine.steps < self._evidence.until and not graphs.is_recording():
-            self._guarded(lambda: self._verdict.note_loss(tensors))
+        if self._engine.steps < self._hashes.until and not graphs.is_recording():
+            self._guarded(lambda: self._proof.note_loss(tensors))
 
     def _end_set_up(self, frame: FrameType) -> None:
         self._contents.begin(frame)
@@ -222,7 +222,7 @@ class Checkpointer(ReleasedCheckpointer):
             step = ranks.ask()
             is_loaded = step > 0
         elif is_loaded:
-            saved = self._evidence.step_saved_with(awaited(self._contents.fingerprint()))
+            saved = self._hashes.step_saved_with(awaited(self._contents.fingerprint()))
             step = saved or step_of_optimizers(engine.objects, engine.objects.roots) or 0
         ranks.tell(step)
         self._report.began(step, loaded=is_loaded and step > 0)
@@ -241,13 +241,13 @@ class Checkpointer(ReleasedCheckpointer):
         if self._steps == 1 and not self._is_measuring:  # the set-up and the resume say nothing about a step
             self._meter.cut(steps=1, steps_s=0.0)
         try:
-            if step <= self._evidence.until:
-                self._verdict.note_step(step, self._contents.fingerprint(with_buffers=True))
-            self._evidence.poll()
+            if step <= self._hashes.until:
+                self._proof.note_step(step, self._contents.fingerprint(with_buffers=True))
+            self._hashes.poll()
             if not self._engine.is_followed:
                 self._saves.stepped()
         finally:  # the other ranks wait for this one's findings
-            self._verdict.stepped()
+            self._proof.stepped()
         if self._player is not None and self._player.devices and step == self._replayed_step + 1:
             self._player.note_peak()
 
@@ -309,7 +309,7 @@ class Checkpointer(ReleasedCheckpointer):
         is_waiting = self._pending is not None or (is_unsure and self._reserved is None)
         if self._is_due(step) or self._pause.is_asked(step):
             self._objected = self.objection(moment[0]) or self._background.objection()
-        if self._pause.is_beyond() or (self._verdict.is_proving and not pace.is_kept(step)):
+        if self._pause.is_beyond() or (self._proof.is_proving and not pace.is_kept(step)):
             self._begun_step = step  # no capture is missing
         elif pace.is_kept(step) and self._may_insist and not self._objected:
             with profiled("lmres::capture"):
@@ -557,7 +557,7 @@ class Checkpointer(ReleasedCheckpointer):
             self._remarks = remarks(self._engine.objects.roots)
         self._measure()
         blocked_s = time.perf_counter() - began
-        self._evidence.until, self._begun_step = step + STEPS, step
+        self._hashes.until, self._begun_step = step + STEPS, step
         self._pending = _Capture(
             grant=grant,
             step=step,
@@ -646,7 +646,7 @@ class Checkpointer(ReleasedCheckpointer):
     def snapshot(self, moment: Moment, guesses: list[Guess] | None = None) -> CollectedState:
         """Return the present state, without a copy. ``guesses``: see ``Collector.collect``."""
         contents, problem = self._contents, "" if self.is_at_forwards else self._engine.loops.problem
-        notes = {"process": self._evidence.process, "unsought": problem and f"the loop cannot be sought: {problem}"}
+        notes = {"process": self._hashes.process, "unsought": problem and f"the loop cannot be sought: {problem}"}
         with contents.shown():
             # Such a state is only measured. With a device that waits for the next forward: pinning twice costs more.
             is_sized = self._reserved is None and guesses is not None and not torch.cuda.is_initialized()

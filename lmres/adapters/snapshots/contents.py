@@ -26,14 +26,14 @@ from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample, spread
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.program import generators, process, tuning
-from lmres.adapters.program.engine import Arguments, ResumeEngine
+from lmres.adapters.program.engine import Arguments, ProgramEngine
 from lmres.adapters.program.loaders.passes import Passes
 from lmres.adapters.program.loaders.sources import Sources
 from lmres.adapters.program.outputs import places
 from lmres.adapters.program.registry import KINDS
 from lmres.adapters.program.route import Route
-from lmres.adapters.program.structure import Change, Structure
-from lmres.adapters.proof.evidence import awaited, hash_of_batch
+from lmres.adapters.program.structure import Structure, StructureChange
+from lmres.adapters.proof.step_hashes import awaited, hash_of_batch
 from lmres.adapters.replay import machine
 from lmres.adapters.spi.registry import framework_of, managed
 from lmres.adapters.variables import nodes, opaque
@@ -67,7 +67,7 @@ UPDATED_BYTES = 1 << 20
 class ProgramContents:
     """Collects the program's state. ``initial_rng``: the packed random generators from the first start."""
 
-    def __init__(self, engine: ResumeEngine, passes: Passes, initial_rng: bytes) -> None:
+    def __init__(self, engine: ProgramEngine, passes: Passes, initial_rng: bytes) -> None:
         self.added: dict[str, Any] = {}
         """Objects that the program has added, by name."""
         self.passes, self.initial_rng = passes, initial_rng
@@ -116,7 +116,7 @@ class ProgramContents:
 
     def other_structure(self, notes: Mapping[str, Any], frame: FrameType, *, has_new_settings: bool) -> list[str]:
         """Return how the structure of this process differs from that of a state with these notes."""
-        changes = [Change(*each) for each in notes.get("changes", ())]
+        changes = [StructureChange(*each) for each in notes.get("changes", ())]
         walked = self.walk(scopes(frame), []) if changes else None
         return self.structure.differences(changes, walked, has_new_settings=has_new_settings)
 

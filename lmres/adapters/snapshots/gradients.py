@@ -6,7 +6,7 @@ and would be stored for each rank. A state has zeros in their place. The next fo
 
 from __future__ import annotations
 
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 
 _ARE_DROPPED = "the loop begins by dropping its gradients"
 """A key of ``learned``."""
@@ -15,7 +15,7 @@ _ARE_DROPPED = "the loop begins by dropping its gradients"
 class Gradients:
     """``are_watched``: call ``were_dropped`` at the next training forward."""
 
-    def __init__(self, engine: ResumeEngine) -> None:
+    def __init__(self, engine: ProgramEngine) -> None:
         self.are_watched = self._are_left_out = False
         self._engine = engine
 

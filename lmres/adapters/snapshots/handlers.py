@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime.signals import FORGOTTEN_AFTER
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.snapshots.exit_flags import ExitFlags
@@ -30,7 +30,7 @@ _UNREADABLE = "its variables cannot be read"
 class HandlerChanges:
     """The ``Program`` of ``runtime.signals``."""
 
-    def __init__(self, engine: ResumeEngine, contents: ProgramContents) -> None:
+    def __init__(self, engine: ProgramEngine, contents: ProgramContents) -> None:
         self._engine, self._contents = engine, contents
         self._changes: dict[tuple[int, str], dict[Any, tuple[Any, Any]]] = {}
         """By object and place, the values before and after."""

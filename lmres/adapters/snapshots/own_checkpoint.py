@@ -18,7 +18,7 @@ from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.interpose import checkpoints, patches, table
 from lmres.adapters.program.registry import ProgramObjects
-from lmres.adapters.proof.evidence import Evidence
+from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.spi.engine import Position
@@ -105,7 +105,7 @@ def step_of(
     captured: Captured,
     objects: ProgramObjects,
     held: Iterable[Any],
-    evidence: Evidence,
+    hashes: StepHashes,
     found: Iterable[VariableDifference],
 ) -> int:
     """Return the step of the checkpoint that the set-up has loaded, 0 if nothing shows it. ``held``: all objects of the
@@ -114,7 +114,7 @@ def step_of(
     first = captured.loaded.meta["roots"][0]["class"] if captured.loaded.meta["roots"] else ""
     for model in [each for each in models if class_name(each) == first][:1]:
         with contextlib.suppress(CaptureError):
-            if (saved := evidence.step_saved_with(fingerprint([model]))) is not None:
+            if (saved := hashes.step_saved_with(fingerprint([model]))) is not None:
                 return saved
     made, then = step_of_optimizers(objects, models), captured.step_of_optimizers()
     if made and then:  # the optimizers have not counted the steps that a gradient scaler skipped

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import FrameType
 
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.loop_end import Exit
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.signals import Signals
@@ -27,7 +27,7 @@ class TrainingEnd:
 
     def __init__(
         self,
-        engine: ResumeEngine,
+        engine: ProgramEngine,
         checkpointer: Checkpointer,
         contents: ProgramContents,
         report: Reporter,

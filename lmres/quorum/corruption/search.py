@@ -22,7 +22,7 @@ from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.layout import equals
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import quiet
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.digests import LateDigest
 from lmres.adapters.replay.player import Player
@@ -120,7 +120,7 @@ class CorruptionSearch:
 
     def __init__(
         self,
-        engine: ResumeEngine,
+        engine: ProgramEngine,
         checkpointer: Checkpointer,
         replicas: Replicas,
         program: RunStore,

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from lmres.adapters.program.loaders.mover import Mover
-from lmres.adapters.program.loaders.passes import Passes, Place, is_stream, pass_of
+from lmres.adapters.program.loaders.passes import Passes, PassPlace, is_stream, pass_of
 from lmres.adapters.resume.other_rank import OtherRank, is_made_data
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import ProgramContents
@@ -52,7 +52,7 @@ class _Follower(Mover):
         super().__init__(passes, graph, is_others=True)
         self._taken, self._steps = taken, steps
 
-    def move(self, iterator: Any, loader: Any, place: Place, state: Any = None) -> None:
+    def move(self, iterator: Any, loader: Any, place: PassPlace, state: Any = None) -> None:
         mine, held, beginning = (
             pass_of(iterator),
             self._taken.batches(iterator),

@@ -29,12 +29,12 @@ from lmres.adapters.program.outputs import clearing, places, repeats
 from lmres.adapters.program.registry import KINDS
 from lmres.adapters.program.route import Route, Site
 from lmres.adapters.program.source import Loop
-from lmres.adapters.program.structure import Change
+from lmres.adapters.program.structure import StructureChange
 from lmres.adapters.resume import restore
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.fence import Fence
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.program_writer import ProgramWriter
+from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
@@ -94,15 +94,15 @@ class Newcomer:
         self._early: ProgramWriter | None = None
         self._of_own: tuple[ProgramWriter, EarlierLife] | None = None
         self._unchanged = Unchanged()
-        self._fence = Fence(engine, functools.partial(places.is_of_loop, engine))
-        clearing.spare(engine, lambda: self._fence.is_in_set_up)
+        self._sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine))
+        clearing.spare(engine, lambda: self._sandbox.is_in_set_up)
         engine.aim_at(received.step if received is not None else stored.step if stored is not None else 1)
         if self._own is not None:
             notes, now = self._own.notes, dividing_time()
             engine.recall(notes["learned"], [*notes["lost_times"], (now, now)])  # none is lost
             contents.initial_rng = self._own.initial_rng
             rng.set_rng(rng.unpack(contents.initial_rng))
-        self._seeker = Seeker(self._route, self, self._fence, is_loose=False) if self._route.running else None
+        self._seeker = Seeker(self._route, self, self._sandbox, is_loose=False) if self._route.running else None
         if self._seeker is not None:
             self._seeker.start()
 
@@ -126,7 +126,7 @@ class Newcomer:
         """Stop seeking without arriving."""
         if self._seeker is not None:
             self._seeker.stop()
-        self._fence.take_down(keeps_files=False)
+        self._sandbox.end(keeps_files=False)
 
     @contextlib.contextmanager
     def _failing(self) -> Iterator[None]:
@@ -155,10 +155,10 @@ class Newcomer:
     def at_first_loop(self, frame: FrameType) -> None:
         with self._failing():
             self._end_set_up(frame)
-            self._fence.put_up()
+            self._sandbox.begin()
 
     def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
-        self._fence.excuses += 1
+        self._sandbox.excuses += 1
         with self._failing():
             assert self._early is not None
             self._early.leave_out(frame, loop, number, is_deep=False)
@@ -212,7 +212,7 @@ class Newcomer:
         if own is not None and own.step <= captured.step and own.route.running == captured.route.running:
             rules = EarlierLife(own, contents)
             self._of_own = self._writer(own, rules), rules
-            with self._fence.at_ends():
+            with self._sandbox.at_ends():
                 places.complete(engine, self._of_own[0].renames, own.notes["set_up"]["files"], contents.set_up["files"])
             self._unchanged.add(captured)
 
@@ -239,13 +239,13 @@ class Newcomer:
             before_load=self._parts.saves.before_load if isinstance(rules, EarlierLife) else None,
             is_new_job=False,
         )
-        return ProgramWriter(self._engine, captured, self._contents, self._fresh, changes, self._parts.verdict, rules)
+        return ProgramWriter(self._engine, captured, self._contents, self._fresh, changes, self._parts.proof, rules)
 
     def _arrive(self, frame: FrameType, arguments: Arguments | None, loop: Loop | None) -> None:
         contents, replicas = self._contents, self._replicas
         if self._seeker is not None:
             self._seeker.stop()
-        self._fence.take_down()
+        self._sandbox.end()
         assert self._early is not None
         self._early.release()
         self._early, replicas.first_results = None, None
@@ -299,7 +299,7 @@ class Newcomer:
         is_whole: bool,
     ) -> None:
         (frame, arguments, loop), engine, objects = where, self._engine, self._engine.objects
-        is_own, differences = isinstance(rules, EarlierLife), self._parts.verdict.differences
+        is_own, differences = isinstance(rules, EarlierLife), self._parts.proof.differences
         is_last = is_whole and (not is_own or self._answer is None)
         own_rng = [] if is_own else rules.own_generators()
         if loop is not None and (problem := writer.take_items(frame, loop)):
@@ -342,15 +342,15 @@ class Newcomer:
             buckets.put_orders(answer.orders)
 
     def _take_part(self, captured: Captured, restored: Restored, began_s: float, *, is_at_forward: bool) -> None:
-        engine, verdict = self._engine, self._parts.verdict
+        engine, proof = self._engine, self._parts.proof
         self._receiver.take_part()
         if is_at_forward:
-            verdict.differences.append(captured.notes.get("unsought") or "the state was restored at the first forward")
-        verdict.differences += misfits(engine.objects.roots, "exactness", "position")
-        changes = [Change(*each) for each in captured.notes.get("changes", ())]
-        verdict.after_step = functools.partial(self._check_structure, changes)
+            proof.differences.append(captured.notes.get("unsought") or "the state was restored at the first forward")
+        proof.differences += misfits(engine.objects.roots, "exactness", "position")
+        changes = [StructureChange(*each) for each in captured.notes.get("changes", ())]
+        proof.after_step = functools.partial(self._check_structure, changes)
         self._report.restored(captured.step, restored.source, restored.bytes, (time.perf_counter() - began_s) * 1000)
-        verdict.restored(captured.step, self._contents.fingerprint(with_buffers=True))
+        proof.restored(captured.step, self._contents.fingerprint(with_buffers=True))
         places.note_loop(engine)
         repeats.allow(engine)
         for mine in filter(None, map(pass_of, self._contents.passes)):
@@ -361,10 +361,10 @@ class Newcomer:
         engine.count_evaluations(counts=captured.notes["evaluation_counts"])
         engine.go_on(captured.step, [numbers[at] for at in captured.notes["stepped"] if 0 <= at < len(numbers)])
 
-    def _check_structure(self, changes: list[Change]) -> None:
+    def _check_structure(self, changes: list[StructureChange]) -> None:
         """Call it after the first step, which may still make a change. The donor may have other hooks throughout."""
-        self._parts.verdict.faults += self._contents.structure.differences(changes, None, has_new_settings=True)
-        self._parts.verdict.before_step()
+        self._parts.proof.faults += self._contents.structure.differences(changes, None, has_new_settings=True)
+        self._parts.proof.before_step()
 
 
 def _readable(stored: Restored | None) -> Captured | None:

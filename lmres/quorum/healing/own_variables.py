@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import msgspec
 import xxhash
 
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import GRAPH, ProgramContents
@@ -74,7 +74,7 @@ class OwnVariables:
 
     def __init__(
         self,
-        engine: ResumeEngine,
+        engine: ProgramEngine,
         contents: ProgramContents,
         program: RunStore,
         threads: Threads,

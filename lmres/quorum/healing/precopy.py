@@ -27,7 +27,7 @@ import torch
 
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.capture.tensors import memory_of
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.memory import host_room
 from lmres.gemini.populate import forget
@@ -88,7 +88,7 @@ class PreCopySender:
     """Sends the steps of this replica over ``link``, from the present boundary on. Nothing here raises into the
     program: a failure ends the pre-copy."""
 
-    def __init__(self, engine: ResumeEngine, replicas: Replicas, link: GlooGroup) -> None:
+    def __init__(self, engine: ProgramEngine, replicas: Replicas, link: GlooGroup) -> None:
         self._engine, self._replicas, self._link = engine, replicas, link
         self._step = replicas.step
         self._source = UpdateSource()
@@ -189,7 +189,7 @@ class PreCopyReceiver:
     """A newcomer's side of the pre-copy. All ranks of its replica must make the same calls. They get one pre-copy at
     most. ``tensors``: those whose digests the next reconfiguration compares."""
 
-    def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
+    def __init__(self, engine: ProgramEngine, replicas: Replicas) -> None:
         self._engine, self._replicas = engine, replicas
         self._link: GlooGroup | None = None
         self._target: UpdateTarget | None = None

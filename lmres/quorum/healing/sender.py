@@ -12,7 +12,7 @@ import torch
 
 from lmres.adapters.capture.layout import in_pieces, plan_layout
 from lmres.adapters.capture.state import CollectedState
-from lmres.adapters.program.engine import Arguments, Moment, ResumeEngine
+from lmres.adapters.program.engine import Arguments, Moment, ProgramEngine
 from lmres.adapters.program.route import Route
 from lmres.adapters.snapshots.contents import FIRST_GRAPH, FIRST_RNG, GRAPH
 from lmres.gemini.client.mapped import Restored
@@ -37,7 +37,7 @@ VARIABLE_BYTES = 1 << 20
 
 
 def give(
-    engine: ResumeEngine,
+    engine: ProgramEngine,
     replicas: Replicas,
     snapshot: Callable[[Moment], CollectedState],
     route: SharedRoute,
@@ -57,7 +57,7 @@ class HealSender:
 
     def __init__(
         self,
-        engine: ResumeEngine,
+        engine: ProgramEngine,
         replicas: Replicas,
         snapshot: Callable[[Moment], CollectedState],
         route: SharedRoute,

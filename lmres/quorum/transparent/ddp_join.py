@@ -14,7 +14,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup
 from lmres.quorum.collectives.replicas import Replicas
@@ -28,7 +28,7 @@ UNEVEN = (
 class JoinBlock:
     """The ``with model.join()`` blocks of this process."""
 
-    def __init__(self, engine: ResumeEngine, replicas: Replicas) -> None:
+    def __init__(self, engine: ProgramEngine, replicas: Replicas) -> None:
         self._engine, self._replicas = engine, replicas
         self._idle = 0
         """How many forwards of other ranks this one has only answered."""
@@ -57,7 +57,7 @@ class JoinBlock:
             return int(order) % int(group.size())
 
 
-def install(engine: ResumeEngine, replicas: Replicas) -> None:
+def install(engine: ProgramEngine, replicas: Replicas) -> None:
     """Adapt ``join()`` of those DDP modules that join replicas."""
     block = JoinBlock(engine, replicas)
     enter, notify = Join.__enter__, Join.notify_join_context

@@ -12,7 +12,7 @@ from datetime import timedelta
 import msgspec
 import torch
 
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.errors import ConfigError
 from lmres.quorum.collectives.reductions import local_part
 from lmres.quorum.collectives.replicas import Replicas
@@ -27,7 +27,7 @@ WAIT_S = 5.0
 class Equality:
     """``program``: the store for what concerns the program of all replicas."""
 
-    def __init__(self, engine: ResumeEngine, replicas: Replicas, program: RunStore) -> None:
+    def __init__(self, engine: ProgramEngine, replicas: Replicas, program: RunStore) -> None:
         self._engine, self._replicas, self._program = engine, replicas, program
         self._is_checked = False
 

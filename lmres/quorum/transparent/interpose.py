@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
 from lmres.quorum.collectives.program_group import ProgramGroup
@@ -94,7 +94,7 @@ def _as_backends(kind: type[ProgramGroup]) -> Iterator[None]:
         yield
 
 
-def install(engine: ResumeEngine, store: dist.Store, rank: int, size: int) -> None:
+def install(engine: ProgramEngine, store: dist.Store, rank: int, size: int) -> None:
     """From now on the program gets groups that outlive their replicas. ``store``: what ``init_method`` leads to.
 
     Their backend is that of the policy. Groups within a replica are what the program wants."""

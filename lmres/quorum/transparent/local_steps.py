@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from lmres.adapters.capture.tensors import bits
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
@@ -40,7 +40,7 @@ STATE = "lmres.outer"
 class LocalSteps:
     """Averages the models of a program. DiLoCo's own state is the last common parameters and the outer momentum."""
 
-    def __init__(self, engine: ResumeEngine, replicas: Replicas, algorithm: Algorithm, every: int) -> None:
+    def __init__(self, engine: ProgramEngine, replicas: Replicas, algorithm: Algorithm, every: int) -> None:
         self._engine, self._replicas = engine, replicas
         self._reductions = Reductions(replicas, replicas.new_group())
         self._is_diloco, self._every = algorithm == "diloco", every

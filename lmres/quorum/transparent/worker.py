@@ -15,7 +15,7 @@ import msgspec
 from lmres.adapters.bootstrap import crash
 from lmres.adapters.bootstrap.assemble import Attachment, build
 from lmres.adapters.bootstrap.protect import end_worker, open_vault
-from lmres.adapters.resume.way_back import Failure, WayBack
+from lmres.adapters.resume.resumer import Failure, Resumer
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.settings import ResumeSettings, decode
@@ -190,11 +190,11 @@ def lead(
     variables: OwnVariables | None = None,
 ) -> None:
     """Choose how the program gets to the step of the others. ``is_new``: they have begun without this replica."""
-    engine, attachment.verdict.is_alone = attachment.engine, True
+    engine, attachment.proof.is_alone = attachment.engine, True
     received = None if is_new else receiver.begin_together()
     state = received.as_restored() if received is not None else stored
     if is_new or (received is not None and Captured(state).has_graph):
-        attachment.way_back = Newcomer(
+        attachment.resumer = Newcomer(
             attachment,
             replicas,
             receiver,
@@ -208,15 +208,15 @@ def lead(
     elif state is not None:  # as after a restart
         engine.aim_at(state.step)
         is_sought = bool(Captured(state).route.running)
-        attachment.way_back = WayBack(
-            *(engine, attachment.contents, attachment.saves, attachment.verdict, attachment.evidence),
+        attachment.resumer = Resumer(
+            *(engine, attachment.contents, attachment.saves, attachment.proof, attachment.hashes),
             replace(settings, resume="auto" if is_sought else settings.resume, distrusts_log=True),
             state,
             report,
             on_arrival=attachment.checkpointer.reserve_like,
             fail=fail,
         )
-    engine.lead_with(attachment.way_back)
+    engine.lead_with(attachment.resumer)
 
 
 def _end_as_wrong(session: WorkerSession, membership: Membership) -> None:

@@ -23,7 +23,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import connector, gloo, transport
@@ -352,7 +352,7 @@ def test_the_results_of_the_set_up_end_with_the_first_step() -> None:
     store, me = MemoryStore(), EpochMember(slot=0, life="me", pulses=("127.0.0.1 1",))
     here = Replicas(me, 1, Epochs(me), lambda prefix: RunStore(store.clone(), f"/{prefix}"))
     here.first_results = FirstResults(RunStore(store, "/program/"), 0, 1, is_new=False)
-    engine = ResumeEngine(resume_step=0, on_step=print, on_problem=print)
+    engine = ProgramEngine(resume_step=0, on_step=print, on_problem=print)
     give(engine, here, cast(Any, None), cast(Any, None))
     engine.phase = "live"
     engine.before_step()

@@ -8,7 +8,7 @@ import torch._dynamo  # DDP would import it, and that keeps the default group of
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.registry import WeakRegistry
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.healing.sender import give
@@ -131,7 +131,7 @@ def test_all_ranks_of_a_replica_have_the_same_parameters_after_an_average() -> N
 
 def test_replicas_average_also_if_their_state_can_not_be_captured() -> None:
     """Else each would train for itself, or the others would wait for this one."""
-    engine = ResumeEngine(resume_step=0, on_step=lambda step: None, on_problem=lambda reason: None)
+    engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=lambda reason: None)
     engine.checkpointer = SimpleNamespace(forget=lambda: None)  # type: ignore[assignment]
     averages: list[int] = []
     replicas: Any = SimpleNamespace(hand_over=SimpleNamespace(), refuse=lambda reason: None)

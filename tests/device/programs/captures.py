@@ -15,7 +15,7 @@ from lmres.adapters.capture.layout import plan_layout, read
 from lmres.adapters.capture.restore import apply
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import DTYPES, as_bytes, bits, is_finite
-from lmres.adapters.proof.evidence import hash_of_batch
+from lmres.adapters.proof.step_hashes import hash_of_batch
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.walk import walk
 from lmres.adapters.variables.write_tensors import TensorWriter

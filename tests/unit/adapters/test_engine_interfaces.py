@@ -8,14 +8,14 @@ import pytest
 import lmres
 from lmres.adapters.frameworks import builtin, checkpoints
 from lmres.adapters.frameworks.interface import Framework
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.spi import registry
 
 PACKAGE = Path(lmres.__file__).parent
 
 
 def new_engine(problems):
-    return ResumeEngine(resume_step=0, on_step=print, on_problem=problems.append)
+    return ProgramEngine(resume_step=0, on_step=print, on_problem=problems.append)
 
 
 def assignments(source):

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from lmres.adapters.frameworks.builtin import FRAMEWORKS
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Framework
 from lmres.adapters.variables import views
@@ -67,7 +67,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> Install:
                 exec(f"def {method.replace('(', '(self, ' if kind else '(')}, new=0): return new", {}, defined)
                 setattr(owners[place], *defined.popitem())
         problems: list[str] = []
-        engine = ResumeEngine(resume_step=0, on_step=lambda _: None, on_problem=problems.append)
+        engine = ProgramEngine(resume_step=0, on_step=lambda _: None, on_problem=problems.append)
         engine.phase = "live"
         adapter = type(next(each for each in FRAMEWORKS if each.name == name))()
         adapter.install(engine, SimpleNamespace(begin=lambda *_: None, end=lambda *_: None, within=None))
@@ -121,7 +121,7 @@ def test_a_module_that_is_gone_is_found_without_an_import(install: Install, tmp_
 
 def test_a_users_adapter_chooses_its_cost() -> None:
     problems: list[str] = []
-    engine = ResumeEngine(resume_step=0, on_step=lambda _: None, on_problem=problems.append)
+    engine = ProgramEngine(resume_step=0, on_step=lambda _: None, on_problem=problems.append)
     engine.phase, adapter = "live", Framework()
     adapter.after_import(engine, "sys", lambda module: module.trainer, cost="exactness")
     assert (problems, list(adapter.misfits())) == ([], ["exactness"])

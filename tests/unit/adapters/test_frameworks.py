@@ -11,7 +11,7 @@ from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.frameworks.deepspeed import DeepSpeed
 from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.spi.framework import Framework, release
 from lmres.adapters.spi.registry import remarks, used_frameworks
 from lmres.adapters.variables.scopes import is_program
@@ -61,5 +61,5 @@ def test_only_a_framework_that_runs_the_forward_is_in_use(monkeypatch: pytest.Mo
     assert used_in("transformers.trainer") == [Transformers]
 
 
-def engine_at(step: int) -> ResumeEngine:
-    return ResumeEngine(resume_step=step, on_step=lambda _: None, on_problem=lambda _: None)
+def engine_at(step: int) -> ProgramEngine:
+    return ProgramEngine(resume_step=step, on_step=lambda _: None, on_problem=lambda _: None)

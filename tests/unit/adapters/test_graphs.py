@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, PAGE_BYTES
 from lmres.adapters.runtime.steps import StepCounter
@@ -67,7 +67,7 @@ def test_recorded_steps_end_the_protection_but_count(graph: Graph) -> None:
     """A recorded forward is not a step boundary. Recorded steps end the protection, but are still counted."""
     steps: list[int] = []
     problems: list[str] = []
-    engine = ResumeEngine(resume_step=0, on_step=steps.append, on_problem=problems.append)
+    engine = ProgramEngine(resume_step=0, on_step=steps.append, on_problem=problems.append)
     engine.protect_with(checkpointer := Mock(**{"wants_head.return_value": False}))
     model, optimizer = Thing(), Thing()
     engine.forward(model, ((), {}))

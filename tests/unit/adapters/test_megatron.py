@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import torch
 
 from lmres.adapters.frameworks import megatron
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.spi.fit import Fit
 
 
@@ -23,7 +23,7 @@ def test_a_step_whose_gradients_overflow_counts_once() -> None:
         def step(self) -> bool:
             return False
 
-    engine = ResumeEngine(resume_step=0, on_step=lambda step: None, on_problem=print)
+    engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=print)
     megatron._count_overflows(
         engine, Fit(), SimpleNamespace(MixedPrecisionOptimizer=Optimizer, ChainedOptimizer=Chained)
     )

@@ -21,7 +21,7 @@ from lmres.adapters.program.source import Loop
 from lmres.adapters.resume.seeker import Seeker
 from tests.messages import mentions
 
-NO_FENCE: Any = SimpleNamespace(WATCHED=(), excuses=0, guards=lambda frame: False, guard_call=lambda frame: None)
+NO_SANDBOX: Any = SimpleNamespace(WATCHED=(), excuses=0, guards=lambda frame: False, guard_call=lambda frame: None)
 
 
 class Done(BaseException):
@@ -78,7 +78,7 @@ class Follower:
     def __init__(self, path: Path, source: str, route: Route | None, *, is_loose: bool = False) -> None:
         assert route is not None
         self.seen: list[str] = []
-        self._seeker = Seeker(route, self, NO_FENCE, is_loose=is_loose)
+        self._seeker = Seeker(route, self, NO_SANDBOX, is_loose=is_loose)
         self._seeker.start()
         try:
             run(path, source, outside(self._step), note=self.seen.append)

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import lmres
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.session import Session
 from lmres.adapters.snapshots.checkpointer import Checkpointer
@@ -26,7 +26,7 @@ class Inner:
 
 
 def attachment() -> Any:
-    engine = ResumeEngine(resume_step=0, on_step=print, on_problem=print)
+    engine = ProgramEngine(resume_step=0, on_step=print, on_problem=print)
     engine.protect_with(checkpointer := Mock(Checkpointer, states={}))
     return SimpleNamespace(checkpointer=checkpointer, engine=engine)
 

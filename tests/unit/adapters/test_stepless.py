@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 from lmres.adapters.program.boundaries import STEPLESS_FORWARDS
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from tests.messages import mentions
 
 
@@ -13,7 +13,7 @@ class Model:
 
 def test_forwards_without_a_step_end_the_protection_with_a_reason() -> None:
     problems: list[str] = []
-    engine = ResumeEngine(resume_step=0, on_step=lambda step: None, on_problem=problems.append)
+    engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=problems.append)
     engine.protect_with(Mock())
     model = Model()
     for count in range(STEPLESS_FORWARDS + 1):

@@ -15,7 +15,8 @@ from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.resume.old import old_loops, old_paths
+from lmres.adapters.resume.old.loops import for_loops, has_values
+from lmres.adapters.resume.old.paths import plain, write_paths
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables.scopes import Scope, scope_of
 from lmres.errors import CaptureError
@@ -35,8 +36,8 @@ def loaders(state):
 
 
 def write(variables, values):
-    setters = {f"m.{path}": functools.partial(old_paths.plain, then) for path, then in values.items()}
-    return old_paths.write({"m": Scope(None, variables)}, setters, set())
+    setters = {f"m.{path}": functools.partial(plain, then) for path, then in values.items()}
+    return write_paths({"m": Scope(None, variables)}, setters, set())
 
 
 @pytest.mark.parametrize("name", kit.NAMES)
@@ -114,9 +115,9 @@ def test_a_path_reaches_no_module_and_no_property():
 
 def test_running_loops_are_moved():
     def move(frame):
-        outer, inner = old_loops.for_loops("", scope_of(frame))
-        assert outer.take_until(functools.partial(old_loops.has_values, {"epoch": 9}), 100) is None
-        assert outer.take_until(functools.partial(old_loops.has_values, {"epoch": 3}), 100) == {"epoch": 3}
+        outer, inner = for_loops("", scope_of(frame))
+        assert outer.take_until(functools.partial(has_values, {"epoch": 9}), 100) is None
+        assert outer.take_until(functools.partial(has_values, {"epoch": 3}), 100) == {"epoch": 3}
         assert inner.count_on({"at": 2}, 2)
 
     seen = []

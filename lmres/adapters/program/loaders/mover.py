@@ -32,14 +32,14 @@ from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.passes import (
     Pass,
     Passes,
-    Place,
+    PassPlace,
     is_stateful,
     is_stream,
     length_of,
     pass_of,
     sampled,
 )
-from lmres.adapters.program.loaders.workers import Note
+from lmres.adapters.program.loaders.workers import WorkerNote
 from lmres.adapters.variables import write
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.frozen import classes, thaw
@@ -82,7 +82,7 @@ class Mover:
         known, count = self._moved.get(id(node), (None, 0))
         mine = pass_of(live)
         loader = put("loader", mine.loader() if mine is not None else MISSING)
-        place, parts = Place(*node.data), node.parts()
+        place, parts = PassPlace(*node.data), node.parts()
         is_trusted = not (self._is_others or self._reads_again)
         is_written = "stream" in parts and is_trusted and not hides(self._graph, parts["stream"])
         if known is not None and not is_written and (now := pass_of(known)) is not None and now.delivered == count:
@@ -130,7 +130,7 @@ class Mover:
         with rng.kept_rng():
             return loader._get_iterator()
 
-    def _write_stream(self, iterator: Any, place: Place, put: write.Place) -> None:
+    def _write_stream(self, iterator: Any, place: PassPlace, put: write.Place) -> None:
         fetcher, mine = iterator._dataset_fetcher, _pass(iterator)
         stream = put("stream", fetcher.dataset_iter)
         if stream is MISSING:
@@ -140,7 +140,7 @@ class Mover:
         _take_over(mine, place)
         _count(iterator, place.delivered)
 
-    def move(self, iterator: Any, loader: Any, place: Place, state: Any = None) -> None:
+    def move(self, iterator: Any, loader: Any, place: PassPlace, state: Any = None) -> None:
         """Begin the pass again in the same object, which the program holds. This draws from the generators."""
         held = list(_pass(iterator).batches)
         if state is not None and not loader.num_workers and is_stream(iterator):
@@ -153,16 +153,19 @@ class Mover:
         count = self._scaled(place, loader)
         is_same = count == place.delivered and not self._is_others
         notes = {
-            int(worker): Note(*note) for worker, note in place.notes.items() if is_same and worker < loader.num_workers
+            int(worker): WorkerNote(*note)
+            for worker, note in place.notes.items()
+            if is_same and worker < loader.num_workers
         }
         # Workers that persist go to the end of a pass that is over, since they carry their state into the next one.
         runs_out = place.is_over and loader.persistent_workers and state is None and len(notes) == loader.num_workers
         place = place._replace(is_over=False, indices=0) if runs_out else place
         if state is not None or place.is_over:  # no worker has anything to catch up on
-            notes, skipped = {worker: Note(0, note.data) for worker, note in notes.items()}, count
+            notes, skipped = {worker: WorkerNote(0, note.data) for worker, note in notes.items()}, count
         elif is_same and loader.num_workers:
             skipped = (
-                min(notes.get(worker, Note(0, b"")).count for worker in range(loader.num_workers)) * loader.num_workers
+                min(notes.get(worker, WorkerNote(0, b"")).count for worker in range(loader.num_workers))
+                * loader.num_workers
             )
         else:
             skipped = 0 if is_stream(iterator) else max(0, count - (0 if is_same else len(held)))
@@ -184,7 +187,7 @@ class Mover:
         ):
             self.differences.append("the data order differs: a data loader gives other samples at the same place")
 
-    def _move_told(self, iterator: Any, loader: Any, place: Place, origin: dict[str, Any], *, skips: bool) -> None:
+    def _move_told(self, iterator: Any, loader: Any, place: PassPlace, origin: dict[str, Any], *, skips: bool) -> None:
         """Move the pass of a stream that can be told how many batches to leave out."""
         if loader.num_workers:
             iterator._shutdown_workers()
@@ -199,7 +202,7 @@ class Mover:
         self._fetch(iterator, count * (not (skips or place.is_over)), [])
         _pass(iterator).origin = origin
 
-    def _scaled(self, place: Place, loader: Any) -> int:
+    def _scaled(self, place: PassPlace, loader: Any) -> int:
         """Return how many batches must count as delivered, if the pass has another length now."""
         length = length_of(loader)
         if not (length and place.length) or length == place.length:
@@ -211,7 +214,7 @@ class Mover:
         return length - left if left < length < place.length else place.delivered
 
     def _begin(
-        self, iterator: Any, loader: Any, place: Place, state: Any, notes: dict[int, Note], skipped: int
+        self, iterator: Any, loader: Any, place: PassPlace, state: Any, notes: dict[int, WorkerNote], skipped: int
     ) -> None:
         def skip(iterator: Any) -> None:
             mine = _pass(iterator)
@@ -243,7 +246,7 @@ class Mover:
         if state is None:
             _count(iterator, skipped)
 
-    def _load_later(self, iterator: Any, loader: Any, place: Place, state: Any) -> None:
+    def _load_later(self, iterator: Any, loader: Any, place: PassPlace, state: Any) -> None:
         def load() -> None:
             if is_stateful(loader):
                 with rng.kept_rng():
@@ -286,7 +289,7 @@ def _pass(iterator: Any) -> Pass:
     return mine
 
 
-def _is_as_set_up(place: Place, loader: Any, mine: Pass) -> bool:
+def _is_as_set_up(place: PassPlace, loader: Any, mine: Pass) -> bool:
     """Return False if a new setting has changed the size of the batches or the kind of the sampler."""
     is_known = bool(place.sampler) and (loader.batch_size or 0) == place.batch_size
     return is_known and (not mine.sampler or classes(place.sampler)[:2] == classes(mine.sampler)[:2])
@@ -300,7 +303,7 @@ def _keep_loaded(mine: Pass, state: Any, sampler: Any, before: Mapping[str, Any]
         mine.state, mine.load = state, lambda: vars(sampler).update(loaded)
 
 
-def _take_over(mine: Pass, place: Place) -> None:
+def _take_over(mine: Pass, place: PassPlace) -> None:
     mine.made, mine.first, mine.sampler = place.made, place.first, place.sampler
     mine.delivered, mine.is_over, mine.first_batch = place.delivered, place.is_over, place.indices
 

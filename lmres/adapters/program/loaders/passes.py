@@ -21,8 +21,8 @@ from torch.utils.data import dataloader
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.program.loaders import streams
-from lmres.adapters.program.loaders.workers import Answer, Note, Restart, Task
-from lmres.adapters.proof.evidence import hash_of_batch
+from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote
+from lmres.adapters.proof.step_hashes import hash_of_batch
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import views
@@ -35,7 +35,7 @@ HELD_BATCHES = 2
 """The program may hold so many batches: its present one, and one that it has fetched ahead."""
 
 
-class Place(NamedTuple):
+class PassPlace(NamedTuple):
     """The ``data`` of a pass's node. ``made``, ``first``: the packed generators when the iterator was made, and at its
     first index. ``sampler``: frozen at the beginning. ``length``: of the loader, 0 if it has none. ``indices``: a hash
     of the last ones, or of a stream's first batch. ``notes``: of each worker."""
@@ -67,7 +67,7 @@ class Pass:
         self.indices: Any = None
         self.first_batch = 0
         """Of a stream, as a hash. One that is read again must begin with the same."""
-        self.notes: dict[int, Note] = {}
+        self.notes: dict[int, WorkerNote] = {}
         self.problem = ""
         self.origin: dict[str, Any] | None = None
         """See ``streams.origin_of``."""
@@ -77,7 +77,7 @@ class Pass:
         """Called with the iterator before the first index is taken."""
         self.set_until = 0
         """If it has loaded a state, an error up to this batch may come from that."""
-        self.goals: dict[int, Note] = {}
+        self.goals: dict[int, WorkerNote] = {}
         self.rounds = 0
         self.state: Any = None
         self.load: Callable[[], None] | None = None
@@ -85,10 +85,10 @@ class Pass:
         self.batches: deque[Any] = deque(maxlen=HELD_BATCHES)
         """The last ones that were delivered during a resume."""
 
-    def place(self, iterator: Any) -> Place:
+    def place(self, iterator: Any) -> PassPlace:
         loader = self.loader()
         is_sampled = self.indices is not None and not is_stream(iterator)
-        return Place(
+        return PassPlace(
             delivered=self.delivered,
             is_over=self.is_over,
             made=self.made,
@@ -109,7 +109,7 @@ class Pass:
             task.count, task.notes = self.rounds, self.goals if is_stateful(loader) else own
         return task
 
-    def take(self, answer: Answer) -> Any:
+    def take(self, answer: WorkerAnswer) -> Any:
         self.problem = self.problem or answer.problem
         if answer.note is not None:
             self.notes[answer.worker] = answer.note
@@ -223,7 +223,7 @@ class Passes:
                 mine = self._begin(iterator, loader, before.made)
                 mine.first = rng.pack(rng.get_rng())
                 if is_stateful(loader):  # each batch has a note. Such a loader saves its seed, so it must stay
-                    mine.notes = {worker: Note(0, note.data) for worker, note in before.notes.items()}
+                    mine.notes = {worker: WorkerNote(0, note.data) for worker, note in before.notes.items()}
                     mine.goals = {at: mine.notes[at] for at, goal in before.goals.items() if goal is before.notes[at]}
                 elif not isinstance(loader.dataset, torch.utils.data.IterDataPipe):
                     iterator._shared_seed = Restart(mine.notes, before.goals)
@@ -270,7 +270,7 @@ class Passes:
                 raise
             mine = vars(iterator)[_PASS]  # a load may have begun it anew
             mine.delivered += 1
-            batch = mine.take(batch) if type(batch) is Answer else batch
+            batch = mine.take(batch) if type(batch) is WorkerAnswer else batch
             if mine.delivered == 1 and is_stream(iterator) and type(number := hash_of_batch(((batch,), {}))) is int:
                 mine.first_batch = number % 2**32 or mine.first_batch
             if engine.phase != "live" and engine.resume_step:

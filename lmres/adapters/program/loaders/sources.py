@@ -35,7 +35,7 @@ _ONLY_ITERATORS = ("builtins", "itertools", "_csv", "multiprocessing.pool")
 """The program cannot tell a stand-in from an iterator of these modules. Others get one only in a ``for`` loop."""
 
 
-class Taken(NamedTuple):
+class SourceCount(NamedTuple):
     """What a state has of one source. ``node``: in its graph. The others are as in ``Counted``."""
 
     node: int
@@ -75,18 +75,18 @@ class Sources:
     def _ended(self, since: int) -> None:
         self.are_stale |= self._engine.steps > since + 1  # else each round makes its own
 
-    def taken(self, found: Walk) -> list[Taken]:
+    def taken(self, found: Walk) -> list[SourceCount]:
         """Return the counts for the state of this walk. A queue counts only if each step has taken from it."""
         places = {id(each): at for at, each in enumerate(found.objects)} if self._counted else {}
         held = [(places[key], each) for key, each in self._counted.items() if key in places and each.since >= 0]
         held.sort(key=lambda pair: -len(list(opaque.inside(found.graph, [pair[0]]))))  # one may take from another
         return [
-            Taken(at, each.since, each.taken, each.at_forward, each.first_batch)
+            SourceCount(at, each.since, each.taken, each.at_forward, each.first_batch)
             for at, each in held
             if each.taken >= (max(1, self._engine.steps - each.since - 1) if opaque.is_queue(found.graph[at]) else 0)
         ]
 
-    def lacking(self, source: Any, then: Taken, step: int, own_step: int) -> tuple[int, bool]:
+    def lacking(self, source: Any, then: SourceCount, step: int, own_step: int) -> tuple[int, bool]:
         """Return how many items lie between this source and its place at ``step``, and whether that is a guess.
 
         The set-up may have moved it to the program's own checkpoint of ``own_step``. Then it has begun with another
@@ -98,7 +98,7 @@ class Sources:
         count = then.taken - made - (round(rate * (own_step - then.since)) if is_moved else 0)
         return count, (is_moved or mine is None) and rate != round(rate)
 
-    def begins_otherwise(self, source: Any, then: Taken) -> bool:
+    def begins_otherwise(self, source: Any, then: SourceCount) -> bool:
         """Return whether this source has given another first batch than the captured one, as if a clock shuffled it."""
         mine = self._counted.get(id(source))
         return mine is not None and mine.since == then.since and 0 != mine.first_batch != then.first_batch != 0
@@ -127,7 +127,9 @@ class Sources:
         draws = f"{name} was read again, and draws from the process's random generators: give it one of its own"
         return "", draws * (before != rng.pack(rng.get_rng()))
 
-    def go_on(self, found: Walk, twins: Mapping[int, int], taken: Collection[Taken], placed: Collection[int]) -> None:
+    def go_on(
+        self, found: Walk, twins: Mapping[int, int], taken: Collection[SourceCount], placed: Collection[int]
+    ) -> None:
         """Continue the counts of a restored state. ``placed``: its nodes that are at their places."""
         self.watch(found, lambda: 0)
         known = {

@@ -34,7 +34,7 @@ NOTES_SHARE = 0.01
 MAX_NOTE_BYTES = 16 << 20
 
 
-class Note(NamedTuple):
+class WorkerNote(NamedTuple):
     """The state of a worker after ``count`` of its batches in a pass."""
 
     count: int  # type: ignore[assignment]
@@ -52,22 +52,22 @@ class Task:
     must_note: bool = False
     is_bare: bool = False
     count: int = 0
-    notes: Mapping[int, Note] | None = None
+    notes: Mapping[int, WorkerNote] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _received, (self.indices, self.must_note, self.is_bare, self.count, self.notes)
 
 
 @dataclass(slots=True)
-class Answer:
+class WorkerAnswer:
     """``problem``: why a note could not be loaded."""
 
     worker: int
     batch: Any = None
-    note: Note | None = None
+    note: WorkerNote | None = None
     problem: str = ""
 
-    def pin_memory(self) -> Answer:
+    def pin_memory(self) -> WorkerAnswer:
         from torch.utils.data._utils.pin_memory import pin_memory
 
         self.batch = pin_memory(self.batch)
@@ -81,7 +81,7 @@ class Restart:
     It takes the place of the seed in the message with which torch begins a pass. Each worker receives that after its
     last task, and sends it back before the pass begins. Only a data pipe has such a seed."""
 
-    def __init__(self, notes: dict[int, Note], goals: Mapping[int, Note]) -> None:
+    def __init__(self, notes: dict[int, WorkerNote], goals: Mapping[int, WorkerNote]) -> None:
         self.notes, self._goals = notes, goals
         _restarts[id(self)] = self
 
@@ -96,19 +96,19 @@ _restarts: weakref.WeakValueDictionary[int, Restart] = weakref.WeakValueDictiona
 class _Restarted:
     key: int
     worker: int
-    note: Note | None
+    note: WorkerNote | None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _take_note, (self.key, self.worker, self.note)
 
 
-def _restarted(key: int, goals: Mapping[int, Note]) -> _Restarted:
+def _restarted(key: int, goals: Mapping[int, WorkerNote]) -> _Restarted:
     """Runs in a worker."""
     worker = torch.utils.data.get_worker_info().id
     return _Restarted(key, worker, _patch_worker().restart(goals.get(worker)))
 
 
-def _take_note(key: int, worker: int, note: Note | None) -> None:
+def _take_note(key: int, worker: int, note: WorkerNote | None) -> None:
     """Runs in the program's process."""
     if note is not None and (restart := _restarts.get(key)) is not None:
         restart.notes[worker] = note
@@ -120,13 +120,13 @@ class _Reader:
     def __init__(self) -> None:
         self._baseline: Baseline | None = None
         self._fetcher: Any = None
-        self._goal: Note | None = None
+        self._goal: WorkerNote | None = None
         self._count = 0
         self._next_note_s = 0.0
 
-    def answer(self, task: Task, fetcher: Any, fetch: Callable[[], Any]) -> Answer:
+    def answer(self, task: Task, fetcher: Any, fetch: Callable[[], Any]) -> WorkerAnswer:
         """Raises only what ``fetch`` raises."""
-        answer = Answer(torch.utils.data.get_worker_info().id)
+        answer = WorkerAnswer(torch.utils.data.get_worker_info().id)
         if self._baseline is None:
             self._baseline = Baseline()
             with contextlib.suppress(Exception):  # then each note fails too, and the batches are read again
@@ -151,16 +151,16 @@ class _Reader:
             answer.note = self._note(fetcher, is_bare=task.is_bare)
         return answer
 
-    def restart(self, goal: Note | None) -> Note | None:
+    def restart(self, goal: WorkerNote | None) -> WorkerNote | None:
         """Return the note for the beginning of a pass. That is the goal of the last one if no fetch has loaded it."""
         goal = self._goal or (goal if self._fetcher is None else None)
         if goal is not None:
-            self._goal = Note(0, goal.data)
+            self._goal = WorkerNote(0, goal.data)
             return self._goal
         self._count = 0
         return self._note(self._fetcher) if self._fetcher is not None else None
 
-    def _note(self, fetcher: Any, *, is_bare: bool = False) -> Note | None:
+    def _note(self, fetcher: Any, *, is_bare: bool = False) -> WorkerNote | None:
         """Return None if the worker's state is not known. Its batches are read again then."""
         began_s, data = time.thread_time(), None
         with contextlib.suppress(Exception):
@@ -172,7 +172,7 @@ class _Reader:
             if 0 < len(frozen) <= MAX_NOTE_BYTES:
                 data = nodes.encode((rng.pack(rng.get_rng()), frozen, getattr(fetcher, "ended", False)))
         self._next_note_s = time.monotonic() + (time.thread_time() - began_s) / NOTES_SHARE
-        return Note(self._count, data) if data is not None else None
+        return WorkerNote(self._count, data) if data is not None else None
 
 
 def _held(fetcher: Any) -> dict[str, Any]:
@@ -183,7 +183,7 @@ def _stream(fetcher: Any) -> dict[str, Any]:
     return {"stream": fetcher.dataset_iter} if hasattr(fetcher, "dataset_iter") else {}
 
 
-def _load(fetcher: Any, note: Note) -> Any:
+def _load(fetcher: Any, note: WorkerNote) -> Any:
     """Load a note. Return the stream's own state, if that is still to be loaded."""
     generators, frozen, ended = nodes.decode(note.data, tuple[bytes, bytes, bool])
     stream = _stream(fetcher) if note.count else {}  # else the note is from the end of the pass before

@@ -34,7 +34,7 @@ def patch_os(row: table.Patch, name: str, call: Callable[..., Any]) -> None:
 
 
 def spare(engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
-    """Patch the functions until the fence is taken down."""
+    """Patch the functions until the sandbox ends."""
     files: set[Path] = set()
     folders: set[Path] = set()
     cleared: set[Path] = set()
@@ -77,9 +77,9 @@ def spare(engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
 
     skipped = {"remove": is_result, "unlink": is_result, "rmdir": is_cleared, "mkdir": is_made}
     for name, is_skipped in skipped.items():
-        patch_os(table.FENCE, name, functools.partial(skip, is_skipped))
+        patch_os(table.SANDBOX, name, functools.partial(skip, is_skipped))
     for name in ("rename", "replace"):
-        patch_os(table.FENCE, name, move)
+        patch_os(table.SANDBOX, name, move)
 
 
 def _named(path: Any, folder: int | None) -> Path:

@@ -40,7 +40,7 @@ class _Entries(contextlib.nullcontext[Any]):
 
 
 class Hiding:
-    """Hides those files until the fence is taken down, and the folders that have one and only files of the loop."""
+    """Hides those files until the sandbox ends, and the folders that have one and only files of the loop."""
 
     def __init__(self, engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
         self._engine, self._is_in_set_up = engine, is_in_set_up

@@ -14,7 +14,7 @@ from torch.utils import _pytree as pytree
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.program.boundaries import ForwardUse
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.patches.steps import InnerStep
 from lmres.adapters.program.patches.wrap import shield
 from lmres.adapters.variables.scopes import module_of
@@ -23,7 +23,7 @@ _CREATES_GRAPH = 3
 """The place of ``create_graph`` among the arguments of a backward."""
 
 
-def install(engine: ResumeEngine, inner_step: InnerStep) -> ForwardPatch:
+def install(engine: ProgramEngine, inner_step: InnerStep) -> ForwardPatch:
     _backwards(engine, inner_step)
     # It makes a step that changes nothing, while the program loads a checkpoint.
     when_imported(
@@ -37,7 +37,7 @@ def install(engine: ResumeEngine, inner_step: InnerStep) -> ForwardPatch:
 class ForwardPatch:
     """Patches the forwards of the modules that the program calls, not of the modules inside them."""
 
-    def __init__(self, engine: ResumeEngine) -> None:
+    def __init__(self, engine: ProgramEngine) -> None:
         base = torch.nn.Module
         original = base.__call__
         transformed, traced = torch._C._functorch.peek_interpreter_stack, torch._C._get_tracing_state
@@ -59,8 +59,8 @@ class ForwardPatch:
 
     def begin(self, module: Any, args: Any, kwargs: Any) -> None:
         """Tell the engine that a forward begins."""
-        if self._engine.way_back is not None:
-            self._engine.way_back.before_module(module)
+        if self._engine.resumer is not None:
+            self._engine.resumer.before_module(module)
         if self._within or not torch.is_grad_enabled():
             return
         # The wrapper of a training model may itself be in evaluation mode.
@@ -101,7 +101,7 @@ def _tensors(output: Any) -> Iterator[Any]:
             yield from (value for value in getattr(leaf, "__dict__", {}).values() if torch.is_tensor(value))
 
 
-def _backwards(engine: ResumeEngine, inner_step: InnerStep) -> None:
+def _backwards(engine: ProgramEngine, inner_step: InnerStep) -> None:
     """Patch the function that runs each backward.
 
     Optimizers may step during a backward, in hooks. Then that backward counts as the step. A program without optimizers

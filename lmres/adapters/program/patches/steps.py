@@ -15,7 +15,7 @@ from torch.compiler import is_compiling
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.registry import WeakRegistry
 from lmres.adapters.program.tuning import settings_of
 from lmres.adapters.runtime.steps import around_steps
@@ -28,7 +28,7 @@ class InnerStep:
     optimizer: Any = None
 
 
-def install(engine: ResumeEngine, inner: InnerStep) -> None:
+def install(engine: ProgramEngine, inner: InnerStep) -> None:
     objects = engine.objects
 
     def built(registry: WeakRegistry, made: Any) -> None:
@@ -80,7 +80,7 @@ def _names(code: CodeType) -> set[str]:
     return set(code.co_names).union(*map(_names, inner))
 
 
-def _step(engine: ResumeEngine, inner: InnerStep, original: Any) -> Any:
+def _step(engine: ProgramEngine, inner: InnerStep, original: Any) -> Any:
     main, own = threading.get_ident(), inspect.unwrap(original, stop=_is_own)
     calls_another = _is_own(own) and "step" in _names(own.__code__)
     # The forwards in such a step are the program's, and so are those in its wrapper around a step of torch.
@@ -114,7 +114,7 @@ def _is_closure(argument: Any) -> bool:
     return callable(argument) and not isinstance(argument, torch.nn.Module)
 
 
-def _call_closure(engine: ResumeEngine, optimizer: Any, closure: Any, *args: Any, **kwargs: Any) -> Any:
+def _call_closure(engine: ProgramEngine, optimizer: Any, closure: Any, *args: Any, **kwargs: Any) -> Any:
     """Run the program's closure, which makes the forward. The parameters change only after it."""
     try:
         return engine.as_program(closure, *args, **kwargs)
@@ -122,7 +122,7 @@ def _call_closure(engine: ResumeEngine, optimizer: Any, closure: Any, *args: Any
         engine.before_step(optimizer)
 
 
-def _scaled_step(engine: ResumeEngine, original: Any) -> Any:
+def _scaled_step(engine: ProgramEngine, original: Any) -> Any:
     """Count the steps that a gradient scaler skips after an infinity."""
 
     def step(self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:

@@ -19,13 +19,13 @@ PARTS = {
     "loops": ("lmres.adapters.program.route", "LoopWatch.at_step"),
     "capture": ("lmres.adapters.capture.collect", "Collector.collect"),
     "vault": ("lmres.gemini.client.worker", "WorkerVault.poll_grant"),
-    "restore": ("lmres.adapters.resume.way_back", "WayBack._put"),
+    "restore": ("lmres.adapters.resume.resumer", "Resumer._put"),
     "head": ("lmres.adapters.resume.program_writer", "ProgramWriter.take_items"),
     "tensors": ("lmres.adapters.variables.write_tensors", "TensorWriter.kept"),
     "variables": ("lmres.adapters.resume.program_writer", "ProgramWriter.write"),
     "comparison": ("lmres.adapters.resume.program_writer", "ProgramWriter.check"),
-    "settings": ("lmres.adapters.resume.way_back", "WayBack._tune"),
-    "verdict": ("lmres.adapters.proof.verdict", "Verdict.note_step"),
+    "settings": ("lmres.adapters.resume.resumer", "Resumer._tune"),
+    "verdict": ("lmres.adapters.proof.proof", "ResumeProof.note_step"),
     "replay": ("lmres.adapters.replay.player", "Player.at_boundary"),
 }
 

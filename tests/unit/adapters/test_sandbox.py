@@ -11,7 +11,7 @@ from tests.e2e.forked import run_python
 SCRIPT = """
 import builtins, io, logging, os, pathlib, shutil, socket, sqlite3, subprocess, sys, tempfile, threading
 import numpy as np, torch
-from fence_kit import Way
+from sandbox_kit import Way
 original = open
 way = Way({of_loop})
 {set_up}
@@ -20,7 +20,7 @@ for epoch in range(1):
     for step in range(1):
 {body}
 assert builtins.open is io.open is original and sys.gettrace() is sys.getprofile() is None
-print(*way.fence.refused, sep="\\n", end="")
+print(*way.sandbox.refused, sep="\\n", end="")
 """
 OLD = {"old.pt": "old", "folder/old.pt": "old"}
 
@@ -33,7 +33,7 @@ def run(folder: Path, head: str, *, set_up: str = "", body: str = "pass", of_loo
     parts = {"set_up": (set_up, 0), "head": (head, 4), "body": (body, 8)}
     code = {name: textwrap.indent(textwrap.dedent(text), " " * depth) for name, (text, depth) in parts.items()}
     (folder / "train.py").write_text(SCRIPT.format(of_loop=of_loop, **code))
-    shutil.copy(Path(__file__).with_name("fence_kit.py"), folder)
+    shutil.copy(Path(__file__).with_name("sandbox_kit.py"), folder)
     done = run_python([str(folder / "train.py")], folder=folder / "out")
     assert done.returncode == 0, done.stderr
     return done.stdout.splitlines()
@@ -109,7 +109,7 @@ def test_the_set_up_replaces_its_own_files_but_none_of_the_loop(tmp_path: Path) 
     assert files(tmp_path) == {"old.pt": "old new", "config": "new"}
 
 
-def test_nothing_is_fenced_in_loaders_and_forwards_or_after_the_arrival(tmp_path: Path) -> None:
+def test_nothing_is_sandboxed_in_loaders_and_forwards_or_after_the_arrival(tmp_path: Path) -> None:
     head = "way.engine.inside += 1; os.remove('folder/old.pt'); way.engine.inside -= 1"
     assert run(tmp_path, head, body="os.system('printf new > new.tmp'); os.replace('new.tmp', 'old.pt')") == []
     assert files(tmp_path) == {"old.pt": "new"}

@@ -7,7 +7,7 @@ Each training loop is judged at its first forward. The first rule that applies d
 3. Else it is of this loop, unless a *twin* follows, which may train with the same variables. Then a later optimizer
    decides. If the twin may have the same one, the state is refused.
 
-A loop is left after its first round, which runs behind the fence, like all code up to the next loop.
+A loop is left after its first round, which runs in the sandbox, like all code up to the next loop.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.program.engine import ResumeEngine
+from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.source import Loop, function_of
-from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.old import old_loops
-from lmres.adapters.resume.old.old_paths import LIBRARY, variable
+from lmres.adapters.resume.old.loops import count_rounds, end_while, evaluated, for_loops, untrace
+from lmres.adapters.resume.old.paths import LIBRARY, variable
+from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.nodes import same
@@ -48,7 +48,7 @@ class Phases:
     """``first``, ``values``: the plain values at the first forward of the earlier process, and at the capture."""
 
     def __init__(
-        self, engine: ResumeEngine, captured: Captured, first: Mapping[str, Any], values: Mapping[str, Any]
+        self, engine: ProgramEngine, captured: Captured, first: Mapping[str, Any], values: Mapping[str, Any]
     ) -> None:
         self.left: list[str] = []
         """The loops that were left."""
@@ -76,7 +76,7 @@ class Phases:
             return 0
         if has_new_settings or (self.left and self._engine.attempts != self._attempts + 1):
             self._before = math.nan
-        rounds = old_loops.count_rounds(scopes, self._captured, self._values, self._first)
+        rounds = count_rounds(scopes, self._captured, self._values, self._first)
         done, total = _done(rounds), math.prod(count for _, count in rounds)
         made, has_twin = step - self._before, _has_twin(outer, running)
         self._before += total
@@ -132,25 +132,25 @@ class Phases:
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
-    def leave(self, count: int, scopes: Mapping[str, Scope], innermost: FrameType, fence: Fence) -> None:
+    def leave(self, count: int, scopes: Mapping[str, Scope], innermost: FrameType, sandbox: Sandbox) -> None:
         """Let so many of the innermost loops end after this round. Call ``stop`` at the arrival."""
         running = [(path, scope, scope.frame) for path, scope in scopes.items() if scope.frame is not None]
         ending = self._engine.loops.place(innermost).loops[-count:]
         self._engine.loops.recall([each.site for each in ending], [{}] * count)  # the next routes need them
         self.left.append(str(ending[0].site))
         self._excused |= _assigned(running)
-        self._attempts, self._fence = self._engine.attempts, fence
+        self._attempts, self._sandbox = self._engine.attempts, sandbox
         self._leaving = {frame: [each.loop for each in ending if each.code is frame.f_code] for _, _, frame in running}
         for path, scope, frame in running:
-            for loop in old_loops.for_loops(path, scope):
+            for loop in for_loops(path, scope):
                 if any(each.statement.node is loop.node for each in self._leaving[frame]):
                     loop.end()
             frame.f_trace, frame.f_trace_opcodes = self._trace, is_program(frame.f_code.co_filename)
         if len(self.left) == 1:
             untraced(Phases._trace.__code__, all_below=True)
-            self._tracer, fence.on_refused = sys.gettrace(), lambda: sys.settrace(self._trace)
-            fence.put_up()
-        fence.excuses += 1
+            self._tracer, sandbox.on_refused = sys.gettrace(), lambda: sys.settrace(self._trace)
+            sandbox.begin()
+        sandbox.excuses += 1
         sys.settrace(self._trace)
 
     @property
@@ -164,25 +164,25 @@ class Phases:
 
     def _trace(self, frame: FrameType, event: str, _: Any) -> Any:
         if event == "call":
-            if frame.f_code.co_name in self._fence.WATCHED:
-                self._fence.at_call(frame)
-            frame.f_trace_opcodes = self._fence.is_guarding and is_program(frame.f_code.co_filename)
+            if frame.f_code.co_name in self._sandbox.WATCHED:
+                self._sandbox.at_call(frame)
+            frame.f_trace_opcodes = self._sandbox.is_guarding and is_program(frame.f_code.co_filename)
             return self._trace if frame.f_trace_opcodes else None
         if event == "opcode":
-            self._fence.guard_call(frame)
+            self._sandbox.guard_call(frame)
         elif loops := self._leaving.get(frame):
             self._engine.count_evaluations(counts=False)  # a step during a resume sets it
             loops[:] = [each for each in loops if event != "return" and each.has(frame.f_lineno or each.end)]
             for loop in loops:
                 if event == "line" and loop.target is None and loop.head == frame.f_lasti:
-                    old_loops.end_while(frame, loop)
+                    end_while(frame, loop)
             loops[:] = [each for each in loops if each.has(frame.f_lineno or each.end)]  # a jump gives no new event
         return self._trace
 
     def stop(self) -> None:
         if self.left and sys.gettrace() == self._trace:
             sys.settrace(self._tracer)
-            old_loops.untrace(self._trace)
+            untrace(self._trace)
         self._leaving = {}
 
 
@@ -244,4 +244,4 @@ def _siblings(running: Running) -> list[float]:
     end = min((each.end for each in function_of(frame).running(frame)[:-1]), default=math.inf)
     loops = (node for node in _later(frame, -1) if isinstance(node, (ast.For, ast.While)) and node.lineno <= end)
     texts = (f"len({ast.unparse(getattr(node, 'iter', node))})" for node in loops if _trains(node, frame, running))
-    return [old_loops.evaluated(text, scope, {}) or math.nan for text in texts]
+    return [evaluated(text, scope, {}) or math.nan for text in texts]

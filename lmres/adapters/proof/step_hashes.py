@@ -124,7 +124,7 @@ def _new_process() -> int:
     return int.from_bytes(os.urandom(6), "little") + 2
 
 
-class Evidence:
+class StepHashes:
     """``log``: the memory of the rank's log. ``process`` tells this process's entries from those of earlier ones."""
 
     def __init__(self, log: memoryview) -> None:

@@ -29,9 +29,9 @@ from torch.utils import _pytree as pytree
 from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.program.loaders.mover import Mover, _overwrite
-from lmres.adapters.program.loaders.passes import Place, is_stateful, is_stream, pass_of
+from lmres.adapters.program.loaders.passes import PassPlace, is_stateful, is_stream, pass_of
 from lmres.adapters.program.source import Loop, function_of
-from lmres.adapters.resume.old.old_paths import LIBRARY, read, variable
+from lmres.adapters.resume.old.paths import LIBRARY, read_path, variable
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.variables import frames
@@ -49,7 +49,7 @@ _RANGE = type(iter(range(0)))
 SEQUENCES: tuple[type, ...] = (_RANGE, type(iter([])), type(iter(())))
 
 
-class Note(NamedTuple):
+class IteratorNote(NamedTuple):
     """Of one iterator. ``delivered`` counts the attempt at the end too. ``states``: the process's packed generators
     when it was made, and before its last batches. ``loader``: a number, in the order of their first use. ``indices``: a
     hash of the last ones. ``generators``: the states of the loader's own. What is not known is 0."""
@@ -62,9 +62,9 @@ class Note(NamedTuple):
     generators: Sequence[bytes] = ()
 
 
-def notes_of(captured: Captured) -> list[Note]:
+def notes_of(captured: Captured) -> list[IteratorNote]:
     stored = msgspec.msgpack.decode(captured.note(upgrade.GENERATORS))[1]
-    return [Note(*stored[number][:6]) for number in sorted(stored) if number]  # 0 has the notes of bookmarks
+    return [IteratorNote(*stored[number][:6]) for number in sorted(stored) if number]  # 0 has the notes of bookmarks
 
 
 def _place(captured: Captured, iterators: Iterable[Any]) -> tuple[float, float]:
@@ -203,7 +203,7 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
     numbers: dict[str, Any] = {}
     for path, scope, _ in running:
         holders = {f".{name}": each for name, each in scope.variables().items()}
-        holders[".self.state"] = read(scopes, f"{path}.self.state")
+        holders[".self.state"] = read_path(scopes, f"{path}.self.state")
         numbers |= {f"{path}{at}": each for at, each in holders.items()}
         for at, holder in holders.items():
             if not isinstance(holder, (type, ModuleType)) and type(own := getattr(holder, "__dict__", 0)) is dict:
@@ -229,7 +229,7 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
         if now in (0, 1) and path[0] == LIBRARY and path.partition(".")[0] in dict(loops)
         if re.fullmatch(r"[^.]*(\.self(\.state)?)?\.\w+", path)
     }
-    (path, outermost), own = loops[0], type(read(scopes, f"{loops[0][0]}.self")).__module__
+    (path, outermost), own = loops[0], type(read_path(scopes, f"{loops[0][0]}.self")).__module__
     if outermost.target is None:
         test = getattr(outermost.statement.node, "test", None)
         text = ast.unparse(test) if isinstance(test, (ast.Compare, ast.BoolOp)) else ""
@@ -240,7 +240,7 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
     else:
         loop = for_loops(path, scopes[path])[0]
         is_moved = any(f"{path}.{name}" in values for name in loop.names) or any(map(pass_of, loop.parts))
-    _advance_schedules(read(scopes, f"{path}.self"), batches, int(epoch))
+    _advance_schedules(read_path(scopes, f"{path}.self"), batches, int(epoch))
     lost = f"the state lacks what {path.partition(':')[2]} and its handlers have counted, but for steps and epochs"
     values = {each: value for each, value in values.items() if ".self." not in each or not is_own_module(own)}
     return Counters(is_of_loop=True, variables=values, epoch=int(epoch), lost=lost) if is_moved else None
@@ -332,7 +332,7 @@ def inside(iterator: Any, depth: int = 6) -> Iterator[Any]:
 def move_loader(
     mover: Mover,
     iterator: Any,
-    note: Note,
+    note: IteratorNote,
     epochs: Sequence[int],
     counts: Sequence[int],
     *,
@@ -360,7 +360,7 @@ def move_loader(
             mover.stretch = mine.length / note.length
             start = min(int(start * mover.stretch), mine.length - 1)
         first = note.states[1] if 0 < note.delivered < len(note.states) and not loader.num_workers else b""
-        mover.move(iterator, loader, Place(start, False, note.states[0], first, b"", 0, 0, 0, {}, False))
+        mover.move(iterator, loader, PassPlace(start, False, note.states[0], first, b"", 0, 0, 0, {}, False))
         batches = deque()
         for number in range(start + 1, start + here + 1):
             if 0 <= note.delivered - number < len(note.states) - 1 and not is_others:  # the data set may draw
@@ -386,7 +386,9 @@ def _samplers(outer: Any, depth: int = 4) -> Iterator[Any]:
             yield from _samplers(inner, depth - 1)
 
 
-def _set_order(loader: Any, owners: Iterable[Any], note: Note, epochs: Sequence[int], counts: Sequence[int]) -> bool:
+def _set_order(
+    loader: Any, owners: Iterable[Any], note: IteratorNote, epochs: Sequence[int], counts: Sequence[int]
+) -> bool:
     """Set the generators and the epoch of a loader's samplers. Return False if no epoch gives the noted indices."""
     held = (value for each in _samplers(loader) for value in getattr(each, "__dict__", {}).values())
     generators = {id(each): each for each in held if isinstance(each, torch.Generator)}.values()

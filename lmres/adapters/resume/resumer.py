@@ -28,23 +28,23 @@ import torch
 from lmres.adapters.capture import rng
 from lmres.adapters.capture.restore import IN_PART, OUT_OF_MEMORY
 from lmres.adapters.program import tuning
-from lmres.adapters.program.engine import Arguments, ResumeEngine
+from lmres.adapters.program.engine import Arguments, ProgramEngine
 from lmres.adapters.program.loaders.passes import pass_of
 from lmres.adapters.program.outputs import clearing, hiding, places, repeats
 from lmres.adapters.program.route import Route, Site
 from lmres.adapters.program.source import Loop
-from lmres.adapters.program.structure import Change, Stretch
+from lmres.adapters.program.structure import Stretch, StructureChange
 from lmres.adapters.proof import ranks
-from lmres.adapters.proof.evidence import Evidence
 from lmres.adapters.proof.lessons import READS_AGAIN, SKIPS_ROUNDS
-from lmres.adapters.proof.verdict import NO_ROUND, Verdict, sentence
+from lmres.adapters.proof.proof import NO_ROUND, ResumeProof, sentence
+from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.resume import resizing, restore
 from lmres.adapters.resume.building import Builder
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.old import old_formats
-from lmres.adapters.resume.old.old_formats import OldWriter
+from lmres.adapters.resume.old import writer as old_formats
+from lmres.adapters.resume.old.writer import OldWriter
 from lmres.adapters.resume.program_writer import ProgramWriter
+from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.unread import UnreadTensors
 from lmres.adapters.runtime.interrupts import pass_on
@@ -69,17 +69,17 @@ from lmres.system.torch_names import describe
 Failure = ResumeError | StateError
 
 
-class WayBack:
+class Resumer:
     """Create it before any code of the program runs. ``restored``: the vault's state. ``on_arrival`` is called when
     that is in place. ``fail`` ends the process with an error. Raises StateError and ReshardRefused."""
 
     def __init__(
         self,
-        engine: ResumeEngine,
+        engine: ProgramEngine,
         contents: ProgramContents,
         own: OwnCheckpoints,
-        verdict: Verdict,
-        evidence: Evidence,
+        proof: ResumeProof,
+        hashes: StepHashes,
         settings: ResumeSettings,
         restored: Any,
         report: Reporter,
@@ -87,12 +87,12 @@ class WayBack:
         on_arrival: Callable[[Any], None],
         fail: Callable[[Failure], None],
     ) -> None:
-        self._engine, self._contents, self._own, self._verdict, self._evidence = (
+        self._engine, self._contents, self._own, self._proof, self._hashes = (
             engine,
             contents,
             own,
-            verdict,
-            evidence,
+            proof,
+            hashes,
         )
         self._settings, self._restored, self._report = settings, restored, report
         self._on_arrival, self._on_failure = on_arrival, fail
@@ -115,22 +115,22 @@ class WayBack:
         """Another rank continues from this state too."""
         self._other = None
         if self._resharding is not None and captured.has_graph:
-            self._other = resizing.OldRank(captured, contents, self._resharding, verdict)
-        self._fence = Fence(engine, lambda path: places.is_of_loop(engine, path))
-        clearing.spare(engine, lambda: self._fence.is_in_set_up)
+            self._other = resizing.OldRank(captured, contents, self._resharding, proof)
+        self._sandbox = Sandbox(engine, lambda path: places.is_of_loop(engine, path))
+        clearing.spare(engine, lambda: self._sandbox.is_in_set_up)
         with self._part("the notes of the state"):
             self._recall()
         self._hide_checkpoints()
         is_sought = not settings.direct and not self.starts_by_itself and bool(captured.route.running)
         route = captured.route if is_sought or captured.route.exit else Route((), ())  # no forward may follow an exit
         self._unread = UnreadTensors(lambda: self._seeker.sees_calls, self._failing)
-        self._seeker = Seeker(route, self, self._fence, self._unread, is_loose=settings.failures > 0)
+        self._seeker = Seeker(route, self, self._sandbox, self._unread, is_loose=settings.failures > 0)
         self._seeker.after_refusal = self._replace_nothing
-        own.before_save.append(self._fence.before_save)
-        contents.passes.on_error = functools.partial(evidence.lessons.keep, other_data=True)
+        own.before_save.append(self._sandbox.before_save)
+        contents.passes.on_error = functools.partial(hashes.lessons.keep, other_data=True)
         if not settings.failures:  # else a late read may have been the failure
             own.before_save.append(lambda _: self._unread.read_all())
-            self._fence.on_c_call = self._unread.at_c_call
+            self._sandbox.on_c_call = self._unread.at_c_call
             self._unread.install()
         with self._part("the program's loop"):
             if captured.has_graph:  # older states have a tracer of their own
@@ -141,24 +141,24 @@ class WayBack:
         engine.recall(notes["learned"], [*notes["lost_times"], (notes.get("time", now), now)])
         engine.count_evaluations(counts=notes.get("evaluation_counts", False))
         engine.learned.pop(NO_REPEAT, None)
-        if self._evidence.lessons.before.get("other_data"):
+        if self._hashes.lessons.before.get("other_data"):
             engine.learned[READS_AGAIN] = True
         if not self._captured.has_graph:
             old_formats.prepare(self._captured, self._contents, moves=not self.starts_by_itself)
         if self._resharding is None:
-            self._verdict.expect(notes.get("process", 0))
+            self._proof.expect(notes.get("process", 0))
         if not self._shares_state:  # else it would draw another rank's numbers
             self._contents.initial_rng = self._captured.initial_rng
             rng.set_rng(rng.unpack(self._contents.initial_rng))
 
     def _hide_checkpoints(self) -> None:
         """Do so after the set-up has failed, until the resume has worked or the set-up has failed without them too."""
-        lessons = self._evidence.lessons
+        lessons = self._hashes.lessons
         hides = lessons.before.get("hides")
         if self._settings.has_set_up_failed:
             lessons.keep(hides=(hides := hides is None))
         if hides and not self.starts_by_itself:
-            hiding.Hiding(self._engine, lambda: self._fence.is_in_set_up)
+            hiding.Hiding(self._engine, lambda: self._sandbox.is_in_set_up)
             if os.environ.get("RANK", "0") == "0":
                 say("lmres: the set-up has failed, so it now runs without the checkpoints that the loop has written")
 
@@ -174,7 +174,7 @@ class WayBack:
                 is_needed and self._captured.has_graph and not self._settings.direct
             ):
                 raise
-            self._verdict.differences.append(f"{what} could not be restored ({describe(error):.300})")
+            self._proof.differences.append(f"{what} could not be restored ({describe(error):.300})")
 
     @contextlib.contextmanager
     def _failing(self) -> Iterator[None]:
@@ -207,8 +207,8 @@ class WayBack:
     def at_first_loop(self, frame: FrameType) -> None:
         with self._failing():
             self._end_set_up(frame)
-            if self._engine.way_back is not None:
-                self._fence.put_up()
+            if self._engine.resumer is not None:
+                self._sandbox.begin()
                 if self._builder is not None:
                     self._builder.begin(self._own_checkpoint)
 
@@ -223,7 +223,7 @@ class WayBack:
                 self._present_writer.replace_nothing(frame)
 
     def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
-        self._fence.excuses += 1
+        self._sandbox.excuses += 1
         with self._failing(), self._part("the program's variables"):
             self._note_fresh(frame)
             self._is_early_due = True
@@ -245,7 +245,7 @@ class WayBack:
             with self._part("the program's loop"):
                 if writer is not None and (problem := writer.take_items(frame, loop, is_last=is_last)):
                     is_fault = "taken" in self._captured.notes and self._other is None  # since format 11
-                    found = self._verdict.faults if is_fault else self._verdict.differences
+                    found = self._proof.faults if is_fault else self._proof.differences
                     found += [problem] * (writer is self._writer)
             if is_last:
                 self._arrive(frame, None)
@@ -303,8 +303,8 @@ class WayBack:
                 if not isinstance(self._writer, OldWriter):
                     self._end_set_up(frame)
                 old = self._writer if isinstance(self._writer, OldWriter) else None
-                is_due = old is None or old.is_due(frame, self._fence, moves=not self.starts_by_itself)
-                if self._engine.way_back is not None and is_due:
+                is_due = old is None or old.is_due(frame, self._sandbox, moves=not self.starts_by_itself)
+                if self._engine.resumer is not None and is_due:
                     self._arrive(frame, arguments)
 
     def stepped_in_loop(self) -> None:
@@ -345,7 +345,7 @@ class WayBack:
                 before_load=self._own.before_load,
                 is_new_job=self._settings.is_new_job,
             )
-            rest = changes, self._verdict, self._resharding
+            rest = changes, self._proof, self._resharding
             if captured.has_graph and self._settings.is_new_job:
                 restore.check_model(captured, fresh.graph)
             if captured.has_graph:
@@ -355,7 +355,7 @@ class WayBack:
                     contents,
                     fresh,
                     changes,
-                    self._verdict,
+                    self._proof,
                     self._other,
                     is_last_try=self._settings.direct,
                     names_of_rank_0=ranks.told_names() if self._asks_rank_0() else (),
@@ -366,7 +366,7 @@ class WayBack:
                 self._writer = OldWriter(engine, captured, contents, frame, *rest, is_shared=self._shares_state)
         step = told or self._own_step(fresh.objects)
         if self._writer is not None:
-            with self._fence.at_ends():
+            with self._sandbox.at_ends():
                 places.complete(
                     engine, self._writer.renames, captured.notes["set_up"]["files"], contents.set_up["files"]
                 )
@@ -374,9 +374,7 @@ class WayBack:
         if step > captured.step or (step == captured.step and self._decides_by_itself()):
             self._use_own_checkpoint(step)
         elif (
-            self._seeker.has_route
-            and self._writer is not None
-            and not (self._verdict.is_alone or self.starts_by_itself)
+            self._seeker.has_route and self._writer is not None and not (self._proof.is_alone or self.starts_by_itself)
         ):
             self._builder = self._plan_rounds(self._writer, fresh)
 
@@ -399,8 +397,8 @@ class WayBack:
 
     def _plan_rounds(self, writer: ProgramWriter, fresh: Walk) -> Builder | None:
         """Return what runs the rounds, unless a rank has a reason against them."""
-        engine, captured, settings, lessons = self._engine, self._captured, self._settings, self._evidence.lessons
-        builder = Builder(engine, self._contents, captured, self._seeker, self._fence, lessons, writer, self._failing)
+        engine, captured, settings, lessons = self._engine, self._captured, self._settings, self._hashes.lessons
+        builder = Builder(engine, self._contents, captured, self._seeker, self._sandbox, lessons, writer, self._failing)
         builder.keep_arrays(fresh)
         has_failed = settings.failures and (lessons.before.get("in_round") or lessons.before.get("other_structure"))
         is_at_step = self._own_checkpoint == captured.step
@@ -411,7 +409,7 @@ class WayBack:
         have_failed, would_pass_place, are_finished = map(bool, found)
         if have_failed:
             engine.learned[SKIPS_ROUNDS] = True
-        self._verdict.unseen += [NO_ROUND] * ((have_failed or would_pass_place) and not are_finished)
+        self._proof.unseen += [NO_ROUND] * ((have_failed or would_pass_place) and not are_finished)
         return None if any(found) else builder
 
     def _trained(self) -> list[Any]:
@@ -442,21 +440,21 @@ class WayBack:
 
     def _asks_rank_0(self) -> bool:
         """Return whether rank 0 tells where the program begins. Often only that rank loads the program's checkpoint."""
-        return not (ranks.decides() or self._verdict.is_alone)
+        return not (ranks.decides() or self._proof.is_alone)
 
     def _own_step(self, objects: list[Any]) -> int:
         """Return the step of the checkpoint that the program has loaded: at least 1 if it has loaded one, and none
         after the captured step if the later steps were given up."""
-        if self._asks_rank_0() or self._verdict.is_alone:
+        if self._asks_rank_0() or self._proof.is_alone:
             return 0
         step, captured = 0, self._captured
         if self._own.before_load is not None:
             found = self._writer.at_set_up if self._writer is not None else ()
             step_of = functools.partial(
-                own_checkpoint.step_of, captured, self._engine.objects, objects, self._evidence, found
+                own_checkpoint.step_of, captured, self._engine.objects, objects, self._hashes, found
             )
             step = step_of()
-            if self._unread and max(step, self._evidence.last_saved_step()) > captured.step:  # its weights tell best
+            if self._unread and max(step, self._hashes.last_saved_step()) > captured.step:  # its weights tell best
                 self._unread.read_all()
                 step = step_of()
             step = max(1, step)
@@ -479,7 +477,7 @@ class WayBack:
 
     def _use_own_checkpoint(self, step: int) -> None:
         self._engine.learned[NO_REPEAT] = True
-        self._verdict.elsewhere(step, self._captured.step)
+        self._proof.elsewhere(step, self._captured.step)
         self._leave(step, ())
 
     def _put(self, written: Mapping[str, Any], left_out: list[str], *, searches: bool) -> restore.Found:
@@ -507,7 +505,7 @@ class WayBack:
         return found
 
     def _arrive(self, frame: FrameType, arguments: Arguments | None) -> None:
-        engine, captured, verdict, writer = self._engine, self._captured, self._verdict, self._writer
+        engine, captured, proof, writer = self._engine, self._captured, self._proof, self._writer
         began, written = time.perf_counter(), {}
         self._stop_seeking()
         own_rng = self._other.own_generators() if self._other is not None else []
@@ -524,7 +522,7 @@ class WayBack:
         left_out: list[str] = []
         found = self._put(written, left_out, searches=True)
         for each in left_out:  # if a load has failed, the variables may have brought the same values
-            (verdict.unseen if each.startswith(IN_PART) else verdict.differences).append(each)
+            (proof.unseen if each.startswith(IN_PART) else proof.differences).append(each)
         with rng.kept_rng():
             with self._part("the program's variables"):
                 if writer is not None and captured.has_graph:
@@ -548,7 +546,7 @@ class WayBack:
         self._report.restored(
             captured.step, self._restored.source, self._restored.bytes, (time.perf_counter() - began) * 1000
         )
-        verdict.restored(captured.step, self._contents.fingerprint(with_buffers=True))
+        proof.restored(captured.step, self._contents.fingerprint(with_buffers=True))
         if self._resharding is None:
             self._on_arrival(self._restored)
         numbers = {id(each): number for number, _, each in engine.objects.optimizers.all()}
@@ -559,13 +557,13 @@ class WayBack:
         )
 
     def _check_structure(self, frame: FrameType) -> None:
-        captured, verdict, structure = self._captured, self._verdict, self._contents.structure
+        captured, proof, structure = self._captured, self._proof, self._contents.structure
         if "changes" not in captured.notes:  # formats 1 to 10
             return
-        changes = [Change(*each) for each in captured.notes["changes"]]
+        changes = [StructureChange(*each) for each in captured.notes["changes"]]
         is_other = self._other is not None or self._writer is None or self._writer.has_new_settings
-        verdict.faults += (found := self._contents.other_structure(captured.notes, frame, has_new_settings=is_other))
-        self._evidence.lessons.keep(other_structure=bool(found) and self._builder is not None)
+        proof.faults += (found := self._contents.other_structure(captured.notes, frame, has_new_settings=is_other))
+        self._hashes.lessons.keep(other_structure=bool(found) and self._builder is not None)
         structure.last = Stretch(
             captured.step, captured.route, captured.note(GRAPH), captured.note(FIRST_GRAPH), changes
         )
@@ -578,16 +576,16 @@ class WayBack:
         built = tuning.changes(then, self._contents.set_up["built"]) if is_known else []
         progress = self._other.progress if self._other is not None else None
         if self._resharding is None:
-            self._verdict.differences += map(str, built)
+            self._proof.differences += map(str, built)
         elif ranks.decides():
-            self._verdict.after_step = resizing.report_later(self._resharding, progress, self._engine.objects, built)
+            self._proof.after_step = resizing.report_later(self._resharding, progress, self._engine.objects, built)
         if progress is not None and progress.stretch is not None:
             self._tuning.apply(built, progress.stretch, has_total=progress.has_total)
         elif built or (self._settings.is_new_job and writer is not None and writer.has_new_settings):
-            self._tuning.apply(built, tuning.Stretch(1, writer.stretch if writer is not None else 1))
+            self._tuning.apply(built, tuning.EpochChange(1, writer.stretch if writer is not None else 1))
 
     def _note_findings(self, *, is_at_forward: bool) -> None:
-        engine, differences = self._engine, self._verdict.differences
+        engine, differences = self._engine, self._proof.differences
         if self._resharding is not None:
             differences.insert(0, f"{self._resharding.change}, so the global batch and the data order may differ")
         if is_at_forward and not self.starts_by_itself:
@@ -597,20 +595,20 @@ class WayBack:
             )
         differences += [*misfits(engine.objects.roots, "exactness", "position"), *filter(None, [engine.refused])]
         then, now = self._captured.notes.get("set_up", {}), self._contents.set_up
-        self._verdict.excuses += [name for name in ("source", "machine") if then.get(name) != now.get(name)]
+        self._proof.excuses += [name for name in ("source", "machine") if then.get(name) != now.get(name)]
         steps, has_read = self._builder.steps if self._builder else 0, self._writer and self._writer.has_read
         ran = "running the first round" if steps == 1 else "running the rounds that have built something"
-        self._verdict.way = " and ".join(
+        self._proof.way = " and ".join(
             [*[ran] * bool(steps), *["reading the data again"] * bool(has_read), "writing back"]
         )
-        if self._fence.refused:
-            say(f"lmres: not repeated during a resume: {sentence(self._fence.refused)}")
+        if self._sandbox.refused:
+            say(f"lmres: not repeated during a resume: {sentence(self._sandbox.refused)}")
 
     def _stop_seeking(self, *, keeps_files: bool = True) -> None:
         self._seeker.stop()
         if self._builder is not None:
             self._builder.stop()
-        self._fence.take_down(keeps_files=keeps_files)
+        self._sandbox.end(keeps_files=keeps_files)
 
     def _leave(self, step: int, stepped: Any) -> None:
         self._stop_seeking()

@@ -1,8 +1,8 @@
 """Continue from a state of formats 1 to 4, in place of ``ProgramWriter``.
 
 Such a state was captured at the first training forward after its step. It has the program's plain values and tensors by
-path (``old_paths``) and notes about its data loaders, but no record of its loops, and no counter of a library. So it is
-restored at the first training forward of its loop (``old_phases``), into the loops that run there (``old_loops``).
+path (``paths``) and notes about its data loaders, but no record of its loops, and no counter of a library. So it is
+restored at the first training forward of its loop (``phases``), into the loops that run there (``loops``).
 Adapters compute their frameworks' counters from the step.
 
 The body of the loop has run up to that forward as for the first step, and nothing shows what it would have done
@@ -33,20 +33,31 @@ from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.tensors import bits
 from lmres.adapters.program import generators, tuning
-from lmres.adapters.program.engine import Arguments, ResumeEngine
+from lmres.adapters.program.engine import Arguments, ProgramEngine
 from lmres.adapters.program.loaders.mover import Mover
 from lmres.adapters.program.loaders.passes import pass_of
 from lmres.adapters.program.outputs import places
 from lmres.adapters.program.registry import KINDS, ProgramObjects
-from lmres.adapters.proof.verdict import Verdict
+from lmres.adapters.proof.proof import ResumeProof
 from lmres.adapters.resume import restore
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.fence import Fence
-from lmres.adapters.resume.old import old_loops, old_paths
-from lmres.adapters.resume.old.old_loops import ForLoop, Note
-from lmres.adapters.resume.old.old_paths import LIBRARY, Setter, variable
-from lmres.adapters.resume.old.old_phases import Phases, refuse
+from lmres.adapters.resume.old.loops import (
+    SEQUENCES,
+    ForLoop,
+    IteratorNote,
+    begin_at_rounds,
+    for_loops,
+    has_values,
+    inside,
+    library_counters,
+    move_loader,
+    notes_of,
+    stop_tracing,
+)
+from lmres.adapters.resume.old.paths import LIBRARY, Setter, old_scopes, plain, read_path, variable, write_paths
+from lmres.adapters.resume.old.phases import Phases, refuse
 from lmres.adapters.resume.program_writer import MAX_ITEMS_A_STEP, ProgramWriter
+from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import LEFT, ProgramContents
 from lmres.adapters.spi.framework import Counters
@@ -72,12 +83,10 @@ def prepare(captured: Captured, contents: ProgramContents, *, moves: bool) -> No
     contents.passes.held = HELD_BATCHES
     used = [number for number, step in captured.notes["living"]["optimizers"] if step >= captured.step - 1]
     if moves and max(used, default=0) > len(used):  # optimizers have come and gone, as in a loop over folds
-        old_loops.begin_at_rounds(
-            {path: then for path, then in captured.notes["changed"].items() if type(then) in _PLAIN}
-        )
+        begin_at_rounds({path: then for path, then in captured.notes["changed"].items() if type(then) in _PLAIN})
 
 
-def repeats_without_loop(engine: ResumeEngine, frame: FrameType) -> bool:
+def repeats_without_loop(engine: ProgramEngine, frame: FrameType) -> bool:
     """Return whether this training forward, which is in no loop, is no part of the set-up: ``map`` or a recursion makes
     the steps, or the program is here again after a step."""
     place = engine.loops.place(frame)
@@ -89,25 +98,25 @@ class OldWriter(ProgramWriter):
 
     def __init__(
         self,
-        engine: ResumeEngine,
+        engine: ProgramEngine,
         captured: Captured,
         contents: ProgramContents,
         frame: FrameType,
         changes: Changes,
-        verdict: Verdict,
+        proof: ResumeProof,
         resharding: Resharding | None,
         *,
         is_shared: bool,
     ) -> None:
         """``is_shared``: the state is that of another rank, which continues from it too."""
         self._is_shared, self._is_others = is_shared, is_shared or resharding is not None
-        old_loops.stop_tracing()
+        stop_tracing()
         self.written: dict[str, Any] = {}
         self.has_read = False
         self._shards: dict[str, torch.Tensor] = {}
         self._engine, self._captured, self._contents, self._resharding = engine, captured, contents, resharding
-        self._notes, self._verdict, self._differences = captured.notes, verdict, verdict.differences
-        self._scopes = old_paths.old_scopes(frame)
+        self._notes, self._proof, self._differences = captured.notes, proof, proof.differences
+        self._scopes = old_scopes(frame)
         self._mover = Mover(contents.passes, [], is_others=self._is_others)
         self._lent: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._stepped: set[int] = set()
@@ -122,14 +131,12 @@ class OldWriter(ProgramWriter):
         self._steady = {
             path: then
             for path, then in self._values.items()
-            if type(then) in _PLAIN and same(then, old_paths.read(self._scopes, path))
+            if type(then) in _PLAIN and same(then, read_path(self._scopes, path))
         }
         self.at_set_up = [
             VariableDifference(path.partition(":")[2] or path, then, now, first.get(path, MISSING), path not in changed)
             for path, then in self._values.items()
-            if type(then) in _PLAIN
-            and type(now := old_paths.read(self._scopes, path)) in _PLAIN
-            and not same(then, now)
+            if type(then) in _PLAIN and type(now := read_path(self._scopes, path)) in _PLAIN and not same(then, now)
         ]
         settled = [each for each in self.at_set_up if each.is_settled]
         self._settings = [each for each in settled if changes.sort(each) == "setting"]
@@ -140,20 +147,20 @@ class OldWriter(ProgramWriter):
     def shards(self) -> dict[str, torch.Tensor]:
         return self._shards
 
-    def is_due(self, frame: FrameType, fence: Fence, *, moves: bool) -> bool:
+    def is_due(self, frame: FrameType, sandbox: Sandbox, *, moves: bool) -> bool:
         """Return whether the state belongs to this training forward. If it is of a later loop, leave the running ones.
         Raises StateMismatch."""
         phases, engine = self._phases, self._engine
         if phases.is_leaving:
             return False
-        self._scopes = old_paths.old_scopes(frame)
+        self._scopes = old_scopes(frame)
         is_sought = moves and not engine.loops.place(frame).problem
         ended = is_sought and phases.ended(self._scopes, has_new_settings=self.has_new_settings or self._is_others)
         if not ended:
             return engine.attempts >= self._early_steps
         if self._early_steps:
             refuse(self._captured.step, "it is of a later loop, and from between the steps of two optimizers")
-        phases.leave(ended, self._scopes, frame, fence)
+        phases.leave(ended, self._scopes, frame, sandbox)
         found = {kind: [MISSING] * len(self._notes["used"][kind]) for kind in KINDS}
         for at, root in self._counterparts("roots"):
             found["roots"][at] = root
@@ -170,7 +177,7 @@ class OldWriter(ProgramWriter):
 
     def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
         self._phases.stop()
-        loops = [loop for path, scope in self._with_generators() for loop in old_loops.for_loops(path, scope)]
+        loops = [loop for path, scope in self._with_generators() for loop in for_loops(path, scope)]
         values = (self._steady if self._phases.left else {}) | self._notes["changed"]
         running = [(path.rpartition(":")[2], scope.variables()) for path, scope in self._scopes.items() if scope.frame]
         frameworks = used_frameworks(self._engine.objects.roots)
@@ -233,14 +240,14 @@ class OldWriter(ProgramWriter):
             self._differences.append(f"{problem}, so the program may make more steps")
         self._differences.append(self._notes["unsought"])
         if not is_compared and not tuning.changes(self._notes["set_up"]["built"], self._contents.set_up["built"]):
-            self._verdict.is_strict = False  # else no job with the policy ``exact`` could upgrade
+            self._proof.is_strict = False  # else no job with the policy ``exact`` could upgrade
 
     # -- loops ---------------------------------------------------------------------------------------------------------
 
     def _with_generators(self) -> Iterator[tuple[str, Scope]]:
         yield from self._scopes.items()
         for path in dict.fromkeys(path[: path.rindex(">.") + 1] for path in self._values if ">." in path):
-            if path not in self._scopes and type(scope := old_paths.read(self._scopes, path)) is Scope:
+            if path not in self._scopes and type(scope := read_path(self._scopes, path)) is Scope:
                 yield path, scope
 
     def _assigned(self, which: int = 0) -> set[str]:
@@ -255,7 +262,7 @@ class OldWriter(ProgramWriter):
             if any(path[0] != LIBRARY for path in in_loops):  # it may only be a launcher
                 found.append(Counters(lost=f"the state {lacks}, so it may make more steps"))
             else:
-                computed = old_loops.library_counters(self._scopes, self._captured, self._contents.passes)
+                computed = library_counters(self._scopes, self._captured, self._contents.passes)
                 found.append(computed or refuse(self._captured.step, f"it {lacks}, which would begin again"))
         self._differences += [each.lost for each in found if each.lost]
         return next((each for each in found if each.is_of_loop), Counters())
@@ -271,14 +278,12 @@ class OldWriter(ProgramWriter):
             is_found = True
             if batches:
                 is_found = loop.count_on(goals, batches[0])
-            elif goals or (loop.path[0] != LIBRARY and type(loop.parts[0]) in old_loops.SEQUENCES):
+            elif goals or (loop.path[0] != LIBRARY and type(loop.parts[0]) in SEQUENCES):
                 if goals:
                     loop.renew(self._notes["changed"])
                 held = [loop.scope.variables().get(name) for name in loop.names]
                 is_there = (
-                    functools.partial(old_loops.has_values, goals)
-                    if goals
-                    else functools.partial(self._has_batch, loop.names)
+                    functools.partial(has_values, goals) if goals else functools.partial(self._has_batch, loop.names)
                 )
                 found = loop.take_until(is_there, limit) if goals or _tensors(held) else {}
                 if found is None and goals and loop is loops[0]:
@@ -293,7 +298,7 @@ class OldWriter(ProgramWriter):
 
     def _move_loaders(self, values: Mapping[str, Any], counters: Counters) -> dict[int, int]:
         """Return by how many batches each iterator has moved, by its id."""
-        notes = old_loops.notes_of(self._captured)
+        notes = notes_of(self._captured)
         named = [then for path, then in values.items() if path.lower().endswith("epoch") and type(then) is int]
         sets_epoch = any("set_epoch" in s.frame.f_code.co_names for _, s in self._with_generators() if s.frame)
         epochs = [counters.epoch] if counters.epoch is not None else named if sets_epoch else []
@@ -302,7 +307,7 @@ class OldWriter(ProgramWriter):
         counts = [then for then in values.values() if type(then) is int and 0 <= then <= self._captured.step]
         moved = {}
         for iterator, mine in here:
-            if cycle := next((each for each in cycles if iterator in old_loops.inside(each)), None):
+            if cycle := next((each for each in cycles if iterator in inside(each)), None):
                 self._lend(list(mine.batches), list(mine.batches))
                 moved[id(iterator)] = self._move_cycle(cycle, mine.length)
                 continue
@@ -311,10 +316,10 @@ class OldWriter(ProgramWriter):
             if note is not None:
                 notes.remove(note)
             elif counters.batches is not None or counters.steps is not None:
-                note = Note(mine.delivered * ((counters.steps or 0) + 1), ())
+                note = IteratorNote(mine.delivered * ((counters.steps or 0) + 1), ())
             if note is not None and not mine.is_in_thread:
                 before = counters.batches if len(here) == 1 else None
-                moved[id(iterator)] = old_loops.move_loader(
+                moved[id(iterator)] = move_loader(
                     self._mover, iterator, note, epochs, counts, before=before, is_others=self._is_others
                 )
             else:
@@ -344,7 +349,7 @@ class OldWriter(ProgramWriter):
         scopes = list(self._scopes.values())
         called = list(itertools.dropwhile(lambda each: not each.is_in_loop, scopes))[1:]
         held = [each.variables() for each in called if each.frame is not None]
-        passing = set(map(id, _tensors([arguments, held, [old_paths.read(self._scopes, each) for each in assigned]])))
+        passing = set(map(id, _tensors([arguments, held, [read_path(self._scopes, each) for each in assigned]])))
         setters: dict[str, Setter] = {path: functools.partial(self._plain, then) for path, then in values.items()}
         setters |= {path: functools.partial(self._put_tensor, path, passing) for path in notes["tensors"]}
         of_torch = zip(notes["generators"], self._captured.loaded.meta["generators"], strict=True)
@@ -353,14 +358,14 @@ class OldWriter(ProgramWriter):
         for at, leaf in enumerate(pytree.tree_leaves(arguments)):
             if setters.pop(f"{_ARGUMENT}{at}", None) and not self._is_others:
                 self._lend(leaf, self._tensor(f"{_ARGUMENT}{at}"))
-        lost = {variable(path) for path in old_paths.write(self._scopes, setters, assigned) if path[0] != LIBRARY}
+        lost = {variable(path) for path in write_paths(self._scopes, setters, assigned) if path[0] != LIBRARY}
         names = sorted(each.partition(":")[2] or each for each in lost - self._assigned(1))
         self._differences += [f"{name} could not be restored" for name in names]
 
     def _plain(self, then: Any, now: Any) -> Any:
         for old, new in self.renames.items() if type(then) is str else ():
             then = then.replace(old, new)
-        return then if any(_tensors(then)) else old_paths.plain(then, now)
+        return then if any(_tensors(then)) else plain(then, now)
 
     def _tensor(self, path: str) -> torch.Tensor:
         return self._captured.loaded.tensors[self._items[path]]

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from lmres.adapters.proof import ranks
-from lmres.adapters.proof.evidence import Evidence, hash_of_batch
-from lmres.adapters.proof.verdict import MAX_SHOWN, Verdict, sentence
+from lmres.adapters.proof.proof import MAX_SHOWN, ResumeProof, sentence
+from lmres.adapters.proof.step_hashes import StepHashes, hash_of_batch
 from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.errors import NotExact, Unproved
 from tests.messages import mentions
@@ -30,7 +30,7 @@ class Restarted:
 
     def __init__(self, *left: tuple[int, int], after: "Restarted | None" = None, **settings: Any) -> None:
         self.memory = memory = after.memory if after else log()
-        earlier = Evidence(memory)
+        earlier = StepHashes(memory)
         for step, (batch, weights) in enumerate(left, STEP + 1):
             earlier.add("batches", step, batch)
             earlier.add("weights", step, weights)
@@ -39,18 +39,18 @@ class Restarted:
         given = ResumeSettings(resume="auto", interval_steps=1, overhead_budget=0.01, **needed, **settings)
         report: Any = SimpleNamespace(returned=lambda *told: self.reports.append(told), proved=lambda way, _: None)
         self.engine: Any = SimpleNamespace(learned=after.engine.learned if after else {}, steps=0)
-        self.verdict = Verdict(self.engine, Evidence(memory), given, report, fail)
-        self.verdict.expect(earlier.process)
+        self.proof = ResumeProof(self.engine, StepHashes(memory), given, report, fail)
+        self.proof.expect(earlier.process)
 
     def run(self, *steps: tuple[int, Any], differences: Sequence[str] = (), doubts: Sequence[str] = ()) -> list[Any]:
         """Return the level and what was verified, of each report."""
-        self.verdict.differences += differences
-        self.verdict.doubts += doubts
-        self.verdict.restored(STEP, RESTORED)
+        self.proof.differences += differences
+        self.proof.doubts += doubts
+        self.proof.restored(STEP, RESTORED)
         for step, (batch, weights) in enumerate(steps, STEP + 1):
-            self.verdict.note_batch(step, batch)
-            self.verdict.note_step(step, weights)
-            self.verdict.stepped()
+            self.proof.note_batch(step, batch)
+            self.proof.note_step(step, weights)
+            self.proof.stepped()
         return [(level, verified) for level, _, _, verified in self.reports]
 
 
@@ -89,7 +89,7 @@ def test_what_cannot_be_seen_needs_two_steps_once_in_a_run(steps: int, level: st
     worker = None
     for left in ([(BATCH, WEIGHTS)] * steps, []):
         worker = Restarted(*left, after=worker)
-        worker.verdict.unseen.append("reader cannot be seen into")
+        worker.proof.unseen.append("reader cannot be seen into")
         assert worker.run((BATCH, WEIGHTS), (BATCH, WEIGHTS))[-1][0] == level
 
 
@@ -124,15 +124,15 @@ def test_the_policy_exact_fails_as_early_as_it_can() -> None:
 def test_a_finding_of_any_rank_counts_unless_this_one_has_restarted_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ranks, "first_texts", lambda own, _: ["rank 1 has lost a variable", *own[1:]])
     together, alone = Restarted(), Restarted()
-    alone.verdict.is_alone = True
+    alone.proof.is_alone = True
     assert (together.run((BATCH, WEIGHTS)), alone.run((BATCH, WEIGHTS))) == ([("state", "none")], [("exact", "none")])
 
 
 def test_a_newer_checkpoint_of_the_program_is_compared_with_nothing() -> None:
     worker = Restarted((BATCH, WEIGHTS))
-    worker.verdict.elsewhere(20, STEP)
-    worker.verdict.note_step(21, OTHER)
-    worker.verdict.stepped()
+    worker.proof.elsewhere(20, STEP)
+    worker.proof.note_step(21, OTHER)
+    worker.proof.stepped()
     assert [(level, step) for level, step, _, _ in worker.reports] == [("own_checkpoint", 20)]
 
 
@@ -142,11 +142,11 @@ def test_a_sentence_names_each_finding_once_and_has_a_limit() -> None:
 
 
 def test_the_hashes_of_a_process_are_told_from_those_of_others_and_have_a_limit() -> None:
-    first = Evidence(memory := log())
+    first = StepHashes(memory := log())
     for step in range(1, 5001):
         first.add("weights", step, step)
     first.add("saved", 4000, WEIGHTS)
-    second = Evidence(memory)
+    second = StepHashes(memory)
     second.add("weights", 5000, OTHER)
     left = second.of(first.process, "weights")
     assert max(left) == 4999 and len(left) < 2000 and all(step == number for step, number in left.items())
@@ -155,12 +155,12 @@ def test_the_hashes_of_a_process_are_told_from_those_of_others_and_have_a_limit(
 
 
 def test_no_step_waits_for_a_device() -> None:
-    evidence = Evidence(log())
-    evidence.add("weights", 1, late := on_device(WEIGHTS))
-    assert evidence.of(evidence.process, "weights") == {}
+    hashes = StepHashes(log())
+    hashes.add("weights", 1, late := on_device(WEIGHTS))
+    assert hashes.of(hashes.process, "weights") == {}
     late.is_there = True
-    evidence.poll()
-    assert evidence.of(evidence.process, "weights") == {1: WEIGHTS}
+    hashes.poll()
+    assert hashes.of(hashes.process, "weights") == {1: WEIGHTS}
 
 
 def test_the_hash_of_a_batch_follows_its_values_and_shapes_wherever_they_lie() -> None:

@@ -59,12 +59,12 @@ def variable(path: str) -> str:
     return "".join(_PART.findall(path)[:2])
 
 
-def read(roots: Mapping[str, Scope], path: str) -> Any:
+def read_path(roots: Mapping[str, Scope], path: str) -> Any:
     first, *rest = _PART.findall(path)
     return functools.reduce(_get, rest, roots.get(first, MISSING))
 
 
-def write(roots: Mapping[str, Scope], setters: Mapping[str, Setter], passing: set[str]) -> set[str]:
+def write_paths(roots: Mapping[str, Scope], setters: Mapping[str, Setter], passing: set[str]) -> set[str]:
     """Call each setter for its place. Return the paths that are not restored. ``passing``: the variables that a loop
     assigns. Their lists and dictionaries are copied first, since they may be rows of a data set."""
     tree: dict[str, Any] = {}

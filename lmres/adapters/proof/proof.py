@@ -1,6 +1,6 @@
 """Decide whether a resume continues the same training, and agree on that with all ranks.
 
-The restore collects findings. Then the steps that the earlier process has made too are compared (``evidence``).
+The restore collects findings. Then the steps that the earlier process has made too are compared (``step_hashes``).
 
 ========== ================================================= =========================================================
 finding    for example                                       what follows
@@ -30,19 +30,19 @@ from typing import Any, NamedTuple
 from lmres.adapters.capture.fingerprint import Late
 from lmres.adapters.capture.restore import IN_PART
 from lmres.adapters.proof import ranks
-from lmres.adapters.proof.evidence import (
+from lmres.adapters.proof.lessons import READS_AGAIN
+from lmres.adapters.proof.step_hashes import (
     STEPS,
     SUBJECTS,
-    Evidence,
     Losses,
     Moved,
     Number,
+    StepHashes,
     Subject,
     as_loss,
     awaited,
     standing,
 )
-from lmres.adapters.proof.lessons import READS_AGAIN
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.adapters.spi.engine import Memory
@@ -80,13 +80,13 @@ class _Findings(NamedTuple):
     more: str = ""
 
 
-class Verdict:
+class ResumeProof:
     """Collects the findings of one process, and reports the level. ``fail`` ends the process with an error."""
 
     def __init__(
         self,
         engine: Memory,
-        evidence: Evidence,
+        hashes: StepHashes,
         settings: ResumeSettings,
         report: Reporter,
         fail: Callable[[ResumeError], None],
@@ -106,7 +106,7 @@ class Verdict:
         """The run ends rather than continue at a lower level."""
         self.after_step: Callable[[], None] | None = None
         """Called once, after the first new step."""
-        self._engine, self._evidence, self._settings = engine, evidence, settings
+        self._engine, self._hashes, self._settings = engine, hashes, settings
         self._report, self._fail = report, fail
         self._expected: dict[Subject, dict[int, int]] = {}
         self._step = self._before = self._equal_steps = 0
@@ -127,14 +127,14 @@ class Verdict:
     def expect(self, process: int) -> None:
         """Read what this earlier process has left. It stays for the next attempt, until the steps are judged."""
         if process and not self._settings.distrusts_log:
-            self._evidence.process = process
-            self._expected = {subject: self._evidence.of(process, subject) for subject in SUBJECTS}
+            self._hashes.process = process
+            self._expected = {subject: self._hashes.of(process, subject) for subject in SUBJECTS}
 
     def restored(self, step: int, sample: int | Late) -> None:
         """Judge the restore of ``step`` after the next step."""
         self._step, self._pending, self._sample = step, self._judge, (step, sample)
         self._before = awaited(sample)
-        self._evidence.until = step + STEPS
+        self._hashes.until = step + STEPS
         if self.is_strict and self.differences and not self.faults:
             self._lower(self.differences)
 
@@ -163,7 +163,7 @@ class Verdict:
         self._losses.add(tensors)
 
     def note_step(self, step: int, sample: int | Late) -> None:
-        """Keep the evidence of a step, and compare it with that of the earlier process."""
+        """Keep the hashes of a step, and compare them with those of the earlier process."""
         (last_step, last), self._sample = self._sample, (step, sample)
         found: dict[Subject, Number] = {"weights": sample}
         if isinstance(sample, Late):
@@ -176,9 +176,9 @@ class Verdict:
             self._keep(subject, step, number)
 
     def _keep(self, subject: Subject, step: int, number: Number) -> None:
-        """A step that is still to be judged is no evidence for another attempt."""
+        """A step that is still to be judged must not serve as proof for another attempt."""
         if not self.is_proving:
-            self._evidence.add(subject, step, number)
+            self._hashes.add(subject, step, number)
 
     def _compared(self, step: int, found: dict[Subject, Number]) -> _Findings:
         then = {subject: self._expected.get(subject, {}).get(step, 0) for subject in SUBJECTS}
@@ -187,7 +187,7 @@ class Verdict:
         is_due = step < self._step + STEPS and any(step + 1 in each for each in self._expected.values())
         seen = _Findings(batches="yes" * (then["batches"] in batches), more="yes" * is_due)
         if batches and not seen.batches:  # the earlier process may have died before its last one
-            self._evidence.lessons.keep(other_data=True)
+            self._hashes.lessons.keep(other_data=True)
             self._engine.learned.pop(READS_AGAIN, None)  # if it was tried, it has not helped
             other = f"step {step} had another batch than before the restart"
             return _Findings(other=other, explained="yes" * (not self.can_read_again))
@@ -211,8 +211,8 @@ class Verdict:
 
     def _deviates(self, seen: _Findings, step: int, what: str, result: float) -> _Findings:
         """If the last attempt has deviated in another way, no attempt would repeat it."""
-        last_step, last = self._evidence.lessons.before.get("result", (0, 0))
-        self._evidence.lessons.keep(result=(step, result))
+        last_step, last = self._hashes.lessons.before.get("result", (0, 0))
+        self._hashes.lessons.keep(result=(step, result))
         is_same = result == last or (type(result) is float and self._is_near(result, last, TOLERANCE / 10))
         is_random = bool(last_step) and not (last_step == step and is_same)
         return seen._replace(other=f"step {step} {what}", explained=UNREPEATABLE * is_random)
@@ -227,7 +227,7 @@ class Verdict:
     def stepped(self) -> None:
         pending, self._pending = self._pending, None
         if pending is not None:
-            self._evidence.poll(waits=True)
+            self._hashes.poll(waits=True)
             pending()
         after_step, self.after_step = self.after_step, None
         if after_step is not None:
@@ -283,9 +283,9 @@ class Verdict:
             self._report.returned("state", self._step, sentence(reasons), verified)
 
     def _forget_expected(self) -> None:
-        """From here on the evidence is this process's own: on a device the two drift apart."""
+        """From here on the hashes are this process's own: on a device the two drift apart."""
         self._expected = {}
-        self._evidence.begin_anew()
+        self._hashes.begin_anew()
 
 
 def sentence(parts: Sequence[object]) -> str:

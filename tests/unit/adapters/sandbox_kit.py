@@ -1,4 +1,4 @@
-"""Lead a script to its innermost loop behind a real fence. Its audit hook stays, so this needs a process of its own."""
+"""Lead a script to its innermost loop in a real sandbox. Its audit hook stays, so this needs a process of its own."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from lmres.adapters.program.route import Route, Site
 from lmres.adapters.program.source import function_of
-from lmres.adapters.resume.fence import Fence
+from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
 
 
@@ -21,14 +21,14 @@ class Way:
         texts = [loop.statement.text for loop in function_of(sys._getframe(1)).loops]
         route = Route([Site((), text) for text in texts if text.text.startswith(("for epoch", "for step"))], ())
         self.engine: Any = SimpleNamespace(inside=0)
-        self.fence = Fence(self.engine, lambda path: Path(path).name in of_loop)
-        self._seeker = Seeker(route, self, self.fence, is_loose=False)
+        self.sandbox = Sandbox(self.engine, lambda path: Path(path).name in of_loop)
+        self._seeker = Seeker(route, self, self.sandbox, is_loose=False)
         self._seeker.start()
 
     def at_first_loop(self, frame: FrameType) -> None:
-        self.fence.put_up()
+        self.sandbox.begin()
 
     def at_head(self, frame: FrameType, loop: Any, *, is_last: bool) -> None:
         if is_last:
             self._seeker.stop()
-            self.fence.take_down()
+            self.sandbox.end()

@@ -11,7 +11,7 @@ training run again.
    each call of the program's own code is wrapped, just before Python makes it.
    SQLite refuses changes by itself, and its error ends the call in the same way.
 3. Files that a round creates are removed afterwards, and ``silence`` holds back the rest of what it would show.
-4. Loaders and forwards are not fenced, and neither are the caches of compilers.
+4. Loaders and forwards are not sandboxed, and neither are the caches of compilers.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _SAVERS = {("torch.serialization", "save"): "f", ("safetensors.torch", "save_fil
 _LOOKS_AT_CALLER = frozenset({"builtins", "sys", "inspect", "typing", "collections", "enum", "warnings", "logging"})
 
 
-class Refused(BaseException):
+class RefusedCall(BaseException):
     """No Exception, so that no library tries again."""
 
 
@@ -96,7 +96,7 @@ class _Nothing:
 NOTHING = _Nothing()
 
 
-class Fence:
+class Sandbox:
     """``is_of_loop``: whether the loop of an earlier process has written a file."""
 
     WATCHED = frozenset({"save", "async_save", "save_file", "open", "sync", *silence.WATCHED})
@@ -122,16 +122,16 @@ class Fence:
         """Those that a round has made."""
         self._databases: dict[Any, bool] = {}
         """The connections that only read for now, and whether each was in a transaction."""
-        self._silence: silence.Silence | None = None
+        self._silence: silence.RoundSilence | None = None
         self._scratch: tempfile.TemporaryDirectory[str] | None = None
         self._open: Any = builtins.open
         patched = functools.wraps(self._open)(functools.partial(self._opened))
         for owner in (builtins, io):
-            patches.put(table.FENCE, owner, "open", patched)
-        for traced in (Fence._guarded, Fence._on_audit, Fence._on_profile):
+            patches.put(table.SANDBOX, owner, "open", patched)
+        for traced in (Sandbox._guarded, Sandbox._on_audit, Sandbox._on_profile):
             untraced(traced.__code__)
         self._is_auditing = True
-        sys.addaudithook(functools.partial(Fence._on_audit, self))
+        sys.addaudithook(functools.partial(Sandbox._on_audit, self))
 
     @property
     def is_guarding(self) -> bool:
@@ -158,7 +158,7 @@ class Fence:
             sys.setprofile(self._on_profile if is_on else None)
 
     def begin_round(self) -> None:
-        self._silence = self._silence or silence.Silence(self._refuse, self.guards)
+        self._silence = self._silence or silence.RoundSilence(self._refuse, self.guards)
 
     def note_forward(self) -> None:
         if self._silence is not None:
@@ -175,7 +175,7 @@ class Fence:
         if self._silence is not None and threading.get_ident() != self._main:
             self._refuse("a save")
 
-    def put_up(self) -> None:
+    def begin(self) -> None:
         self._since_s, self._is_up = dividing_time(), True
         self._threads = {each.ident for each in threading.enumerate()} - {self._main}
         for file in [each for each in self._files if not each.closed and each.seekable()]:
@@ -186,13 +186,13 @@ class Fence:
                 os.close(scratch)
         sys.setprofile(self._on_profile)
 
-    def take_down(self, *, keeps_files: bool = True) -> None:
+    def end(self, *, keeps_files: bool = True) -> None:
         """End all of it. The files that the program has open go on in the real ones."""
         if self._is_up:
             sys.setprofile(None)
         self._is_up, self._is_auditing, self._is_of_loop = False, False, lambda _: False
         patches.remove(table.HIDING)
-        patches.remove(table.FENCE)
+        patches.remove(table.SANDBOX)
         self.end_round(waits=False)
         for database, was_in_transaction in self._databases.items():
             with contextlib.suppress(database.Error):  # it is closed
@@ -254,7 +254,7 @@ class Fence:
         return fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_APPEND | os.O_ACCMODE)
 
     def _is_kept(self, path: Any) -> bool:
-        """Return whether this is a file or a folder from before the fence."""
+        """Return whether this is a file or a folder from before the sandbox."""
         if not isinstance(path, (str, bytes, os.PathLike)) or _CACHES.search(name := _absolute(path)):
             return False
         if not self._is_up:
@@ -328,7 +328,7 @@ class Fence:
     def _refuse(self, what: str) -> None:
         self.excuses += 1
         self.refused += [what[:200]] * (self._silence is None)
-        raise Refused(what) if threading.get_ident() == self._main else RuntimeError(f"lmres has refused {what}")
+        raise RefusedCall(what) if threading.get_ident() == self._main else RuntimeError(f"lmres has refused {what}")
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if not self._is_auditing or self._is_free:
@@ -403,10 +403,10 @@ class Fence:
         before = self.excuses
         try:
             return called(*args, **kwargs)
-        except (Refused, Exception) as error:
+        except (RefusedCall, Exception) as error:
             is_repeated = self._silence is not None and isinstance(error, FileExistsError)
             is_excused = self.excuses != before and not isinstance(error, StopIteration)
-            if not self._is_up or not (is_excused or is_repeated or isinstance(error, Refused)):
+            if not self._is_up or not (is_excused or is_repeated or isinstance(error, RefusedCall)):
                 raise
             if type(error).__module__ == "sqlite3" and self._silence is None:
                 self.refused.append("a change of an SQLite database")
