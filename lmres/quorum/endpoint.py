@@ -21,7 +21,7 @@ from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.lighthouse.address import ADDRESS, host_and_port
 from lmres.quorum.lighthouse.client import CONF, settings_of
-from lmres.quorum.lighthouse.quorums import Settings
+from lmres.quorum.lighthouse.quorums import LighthouseSettings
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.heartbeat_main import INTERVAL_S
 from lmres.quorum.membership.membership import Membership
@@ -126,13 +126,13 @@ def _tell_agent(participation: Participation) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Connection:
+class ReplicaConnection:
     """``lighthouse``: its settings, None if the store is that of agents or of a replica."""
 
     membership: Membership
     replicas: Replicas
     store: StoreConnection
-    lighthouse: Settings | None = None
+    lighthouse: LighthouseSettings | None = None
 
     def close(self) -> None:
         self.replicas.close()
@@ -148,7 +148,7 @@ def connect_replica(
     lighthouse: str | None = None,
     connect_s: float | None = None,
     address: str | None = None,
-) -> Connection:
+) -> ReplicaConnection:
     """Connect to the store at ``LMRES_QUORUM_ENDPOINT``, which agents set, or else to the lighthouse. ``connect_s``:
     how long it may take to answer. See ``join_replicas``. Raises ConfigError and StoreLost."""
     run, endpoint = os.environ.get(RUN, "quorum"), os.environ.get(ENDPOINT, "")
@@ -188,7 +188,7 @@ def connect_replica(
         secret_file=options.store.secret_file,
         lost_after_s=options.read_timeout_s,
     )
-    return Connection(membership=membership, replicas=replicas, store=found, lighthouse=settings)
+    return ReplicaConnection(membership=membership, replicas=replicas, store=found, lighthouse=settings)
 
 
 def leave(replicas: Replicas, membership: Membership, *, has_failed: bool = False) -> None:

@@ -112,7 +112,7 @@ class StateLost(RuntimeError):
     """All replicas that had the training state are gone."""
 
 
-class Holds(IntEnum):
+class HeldState(IntEnum):
     """What a member knows of the training state. AWAY: nothing, and its program seeks its loop now, so the others go
     on without it. SKIPPING: that of an earlier step, but its program has given up this step, so the others go on
     without it too. INITIAL: what its program has at the start or has loaded from a file. ALIKE: the same, and all
@@ -152,7 +152,7 @@ class MemberProgress:
     ``compares_every``: the interval of the search for corruption. ``patience_ms``: see ``sender_patience_s``.
     """
 
-    holds: Holds
+    holds: HeldState
     can_give: bool
     step: int
     finished: tuple[int, ...]
@@ -167,7 +167,7 @@ class MemberProgress:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HandOver:
+class ResultTransfer:
     """The newest result of process group ``group`` goes from one member to others. Members are given by their index."""
 
     group: int
@@ -185,7 +185,7 @@ class Agreement:
     newcomers must wait for the next epoch.
     """
 
-    hand_overs: tuple[HandOver, ...]
+    hand_overs: tuple[ResultTransfer, ...]
     present: tuple[int, ...]
     sender: int | None = None
     receivers: tuple[int, ...] = ()
@@ -200,15 +200,15 @@ def is_divided(progress: Sequence[MemberProgress]) -> bool:
     That happens if all training state is lost while a new replica runs its set-up. Those in the loop must begin again,
     because the others' set-up needs them."""
     are_in_loop = {each.is_in_loop for each in progress}
-    return len(are_in_loop) > 1 and all(each.holds is not Holds.TRAINED for each in progress)
+    return len(are_in_loop) > 1 and all(each.holds is not HeldState.TRAINED for each in progress)
 
 
 def is_overtaken(progress: Sequence[MemberProgress]) -> bool:
     """Return whether a ``Manager`` has come with a later step than the members that train. Those began without it.
 
     The stored state of an unchanged program does not count: the others may have gone back on purpose."""
-    trained = [each.step for each in progress if each.holds is Holds.TRAINED]
-    come = (each.step for each in progress if each.holds in (Holds.INITIAL, Holds.ALIKE))
+    trained = [each.step for each in progress if each.holds is HeldState.TRAINED]
+    come = (each.step for each in progress if each.holds in (HeldState.INITIAL, HeldState.ALIKE))
     return bool(trained) and max(come, default=0) > max(trained)
 
 
@@ -231,23 +231,23 @@ def agree(progress: Sequence[MemberProgress]) -> Agreement:
     Raises StateLost, and ValueError if the programs of the members have not called the same collectives.
     """
     best = max(each.holds for each in progress)
-    lead = max((each.step for each in progress if each.holds is Holds.SKIPPING), default=-1)
-    if best is not Holds.TRAINED and all(each.step < lead for each in progress if each.holds > Holds.AWAY):
+    lead = max((each.step for each in progress if each.holds is HeldState.SKIPPING), default=-1)
+    if best is not HeldState.TRAINED and all(each.step < lead for each in progress if each.holds > HeldState.AWAY):
         return Agreement(hand_overs=(), present=())  # all wait for the member that has the newest state
-    if best is Holds.ALIKE and max(progress, key=lambda each: (each.step, each.holds)).holds is Holds.INITIAL:
-        best = Holds.INITIAL  # it has trained, or loaded a later checkpoint
-    if best is Holds.NOTHING:
+    if best is HeldState.ALIKE and max(progress, key=lambda each: (each.step, each.holds)).holds is HeldState.INITIAL:
+        best = HeldState.INITIAL  # it has trained, or loaded a later checkpoint
+    if best is HeldState.NOTHING:
         raise StateLost(
             "no replica is left that has the training state: the program starts again, from its own checkpoint if"
             " it has one"
         )
     able = [i for i, each in enumerate(progress) if each.holds is best]
     newest_step = max(progress[i].step for i in able)
-    if best is Holds.INITIAL:
+    if best is HeldState.INITIAL:
         able = [next(i for i in able if progress[i].step == newest_step)]
-    elif best is not Holds.TRAINED:
+    elif best is not HeldState.TRAINED:
         able = [i for i in able if progress[i].step == newest_step]
-    receivers = tuple(i for i in range(len(progress)) if i not in able and progress[i].holds > Holds.AWAY)
+    receivers = tuple(i for i in range(len(progress)) if i not in able and progress[i].holds > HeldState.AWAY)
     orders = _hand_overs({i: progress[i].finished for i in able})
     if not receivers:
         return Agreement(hand_overs=orders, present=tuple(able))
@@ -266,7 +266,7 @@ def _with_newcomers(
     agreed: Agreement, offer: MemberProgress, sender: int, new: Mapping[int, MemberProgress]
 ) -> Agreement:
     """Add what the sender, whose progress is ``offer``, sends to the ``new`` members."""
-    far = [i for i in new if offer.holds is Holds.TRAINED and new[i].is_far]
+    far = [i for i in new if offer.holds is HeldState.TRAINED and new[i].is_far]
     asking = [i for i in new if i not in far and new[i].precopy is PreCopy.READY and offer.precopy is not PreCopy.NONE]
     near = tuple(i for i in new if i not in far and i not in asking)
     return replace(
@@ -279,12 +279,12 @@ def _with_newcomers(
         with_digests=tuple(
             i
             for i in near
-            if new[i].precopy is PreCopy.RECEIVED and new[i].step == offer.step and offer.holds is Holds.TRAINED
+            if new[i].precopy is PreCopy.RECEIVED and new[i].step == offer.step and offer.holds is HeldState.TRAINED
         ),
     )
 
 
-def _hand_overs(finished: Mapping[int, tuple[int, ...]]) -> tuple[HandOver, ...]:
+def _hand_overs(finished: Mapping[int, tuple[int, ...]]) -> tuple[ResultTransfer, ...]:
     """Return which results must be handed on before interrupted units are done again."""
     found = []
     for group, counts in enumerate(zip(*finished.values(), strict=True)):
@@ -296,5 +296,5 @@ def _hand_overs(finished: Mapping[int, tuple[int, ...]]) -> tuple[HandOver, ...]
             )
         if behind:
             sender = next(i for i, numbers in finished.items() if numbers[group] == newest)
-            found.append(HandOver(group=group, sender=sender, receivers=behind))
+            found.append(ResultTransfer(group=group, sender=sender, receivers=behind))
     return tuple(found)

@@ -28,7 +28,7 @@ from lmres.quorum.collectives.program_group import in_backward
 from lmres.quorum.collectives.reductions import Reduction, Reductions
 from lmres.quorum.collectives.works import LaterWork, with_default
 from lmres.quorum.endpoint import connect_replica, leave
-from lmres.quorum.epoch import Holds
+from lmres.quorum.epoch import HeldState
 from lmres.quorum.kept_state import KeptState
 from lmres.quorum.manager_arguments import WorldSizeMode, check_supported, is_usable, name_needless, place_of, seconds
 from lmres.quorum.manager_state import ManagerState
@@ -136,7 +136,7 @@ class Manager:
         self._state = ManagerState(lambda: getattr(self.first, "optim", None))
         if load_state_dict is not None and state_dict is not None:
             self.register_state_dict_fn("default", load_state_dict, state_dict)
-        self._initial = Holds.INITIAL if init_sync else Holds.ALIKE
+        self._initial = HeldState.INITIAL if init_sync else HeldState.ALIKE
         self._connection = connect_replica(
             place_of(replica_id, rank, world_size, store_addr, store_port),
             timeout_s=self._timeout_s,
@@ -270,7 +270,7 @@ class Manager:
 
     def _begin_step(self, *, has_failed: bool) -> None:
         replicas = self.replicas
-        if has_failed and replicas.holds is not Holds.TRAINED:
+        if has_failed and replicas.holds is not HeldState.TRAINED:
             replicas.step = self._state.step
             if (received := replicas.come_back()) is not None:
                 self._load(received)
@@ -299,7 +299,7 @@ class Manager:
             if worker is not None and worker.managed is not None and self._state.parts:
                 self._kept = KeptState(worker, self._state.save, self.replicas.ranks.max_of)
                 if self._kept.load(self._state.step, self._state.load):
-                    holds = Holds.ALIKE  # with STORED it would train on alone after the others have finished
+                    holds = HeldState.ALIKE  # with STORED it would train on alone after the others have finished
             self._is_member = True
             self.replicas.at_boundary(self._state.step)
             epoch = self._membership.join(may_begin_anew=self._connection.lighthouse is not None)

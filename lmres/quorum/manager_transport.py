@@ -19,7 +19,7 @@ from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.gloo import GroupBroken
 from lmres.quorum.collectives.hand_over import HandOver
-from lmres.quorum.collectives.reconfigure import Reconfiguration
+from lmres.quorum.collectives.reconfigure import ConnectedEpoch
 from lmres.quorum.process_group import ProcessGroup, lent
 
 log = logging.getLogger("lmres")
@@ -37,7 +37,7 @@ class GivenTransport:
         self._failed: set[str] = set()
         """The lives of the receivers whose last transfer has failed."""
 
-    def send(self, now: Reconfiguration, receiver: int, state: Any) -> None:
+    def send(self, now: ConnectedEpoch, receiver: int, state: Any) -> None:
         """Raises GroupBroken, and another error if that has happened before with this receiver."""
         (counters, parts, *rates), secret = state, self._hand_over.secret
         size = sum(each.nbytes for each in tree_leaves(parts) if isinstance(each, torch.Tensor))
@@ -60,7 +60,7 @@ class GivenTransport:
             raise
         self._failed.discard(life)
 
-    def fetch(self, now: Reconfiguration, sender: int, offer: Any) -> Any:
+    def fetch(self, now: ConnectedEpoch, sender: int, offer: Any) -> Any:
         """Return the state. Raises GroupBroken."""
         if not isinstance(offer, dict):  # the sender has no transport, so this is the state
             return offer
@@ -73,7 +73,7 @@ class GivenTransport:
         return whole["torchft"], whole["user"], *offer["rates"]
 
     @contextlib.contextmanager
-    def _calling(self, now: Reconfiguration, limit_s: float) -> Iterator[None]:
+    def _calling(self, now: ConnectedEpoch, limit_s: float) -> Iterator[None]:
         """A transport raises its own errors, also if the other replica has died. The members then meet again."""
         try:
             with self._hand_over.or_leaving(now, "checkpoint_transport", limit_s), lent(self._pg, now.control):

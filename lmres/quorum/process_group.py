@@ -22,7 +22,7 @@ from torch._C._distributed_c10d import Work
 from torch.utils._pytree import tree_leaves
 
 from lmres.errors import ProgramError
-from lmres.quorum.collectives.background import Background
+from lmres.quorum.collectives.background import BackgroundCollectives
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
 from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
@@ -215,7 +215,7 @@ class ProcessGroupGloo(ProcessGroup):
     def __init__(self, timeout: timedelta | float = TIMEOUT) -> None:
         super().__init__()
         self.timeout = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
-        self._background: Background | None = None
+        self._background: BackgroundCollectives | None = None
         self._place = (0, 1)
 
     def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
@@ -225,7 +225,7 @@ class ProcessGroupGloo(ProcessGroup):
             group = self._connect(create_store_client(store_addr, limit), rank, world_size, 5 * limit.total_seconds())
         except RuntimeError as error:
             raise ProgramError(f"replica {replica_id} cannot connect to the others at {store_addr}: {error}") from error
-        self._background, self._place = Background(group), (rank, world_size)
+        self._background, self._place = BackgroundCollectives(group), (rank, world_size)
         atexit.register(self.shutdown)  # Python's exit aborts a process in which a thread returns from gloo
 
     def _connect(self, store: dist.Store, rank: int, size: int, connect_s: float) -> GlooGroup:
@@ -392,7 +392,7 @@ def lent(pg: ProcessGroup | None, group: GlooGroup) -> Iterator[None]:
     if not isinstance(inner, ProcessGroupGloo):
         yield
         return
-    before, background = (inner._background, inner._place), Background(group)
+    before, background = (inner._background, inner._place), BackgroundCollectives(group)
     inner._background, inner._place = background, (group.rank, group.size)
     try:
         yield

@@ -3,14 +3,14 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.quorum.sampling.assignment import Pool, after_step, assigned
+from lmres.quorum.sampling.assignment import SamplePool, after_step, assigned
 
 SLOTS = range(4)
 
 
 @given(st.integers(0, 40), st.integers(1, 5), st.lists(st.sets(st.sampled_from(SLOTS), min_size=1), max_size=30))
 def test_each_sample_is_used_once(size: int, batch: int, living: list[set[int]]) -> None:
-    pool, used = Pool(size=size, members=(0, 1)), []
+    pool, used = SamplePool(size=size, members=(0, 1)), []
     for slots in [*living, *[{0, 3}] * (size + 1)]:
         tally = {}
         for slot in slots:

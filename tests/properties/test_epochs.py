@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from lmres.quorum.epoch import Holds, MemberProgress, agree, joined, without
+from lmres.quorum.epoch import HeldState, MemberProgress, agree, joined, without
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
 
 SEEDS = 300
@@ -21,7 +21,7 @@ class Process:
     """One replica. ``results``: those of all finished units."""
 
     life: str
-    holds: Holds = Holds.NOTHING
+    holds: HeldState = HeldState.NOTHING
     results: list[Result] = field(default_factory=list)
 
 
@@ -35,7 +35,7 @@ class World:
         self.epoch: Epoch | None = None
         self.lives = 0
         for slot in range(SLOTS):
-            self.join(slot).holds = Holds.ALIKE
+            self.join(slot).holds = HeldState.ALIKE
 
     def join(self, slot: int) -> Process:
         self.lives += 1
@@ -86,12 +86,12 @@ class World:
             if len({len(p.results) for p in present}) > 1 and self.hands_over:
                 continue  # a hand-over was interrupted, so they meet again
             for process in present:
-                process.holds = Holds.TRAINED
+                process.holds = HeldState.TRAINED
             return present
 
     def is_boundary(self) -> bool:
         """Newcomers get a state only between two steps, when all have finished the same units."""
-        return len({len(p.results) for p in self.members() if p.holds is not Holds.NOTHING}) == 1
+        return len({len(p.results) for p in self.members() if p.holds is not HeldState.NOTHING}) == 1
 
     def train(self) -> None:
         present = self.meet()

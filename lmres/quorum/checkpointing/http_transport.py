@@ -40,7 +40,7 @@ class HTTPTransport(CheckpointTransport[T]):
             log.warning("HTTPTransport does not use num_chunks: it sends a state over one connection")
         self._timeout_s, self._token = timeout.total_seconds(), secrets.token_urlsafe(16)
         self._changed = threading.Condition()
-        self._offer: tuple[int, transport.Packed] | None = None
+        self._offer: tuple[int, transport.PackedObject] | None = None
         self._sending: set[socket.socket] = set()
         self._server: ThreadingHTTPServer | None = None
 

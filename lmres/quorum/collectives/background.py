@@ -20,7 +20,7 @@ from lmres.system.time_limit import TimeLimit
 _END_S = 10.0
 
 
-class Background:
+class BackgroundCollectives:
     """Owns ``group``. Collectives run one after the other, as all members must launch them in the same order. Each
     ``send`` and ``recv`` runs at once. ``error``: the first one; the group is cut then, and all later calls fail."""
 

@@ -17,12 +17,12 @@ from typing import NoReturn, Protocol
 import torch.distributed as dist
 
 from lmres.quorum.collectives import gloo
-from lmres.quorum.collectives.entry import Entry
+from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
-from lmres.quorum.collectives.reconfigure import Reconfiguration
-from lmres.quorum.collectives.threads import Threads
+from lmres.quorum.collectives.reconfigure import ConnectedEpoch
+from lmres.quorum.collectives.threads import ReplicaThreads
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import STOPPED_S, Holds, MemberProgress, has_lost, newcomers
+from lmres.quorum.epoch import STOPPED_S, HeldState, MemberProgress, has_lost, newcomers
 from lmres.quorum.membership.heartbeat import is_alive
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -48,7 +48,7 @@ class Member(Protocol):
 
     least: int
     enters_every: int
-    holds: Holds
+    holds: HeldState
     local: GlooGroup | None
 
     @property
@@ -58,7 +58,7 @@ class Member(Protocol):
 
     def on_epoch(self, epoch: Epoch) -> None: ...
 
-    def on_connected(self, met: Reconfiguration) -> None: ...
+    def on_connected(self, met: ConnectedEpoch) -> None: ...
 
 
 class Connector:
@@ -73,7 +73,7 @@ class Connector:
         *,
         epochs: Membership,
         open_store: Callable[[str], RunStore],
-        threads: Threads,
+        threads: ReplicaThreads,
     ) -> None:
         self._member, self._me, self._rank = member, me, rank
         self._epochs, self.open_store, self._threads = epochs, open_store, threads
@@ -110,7 +110,7 @@ class Connector:
     def awaits_stopped(self, progress: Sequence[MemberProgress]) -> bool:
         """Return whether the training must not begin again yet, because a replica that was removed may return with a
         later step. Meanwhile the program would overwrite its checkpoints with older ones."""
-        if not self.may_return or any(each.holds is Holds.TRAINED for each in progress):
+        if not self.may_return or any(each.holds is HeldState.TRAINED for each in progress):
             return False
         if not self._epochs.is_left_behind(max(each.step for each in progress), self.met.epoch):
             return False
@@ -172,7 +172,7 @@ class Connector:
         self._threads.join(TimeLimit(CONNECT_S + within_s))
 
     def connect(
-        self, now: Reconfiguration, name: str, create: Callable[..., GlooGroup], rank: int, size: int
+        self, now: ConnectedEpoch, name: str, create: Callable[..., GlooGroup], rank: int, size: int
     ) -> GlooGroup:
         """Connect in a thread, because it blocks if a member dies meanwhile."""
         made: list[GlooGroup | Exception] = []
@@ -201,11 +201,11 @@ class Connector:
             raise GroupBroken(str(made[0]))
         return made[0]
 
-    def is_over(self, reconfiguration: Reconfiguration) -> bool:
+    def is_over(self, reconfiguration: ConnectedEpoch) -> bool:
         """Return whether a member has left this epoch."""
         return reconfiguration.control.is_broken or has_lost(reconfiguration.epoch, self.newest.epoch)
 
-    def leave(self, reconfiguration: Reconfiguration) -> None:
+    def leave(self, reconfiguration: ConnectedEpoch) -> None:
         reconfiguration.leave()
         self._threads.start(reconfiguration.free, "lmres-free")
 
@@ -262,8 +262,10 @@ class Connector:
                 return
         store.set_timeout(gloo.FOREVER)  # a member may still compute when another one needs a group of the program
         ranks = sum(len(member.pulses) for member in epoch.members)
-        entry = Entry(entries, ranks, self._threads.changed, self._member.training_step, self._member.enters_every)
-        reconfiguration = Reconfiguration(epoch, store, control, tuple(range(len(epoch.members))), entry=entry)
+        entry = EntryAgreement(
+            entries, ranks, self._threads.changed, self._member.training_step, self._member.enters_every
+        )
+        reconfiguration = ConnectedEpoch(epoch, store, control, tuple(range(len(epoch.members))), entry=entry)
         with self._threads.changed:
             if self.newest.epoch.number > epoch.number:
                 self.leave(reconfiguration)
@@ -286,7 +288,7 @@ class Connector:
 
         Of two replicas that do not reach each other, the first that asks here stays. One that reaches few others needs
         longer for that."""
-        if self._member.holds is not Holds.TRAINED or self.newest.epoch.number > epoch.number:
+        if self._member.holds is not HeldState.TRAINED or self.newest.epoch.number > epoch.number:
             return
         try:
             silent = [
@@ -313,6 +315,6 @@ class Connector:
             self._epochs.renew(epoch.number)
 
 
-def _alone(me: EpochMember) -> Reconfiguration:
+def _alone(me: EpochMember) -> ConnectedEpoch:
     place = dist.HashStore()
-    return Reconfiguration(Epoch(number=0, members=(me,)), place, GlooGroup(place, 0, 1), (0,), takes_part=False)
+    return ConnectedEpoch(Epoch(number=0, members=(me,)), place, GlooGroup(place, 0, 1), (0,), takes_part=False)

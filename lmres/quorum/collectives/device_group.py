@@ -33,7 +33,7 @@ _TURN_S = 0.02
 
 
 @dataclass(slots=True, eq=False)
-class Deferred:
+class DeferredCollective:
     """A collective that is launched after ``inputs``, an event of ``device``. ``results``: each tensor of the GPU
     that it writes, with the memory on the host that gloo writes instead."""
 
@@ -61,7 +61,7 @@ class DeviceGroup(GlooGroup):
 
     def __init__(self, store: dist.Store, rank: int, size: int, connect_s: float = 30.0) -> None:
         super().__init__(store, rank, size, connect_s)
-        self._deferred: deque[Deferred] = deque()
+        self._deferred: deque[DeferredCollective] = deque()
         self._deferring = threading.Lock()
 
     def start(self, collective: str, *args: Any) -> Any:
@@ -70,28 +70,30 @@ class DeviceGroup(GlooGroup):
             if not self._deferred:
                 return super().start(collective, *args)
             # All members must launch in the same order.
-            return self._defer(Deferred(functools.partial(self._launch, collective, *args), torch.device("cpu")))
+            return self._defer(
+                DeferredCollective(functools.partial(self._launch, collective, *args), torch.device("cpu"))
+            )
         is_output = collective == "allgather"
         with behind(device) as stream:
             written = pytree.tree_map(on_host_like if is_output else _copied, args[0])
             others = pytree.tree_map_only(torch.Tensor, _copied, args[1:])
             launch = functools.partial(self._launch, collective, written, *others)
             results = list(zip(pytree.tree_leaves(args[0]), pytree.tree_leaves(written), strict=True))
-            return self._defer(Deferred(launch, device, stream.record_event(), results))
+            return self._defer(DeferredCollective(launch, device, stream.record_event(), results))
 
     def wait(self, works: list[Any], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None) -> None:
         super().wait(works, limit, meanwhile)
         for work in works:
-            while isinstance(work, Deferred) and work.results:
+            while isinstance(work, DeferredCollective) and work.results:
                 overwrite(*work.results.pop(), waits=False)
 
     def leave(self) -> None:
         for work in self._running:
-            if isinstance(work, Deferred):
+            if isinstance(work, DeferredCollective):
                 work.results.clear()
         super().leave()
 
-    def _defer(self, deferred: Deferred) -> Deferred:
+    def _defer(self, deferred: DeferredCollective) -> DeferredCollective:
         if self._cut.is_set():
             raise GroupBroken("the group was cut")
         with self._deferring:
@@ -123,7 +125,7 @@ class DeviceGroup(GlooGroup):
             first.is_launched.set()
 
     def _wait(self, work: Any, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
-        if not isinstance(work, Deferred):
+        if not isinstance(work, DeferredCollective):
             super()._wait(work, limit, meanwhile)
             return
         while not work.is_launched.wait(_TURN_S):

@@ -16,7 +16,7 @@ from lmres.quorum.collectives.torch_store import RunStore
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
 
 
-class Entry:
+class EntryAgreement:
     """``store`` must be new to this epoch. ``ranks``: the number of processes in all its replicas. ``step`` returns how
     many steps this process has made, None if it does not train now. It changes only while ``changed`` is held. The step
     is a multiple of ``every``."""

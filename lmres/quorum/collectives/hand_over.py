@@ -18,8 +18,8 @@ import torch
 from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.connector import Connector
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
-from lmres.quorum.collectives.reconfigure import Reconfiguration
-from lmres.quorum.collectives.threads import Threads
+from lmres.quorum.collectives.reconfigure import ConnectedEpoch
+from lmres.quorum.collectives.threads import ReplicaThreads
 from lmres.quorum.collectives.units import Units
 from lmres.quorum.epoch import Agreement, MemberProgress, PreCopy, is_replaceable, sender_patience_s
 from lmres.quorum.membership.membership import Membership
@@ -33,15 +33,17 @@ STATE_S = 60.0
 class Carrier(Protocol):
     """Takes a state to a newcomer on another way than the members' own connections."""
 
-    def send(self, now: Reconfiguration, receiver: int, state: Any) -> None: ...
+    def send(self, now: ConnectedEpoch, receiver: int, state: Any) -> None: ...
 
-    def fetch(self, now: Reconfiguration, sender: int, offer: Any) -> Any: ...
+    def fetch(self, now: ConnectedEpoch, sender: int, offer: Any) -> Any: ...
 
 
 class HandOver:
     """Both ends of these transfers. ``secret``: that of the run."""
 
-    def __init__(self, connector: Connector, epochs: Membership, threads: Threads, secret: Secret | None) -> None:
+    def __init__(
+        self, connector: Connector, epochs: Membership, threads: ReplicaThreads, secret: Secret | None
+    ) -> None:
         self.secret = secret
         self.state: Callable[[MemberProgress, bool], object] = lambda newcomer, far: None
         """Returns what a newcomer needs, given its progress and whether it is still far behind."""
@@ -68,13 +70,13 @@ class HandOver:
             return PreCopy.NONE
         return PreCopy.READY if self.link is None else PreCopy.SENDING
 
-    def begin(self, now: Reconfiguration, agreed: Agreement, progress: Sequence[MemberProgress]) -> None:
+    def begin(self, now: ConnectedEpoch, agreed: Agreement, progress: Sequence[MemberProgress]) -> None:
         """Set the limits for this meeting."""
         self._limit_s = sender_patience_s(progress, self.state_s)
         others = set(agreed.present) - {*agreed.receivers, now.control.rank}
         self._holders = {now.epoch.members[i].life for i in others}
 
-    def pass_results(self, now: Reconfiguration, agreed: Agreement, units: Sequence[Units]) -> None:
+    def pass_results(self, now: ConnectedEpoch, agreed: Agreement, units: Sequence[Units]) -> None:
         """Send the results of finished units to those that lack them, or receive them."""
         for order in agreed.hand_overs:
             if order.sender == now.control.rank:
@@ -84,7 +86,7 @@ class HandOver:
             elif now.control.rank in order.receivers:
                 units[order.group].take(transport.receive(now.control, order.sender, self.secret))
 
-    def receive(self, now: Reconfiguration, agreed: Agreement) -> Any:
+    def receive(self, now: ConnectedEpoch, agreed: Agreement) -> Any:
         """Return what the sender gives this newcomer."""
         assert agreed.sender is not None
         control = now.control
@@ -106,7 +108,7 @@ class HandOver:
     def _flows(self) -> None:
         self._connector.hands_over = True
 
-    def give(self, now: Reconfiguration, agreed: Agreement, progress: Sequence[MemberProgress]) -> None:
+    def give(self, now: ConnectedEpoch, agreed: Agreement, progress: Sequence[MemberProgress]) -> None:
         """Send the newcomers what they need. The states come last: they take long, and all else has a time limit."""
         control, found = now.control, list(progress)
         if agreed.linked is not None:
@@ -132,7 +134,7 @@ class HandOver:
                 del state  # before the next one is made
 
     @contextlib.contextmanager
-    def or_leaving(self, now: Reconfiguration, what: str, more_s: float = 0.0) -> Iterator[TimeLimit]:
+    def or_leaving(self, now: ConnectedEpoch, what: str, more_s: float = 0.0) -> Iterator[TimeLimit]:
         """Let the others go on without this member if the block, which calls the program, does not end in time.
         ``more_s``: for a transfer, as long as no member has left the meeting."""
         limit, after_cut, has_ended = TimeLimit(self._limit_s + more_s), TimeLimit(self._limit_s), threading.Event()
@@ -155,7 +157,7 @@ class HandOver:
             has_ended.set()
 
     @contextlib.contextmanager
-    def _serving(self, now: Reconfiguration, receiver: int) -> Iterator[None]:
+    def _serving(self, now: ConnectedEpoch, receiver: int) -> Iterator[None]:
         """Continue without this member if the block, which sends it something, fails."""
         try:
             yield
@@ -193,7 +195,7 @@ class HandOver:
         if link is not None and (unless_in is None or unless_in.index(link[1]) is None):
             link[0].cut()
 
-    def _open_link(self, now: Reconfiguration, pair: tuple[int, int]) -> GlooGroup:
+    def _open_link(self, now: ConnectedEpoch, pair: tuple[int, int]) -> GlooGroup:
         """Connect two members of a reconfiguration, given by their index. Raises GroupBroken."""
         rank = pair.index(now.control.rank)
         link = self._connector.connect(now, "link", GlooGroup, rank, 2)

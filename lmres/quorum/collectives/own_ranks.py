@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.gloo import GlooGroup
-from lmres.quorum.collectives.units import Presence
+from lmres.quorum.collectives.units import ProgramPresence
 
 _MAXIMUM = gloo.reducing(dist.ReduceOp.MAX)
 
@@ -19,7 +19,7 @@ class OwnRanks:
     """``local``: their group, None if this process is the only one. ``meet_if_over`` enters a newer epoch if a member
     has left the current one."""
 
-    def __init__(self, local: GlooGroup | None, presence: Presence, meet_if_over: Callable[[], None]) -> None:
+    def __init__(self, local: GlooGroup | None, presence: ProgramPresence, meet_if_over: Callable[[], None]) -> None:
         self._local, self._presence, self._meet_if_over = local, presence, meet_if_over
 
     def run(self, collective: str, *calls: tuple[Any, ...], group: GlooGroup | None = None) -> None:

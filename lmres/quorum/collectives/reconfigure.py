@@ -9,10 +9,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from lmres.quorum.collectives.entry import Entry
+from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Holds, MemberProgress, PreCopy
+from lmres.quorum.epoch import HeldState, MemberProgress, PreCopy
 from lmres.rendezvous.protocol.records import Epoch
 
 MAX_GROUPS = 64
@@ -20,7 +20,7 @@ MAX_GROUPS = 64
 
 
 @dataclass(slots=True)
-class Reconfiguration:
+class ConnectedEpoch:
     """``control`` joins all members. ``present``: the members that take part in collectives, by index. The program's
     groups are connected when they are first used."""
 
@@ -34,7 +34,7 @@ class Reconfiguration:
     """Whether this process is present. If not, the others need its connections nevertheless."""
     is_skipped: bool = False
     """Whether a member was skipping a step when they met."""
-    entry: Entry | None = None
+    entry: EntryAgreement | None = None
     refusal: str = ""
     """Why this process gives its state to no newcomer here, once it has said so."""
 
@@ -85,7 +85,7 @@ def exchange(
     control.wait([control.start("allgather", [everyone], [row])], meanwhile=meanwhile)
     return tuple(
         MemberProgress(
-            holds=Holds(holds),
+            holds=HeldState(holds),
             can_give=bool(can_give),
             step=step,
             is_in_loop=bool(is_in_loop),

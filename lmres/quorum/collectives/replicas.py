@@ -31,13 +31,13 @@ from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.hand_over import HandOver
 from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
 from lmres.quorum.collectives.own_ranks import OwnRanks
-from lmres.quorum.collectives.reconfigure import MAX_GROUPS, Reconfiguration, ReconfigurationResult, exchange
-from lmres.quorum.collectives.threads import Threads
+from lmres.quorum.collectives.reconfigure import MAX_GROUPS, ConnectedEpoch, ReconfigurationResult, exchange
+from lmres.quorum.collectives.threads import ReplicaThreads
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.collectives.units import Contributors, Presence, Units
+from lmres.quorum.collectives.units import Contributors, ProgramPresence, Units
 from lmres.quorum.epoch import (
     Agreement,
-    Holds,
+    HeldState,
     MemberProgress,
     PreCopy,
     StateLost,
@@ -128,15 +128,15 @@ class Replicas:
         """Whether the state is still that of the step after which all enter the epoch: newcomers can start from it."""
         self.first_results: FirstResults | None = None
         """Set during the program's set-up."""
-        self.holds = Holds.TRAINED
-        self.presence = Presence()
-        self.threads = Threads()
+        self.holds = HeldState.TRAINED
+        self.presence = ProgramPresence()
+        self.threads = ReplicaThreads()
         self.connector = Connector(self, me, rank, epochs=epochs, open_store=open_store, threads=self.threads)
         self.hand_over = HandOver(self.connector, epochs, self.threads, secret)
         self.ranks = OwnRanks(local, self.presence, self._meet_if_over)
         self._epochs, self._heartbeat = epochs, heartbeat
         self._finishing: TimeLimit | None = None
-        self._watched: list[Reconfiguration] = []
+        self._watched: list[ConnectedEpoch] = []
         """Epochs in which this process was not present."""
         self._place: MemberProgress | None = None
         self._is_reconfiguring = self._skips = False
@@ -154,18 +154,18 @@ class Replicas:
     @property
     def is_late(self) -> bool:
         """Whether this process has got its state from one that trained already."""
-        return self._place is not None and self._place.holds is Holds.TRAINED
+        return self._place is not None and self._place.holds is HeldState.TRAINED
 
     @property
     def epoch(self) -> int:
         return self.connector.now.epoch.number
 
     @property
-    def current(self) -> Reconfiguration:
+    def current(self) -> ConnectedEpoch:
         """The epoch whose groups the program uses."""
         return self.connector.now
 
-    def has_ended(self, now: Reconfiguration) -> bool:
+    def has_ended(self, now: ConnectedEpoch) -> bool:
         """Return whether this process has left an epoch that was current, or a member has."""
         return (
             self.connector.now is not now
@@ -173,7 +173,7 @@ class Replicas:
             or self.threads.leaving.is_set()
         )
 
-    def connect_beside(self, now: Reconfiguration, name: str) -> GlooGroup:
+    def connect_beside(self, now: ConnectedEpoch, name: str) -> GlooGroup:
         """Return a new group of the members that take part, which the caller must end. Raises GroupBroken."""
         return self.connector.connect(now, name, GlooGroup, now.present.index(now.control.rank), len(now.present))
 
@@ -190,7 +190,7 @@ class Replicas:
 
     # -- the start and the end -----------------------------------------------------------------------------------------
 
-    def enter(self, joined_in: int, holds: Holds, *, least: int) -> Any:
+    def enter(self, joined_in: int, holds: HeldState, *, least: int) -> Any:
         """Take part in the training as soon as there are ``least`` members. ``joined_in``: the first epoch with this
         replica. Return what another member hands on, None if this process has the state already."""
         self.holds, self.least = holds, least
@@ -202,10 +202,10 @@ class Replicas:
     def skip_step(self) -> None:
         """Let the others finish this step without this process, whose collectives join no replicas until ``come_back``.
         The program must not be in one now."""
-        if self._skips or self.holds is not Holds.TRAINED:
+        if self._skips or self.holds is not HeldState.TRAINED:
             return
         met = self.connector.met
-        self._skips, self.holds, self._epochs.is_new = True, Holds.INITIAL, True
+        self._skips, self.holds, self._epochs.is_new = True, HeldState.INITIAL, True
         self.connector.leave(met)
         met.takes_part = False
         self.connector.go_aside()
@@ -245,7 +245,7 @@ class Replicas:
 
     def note_lost_state(self) -> None:
         """Note that this process can not continue from its stored state any more."""
-        self.holds = Holds.NOTHING
+        self.holds = HeldState.NOTHING
 
     def take_part(self) -> None:
         """Use the groups of the others from now on. This process has their state."""
@@ -255,7 +255,7 @@ class Replicas:
         for units in self.units:
             units.begun = units.finished = self._place.finished[units.group]
 
-    def _leave_watched(self, *more: Reconfiguration) -> None:
+    def _leave_watched(self, *more: ConnectedEpoch) -> None:
         for reconfiguration in (*self._watched, *more):
             self.connector.leave(reconfiguration)
         self._watched.clear()
@@ -333,13 +333,13 @@ class Replicas:
         return self._finishing is not None
 
     def training_step(self) -> int | None:
-        return None if self._is_reconfiguring or self.holds is not Holds.TRAINED else self.step
+        return None if self._is_reconfiguring or self.holds is not HeldState.TRAINED else self.step
 
     def on_epoch(self, epoch: Epoch) -> None:
         self.hand_over.cut_link(unless_in=epoch)
 
-    def on_connected(self, met: Reconfiguration) -> None:
-        if self.local is not None or self.holds is not Holds.TRAINED:
+    def on_connected(self, met: ConnectedEpoch) -> None:
+        if self.local is not None or self.holds is not HeldState.TRAINED:
             self.threads.start(functools.partial(self._stand_in, met), "lmres-stand-in")
 
     # -- a change of the epoch -----------------------------------------------------------------------------------------
@@ -418,21 +418,21 @@ class Replicas:
         waits, skips = self.ranks.max_of(are_few and not self.connector.is_last, self._skips)
         return bool(waits and not skips)
 
-    def _stand_in(self, met: Reconfiguration) -> None:
+    def _stand_in(self, met: ConnectedEpoch) -> None:
         """Leave ``met`` for the program if it is over and the program does not come. It may wait in a group of torch's
         own for another rank of this replica, which needs a result from its partner in another replica, whose own ranks
         wait for a result from here.
 
         The program of a newcomer may move its loaders for minutes, so it stays away."""
         while self.connector.met is met:
-            is_new = self.holds < Holds.TRAINED
+            is_new = self.holds < HeldState.TRAINED
             if self.threads.leaving.wait(POLL_S if is_new else STAND_IN_S):
                 return
             with self.presence.replaced() as is_absent:
                 if not is_absent or self.connector.met is not met:  # the program has entered a newer one meanwhile
                     continue
                 takes_part = self.connector.now is met and met.takes_part and self._finishing is None
-                if self.holds < Holds.TRAINED:
+                if self.holds < HeldState.TRAINED:
                     self._stay_away()
                 elif self.local is not None and takes_part and self.connector.is_over(met):
                     with contextlib.suppress(TimeoutError):  # the program has ended meanwhile, or waits no longer
@@ -447,7 +447,7 @@ class Replicas:
             self.connector.met = self.connector.newest
         self.connector.met.takes_part = False
         with contextlib.suppress(GroupBroken):
-            self._exchange_progress(self.connector.met.control, Holds.SKIPPING if self._skips else Holds.AWAY)
+            self._exchange_progress(self.connector.met.control, HeldState.SKIPPING if self._skips else HeldState.AWAY)
 
     def meet(self, after: int = 0) -> Any:
         """Enter the newest epoch: hand on finished units and receive those that this process lacks. A newcomer gets
@@ -473,7 +473,7 @@ class Replicas:
             else:
                 self._watched.append(self.connector.met)
             gloo.as_wait(self._enter_newer, after)
-            if self.holds is not Holds.TRAINED and not self.is_in_loop:
+            if self.holds is not HeldState.TRAINED and not self.is_in_loop:
                 self._enter_with_all_ranks()
             try:
                 result = self._exchange(self.connector.met)
@@ -485,7 +485,7 @@ class Replicas:
             if result is not None and not has_joined:
                 # This newcomer must wait until all are at the same step. Its other ranks may still wait in this epoch.
                 self._epochs.renew(after)
-            if self.holds is not Holds.TRAINED and self.local is not None:
+            if self.holds is not HeldState.TRAINED and self.local is not None:
                 has_joined, after = self._compare(self.local, result)
             if has_joined:
                 break
@@ -499,11 +499,11 @@ class Replicas:
                 self.take_part()
         elif self.connector.met.takes_part:
             before, self.connector.now = self.slots, self.connector.met
-            for slot in self.slots if self.holds is Holds.TRAINED else ():
+            for slot in self.slots if self.holds is HeldState.TRAINED else ():
                 if slot not in before:
                     log.info("replica %d takes part again after step %d", slot, self.step)
         if self.connector.met.takes_part:
-            self.holds, self._epochs.is_new = Holds.TRAINED, False
+            self.holds, self._epochs.is_new = HeldState.TRAINED, False
             place, absent = result.place, max(0, self.size - len(self.connector.met.present))
             step = self.step if place else max(self.step, self.steps_made())
             batches, missed = (place.batches, place.missed) if place else self.participation.counts(step)
@@ -512,7 +512,7 @@ class Replicas:
         self._is_reconfiguring = False
         return result.received
 
-    def _note_holders(self, met: Reconfiguration) -> None:
+    def _note_holders(self, met: ConnectedEpoch) -> None:
         self.connector.note_taking_part()
         if met.control.rank == met.present[0]:
             heartbeats = [met.epoch.members[i].heartbeat(self.rank) for i in met.present]
@@ -566,7 +566,7 @@ class Replicas:
                 )
                 if self.connector.gives_up:
                     raise TimeoutError(self.connector.gives_up)
-                if self.connector.is_out and self.holds is Holds.TRAINED:
+                if self.connector.is_out and self.holds is HeldState.TRAINED:
                     raise Outdated("the other replicas have gone on without this one")
                 if self.connector.newest.epoch.number > after:
                     self.connector.met = self.connector.newest
@@ -577,7 +577,7 @@ class Replicas:
                 raise TimeoutError("the other replicas have ended")
             if self.connector.has_left:
                 self.connector.end_unfit()
-            if self.connector.is_last and self.holds < Holds.TRAINED and not self._skips:
+            if self.connector.is_last and self.holds < HeldState.TRAINED and not self._skips:
                 self._end_with_others()
             if self.connector.seen <= after:
                 self._epochs.renew(after)
@@ -585,17 +585,17 @@ class Replicas:
                 said_s = time.monotonic() + SAY_EVERY_S
                 log.warning("waiting for other replicas; training needs %d", self.least)
 
-    def _exchange(self, now: Reconfiguration) -> ReconfigurationResult:
+    def _exchange(self, now: ConnectedEpoch) -> ReconfigurationResult:
         """Do what the members agree on."""
         control = now.control
         self.on_reconfiguration(now.epoch.number)
-        if self.holds is not Holds.TRAINED and (link := self.hand_over.link) is not None:
+        if self.holds is not HeldState.TRAINED and (link := self.hand_over.link) is not None:
             self.hand_over.end_link(link)  # of a reconfiguration that another rank has missed
-        if self.holds is Holds.TRAINED and len(now.epoch.members) > len(self.slots):
+        if self.holds is HeldState.TRAINED and len(now.epoch.members) > len(self.slots):
             self.threads.start(functools.partial(self._check_newcomers, now, self.step), "lmres-newcomers")
         progress = self._exchange_progress(control, self.holds)
-        now.is_skipped = any(each.holds is Holds.SKIPPING for each in progress)
-        if now.epoch.is_last and not self._skips and all(each.holds < Holds.TRAINED for each in progress):
+        now.is_skipped = any(each.holds is HeldState.SKIPPING for each in progress)
+        if now.epoch.is_last and not self._skips and all(each.holds < HeldState.TRAINED for each in progress):
             self._end_with_others()
             raise GroupBroken("the other replicas have not finished")
         if is_divided(progress):
@@ -603,7 +603,7 @@ class Replicas:
                 raise StateLost("the other replicas begin the program again, so this one does too")
             raise GroupBroken("a member has to begin its program again")
         if is_overtaken(progress):
-            if self.holds is Holds.TRAINED:
+            if self.holds is HeldState.TRAINED:
                 raise Outdated(f"a replica has come with step {max(each.step for each in progress)}")
             raise GroupBroken("the members that train have an older state")
         if self.connector.awaits_stopped(progress):
@@ -614,7 +614,7 @@ class Replicas:
         finally:
             self.connector.hands_over = False
 
-    def _check_newcomers(self, now: Reconfiguration, step: int) -> None:
+    def _check_newcomers(self, now: ConnectedEpoch, step: int) -> None:
         """Ask for a new epoch if the training stands still after this meeting has begun. A process whose threads all
         hang still has its heartbeat, but it can not connect again, and is removed for that."""
         limit = TimeLimit(2 * CONNECT_S)
@@ -624,7 +624,7 @@ class Replicas:
                 return
 
     def _carry_out(
-        self, now: Reconfiguration, agreed: Agreement, progress: tuple[MemberProgress, ...]
+        self, now: ConnectedEpoch, agreed: Agreement, progress: tuple[MemberProgress, ...]
     ) -> ReconfigurationResult:
         control = now.control
         self.hand_over.begin(now, agreed, progress)
@@ -639,7 +639,7 @@ class Replicas:
             received = self.hand_over.receive(now, agreed)
             place = progress[agreed.sender] if control.rank in agreed.receivers else None
             return ReconfigurationResult(has_joined=True, received=received, place=place)
-        place = progress[control.rank] if self.holds is Holds.STORED and now.takes_part else None
+        place = progress[control.rank] if self.holds is HeldState.STORED and now.takes_part else None
         return ReconfigurationResult(has_joined=now.takes_part, place=place)
 
     def _end_with_others(self) -> None:
@@ -654,7 +654,7 @@ class Replicas:
         self.threads.leaving.set()
         raise SystemExit(0)
 
-    def _exchange_progress(self, control: GlooGroup, holds: Holds) -> tuple[MemberProgress, ...]:
+    def _exchange_progress(self, control: GlooGroup, holds: HeldState) -> tuple[MemberProgress, ...]:
         batches, missed = self.participation.counts(self.step)
         offer = (
             self.hand_over.offer() if len(self.slots) >= self.least else PreCopy.NONE
@@ -667,7 +667,7 @@ class Replicas:
             is_far=self.is_far,
             compares_every=self.compares_every,
             patience_ms=round(self.hand_over.patience_s * 1000),
-            precopy=offer if holds is Holds.TRAINED else self.hand_over.precopy,
+            precopy=offer if holds is HeldState.TRAINED else self.hand_over.precopy,
             batches=batches,
             missed=missed,
             finished=tuple(units.finished for units in self.units),
@@ -686,7 +686,9 @@ class Replicas:
                     why = store.get(_REFUSAL).decode() if store.check([_REFUSAL]) else why
                 log.warning("this new replica waits for the state of the others: %s", why)
 
-        return exchange(control, mine, say_why if holds in (Holds.NOTHING, Holds.INITIAL, Holds.STORED) else None)
+        return exchange(
+            control, mine, say_why if holds in (HeldState.NOTHING, HeldState.INITIAL, HeldState.STORED) else None
+        )
 
 
 def _calls() -> str:

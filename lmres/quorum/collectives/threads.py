@@ -8,7 +8,7 @@ from collections.abc import Callable
 from lmres.system.time_limit import TimeLimit
 
 
-class Threads:
+class ReplicaThreads:
     """``changed`` guards what the threads share, and tells of each change. Once ``leaving`` is set, none starts."""
 
     def __init__(self) -> None:

@@ -47,7 +47,7 @@ _Place: TypeAlias = tuple[int, Sequence[int], torch.dtype]
 """Where a tensor begins, its shape and its type."""
 
 
-class Link(Protocol):
+class ByteLink(Protocol):
     """What carries the bytes: a ``GlooGroup``, or anything else with its ``send`` and ``recv``."""
 
     def start(self, collective: str, *args: Any) -> Any: ...
@@ -60,14 +60,14 @@ class TooSlow(GroupBroken):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Joined:
+class JoinedTensors:
     """Tensors whose bytes arrive as one tensor."""
 
     tensors: Sequence[torch.Tensor]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Packed:
+class PackedObject:
     """An object that is ready to be sent. ``pieces``: the bytes of its tensors, in the memory that they have."""
 
     body: bytes
@@ -79,7 +79,7 @@ class Packed:
         """That of the tensors, in bytes."""
         return sum(piece.numel() for piece in self.pieces)
 
-    def copied(self, memory: torch.Tensor) -> Packed:
+    def copied(self, memory: torch.Tensor) -> PackedObject:
         """Return the same with a copy of the tensors, in ``memory`` if they fit there. Then they may change."""
         sizes = [piece.numel() for piece in self.pieces]
         with quiet():
@@ -100,7 +100,7 @@ class _Packer(pickle.Pickler):
         self._known: dict[int, int] = {}
 
     def persistent_id(self, found: object) -> int | None:
-        if type(found) not in (torch.Tensor, torch.nn.Parameter, Joined):
+        if type(found) not in (torch.Tensor, torch.nn.Parameter, JoinedTensors):
             return None
         if isinstance(found, torch.Tensor) and found.is_sparse:  # torch pickles it as two dense tensors
             return None
@@ -111,10 +111,12 @@ class _Packer(pickle.Pickler):
 
     def _add(self, found: Any) -> None:
         start = self.size
-        for tensor in found.tensors if isinstance(found, Joined) else [found]:
+        for tensor in found.tensors if isinstance(found, JoinedTensors) else [found]:
             is_strided = tensor.is_cuda and not tensor.is_contiguous()  # a GPU may have no room for copies of all those
             self._append(bytes_of(tensor.detach().cpu() if is_strided else tensor.detach()))
-        shape, dtype = ((self.size - start,), torch.uint8) if isinstance(found, Joined) else (found.shape, found.dtype)
+        shape, dtype = (
+            ((self.size - start,), torch.uint8) if isinstance(found, JoinedTensors) else (found.shape, found.dtype)
+        )
         self.places.append((start, tuple(shape), dtype))
         self._append(torch.zeros(-self.size % ALIGNMENT, dtype=torch.uint8))
 
@@ -159,7 +161,7 @@ def _fitting(memory: torch.Tensor | None, size: int) -> torch.Tensor:
     return torch.empty(size, dtype=torch.uint8, device="cpu")
 
 
-def _wait(group: Link, work: Any, limit_s: float) -> None:
+def _wait(group: ByteLink, work: Any, limit_s: float) -> None:
     limit = TimeLimit(limit_s)
     try:
         group.wait([work], limit)
@@ -169,23 +171,23 @@ def _wait(group: Link, work: Any, limit_s: float) -> None:
         raise TooSlow(f"a part of the state has not arrived within {limit_s:g} s") from error
 
 
-def pack(payload: object) -> Packed:
+def pack(payload: object) -> PackedObject:
     """Pickle an object without its tensors."""
     file = io.BytesIO()
     packer = _Packer(file)
     with quiet():
         packer.dump(payload)
-    return Packed(file.getvalue(), packer.places, packer.pieces)
+    return PackedObject(file.getvalue(), packer.places, packer.pieces)
 
 
-def send(group: Link, receiver: int, payload: object, secret: Secret | None = None) -> None:
+def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None = None) -> None:
     """Send ``payload`` to the member with index ``receiver``, and wait until it is there. ``secret``: that of the run.
     Raises GroupBroken, and TooSlow if a part takes longer than ``PART_S``. The group is cut then."""
 
     def transfer(direction: str, tensor: torch.Tensor) -> None:
         _wait(group, group.start(direction, [tensor], receiver, 0), PART_S)
 
-    packed = payload if isinstance(payload, Packed) else pack(payload)
+    packed = payload if isinstance(payload, PackedObject) else pack(payload)
     with quiet():
         blocks = list(_blocks(packed.pieces))
         sizes = [sum(piece.numel() for piece in block) for block in blocks]
@@ -207,7 +209,7 @@ class IncomingObject:
 
     def __init__(
         self,
-        group: Link,
+        group: ByteLink,
         sender: int,
         secret: Secret | None = None,
         memory: torch.Tensor | None = None,
@@ -258,7 +260,7 @@ class IncomingObject:
 
 
 def receive(
-    group: Link,
+    group: ByteLink,
     sender: int,
     secret: Secret | None = None,
     memory: torch.Tensor | None = None,

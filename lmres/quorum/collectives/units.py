@@ -41,7 +41,7 @@ class Contributors:
         self._units += 1
 
 
-class Presence:
+class ProgramPresence:
     """Tells whether the program is inside a call that may need the other replicas. Several of its threads may be.
 
     The program enters it with ``with``, and waits there while another thread stands in for it."""
@@ -78,7 +78,7 @@ class Presence:
 class UnitOwner(Protocol):
     """What units need of this process among its replicas (see ``Replicas``)."""
 
-    presence: Presence
+    presence: ProgramPresence
     contributors: Contributors
     can_give: bool
 

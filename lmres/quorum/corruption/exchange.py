@@ -18,7 +18,7 @@ from datetime import timedelta
 import torch
 
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
-from lmres.quorum.collectives.reconfigure import Reconfiguration
+from lmres.quorum.collectives.reconfigure import ConnectedEpoch
 from lmres.quorum.collectives.replicas import Replicas
 
 log = logging.getLogger("lmres")
@@ -39,7 +39,7 @@ class LaneExchange:
 
     def __init__(self, replicas: Replicas) -> None:
         self._replicas = replicas
-        self._connected_in: Reconfiguration | None = None
+        self._connected_in: ConnectedEpoch | None = None
         self._group: GlooGroup | None = None
 
     def start(self, row: Sequence[int]) -> Gathering:
@@ -48,7 +48,7 @@ class LaneExchange:
         self._replicas.threads.start(gather, "lmres-compare")
         return gathering
 
-    def _gather(self, now: Reconfiguration, mine: torch.Tensor, gathering: Gathering) -> None:
+    def _gather(self, now: ConnectedEpoch, mine: torch.Tensor, gathering: Gathering) -> None:
         try:
             if self._connected_in is not now:
                 self._drop()

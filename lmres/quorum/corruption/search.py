@@ -36,7 +36,7 @@ from lmres.quorum.collectives.gloo import as_wait
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption.exchange import Gathering, LaneExchange
-from lmres.quorum.corruption.vote import REPLAY_SHARE, STATE_SHARE, Ballot, Removal, interval_for, leaving, tally
+from lmres.quorum.corruption.vote import REPLAY_SHARE, STATE_SHARE, Ballot, RankRemoval, interval_for, leaving, tally
 from lmres.system.time_limit import TimeLimit
 from lmres.system.torch_names import describe
 
@@ -150,7 +150,7 @@ class CorruptionSearch:
         self._is_armed = self._has_failed = False
         self._key = f"removed/{self._rank(replicas.me.slot)}"
         noted = json.loads(program.get(self._key)) if program.check([self._key]) else {}
-        self._removals = {subject: Removal(*removal) for subject, removal in noted.items()}
+        self._removals = {subject: RankRemoval(*removal) for subject, removal in noted.items()}
         self._player: _TimedPlayer | None = None
         if settings.policy.replay and engine.is_protected:
             every = self._least if self._is_fixed else interval_for(0.0, 1.0, 1.0, self._least)
@@ -331,7 +331,7 @@ class CorruptionSearch:
         """Leave the training, and let no later process restore what this one has captured since it last agreed."""
         if self._engine.checkpointer is not None:
             self._engine.checkpointer.before_step(range((self._agreed_step or 0) + 1, self._engine.steps + 1))
-        self._removals[check.subject] = Removal(check.step, self._node_id if is_accused else "")
+        self._removals[check.subject] = RankRemoval(check.step, self._node_id if is_accused else "")
         self._store_removals()
         self._tell("replay" if check.what else "state", check, groups, leaves=True)
         log.error("the replicas differ in %s after step %d, so this one leaves the training", check.subject, check.step)

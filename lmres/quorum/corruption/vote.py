@@ -5,7 +5,7 @@ own, and has no effect, if
 
 - three or more replicas all differ from each other;
 - no majority exists, and the replicas have never agreed on the subject;
-- a rank differs again although it was removed for that, and its node cannot be the cause (``Removal``).
+- a rank differs again although it was removed for that, and its node cannot be the cause (``RankRemoval``).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ STATE_SHARE, REPLAY_SHARE = 0.5, 0.25
 
 class Ballot(NamedTuple):
     """What one rank has found. Only ballots of the same ``kind`` are compared; 0: this rank has nothing to compare.
-    ``was_equal``: this process has seen the replicas agree on the subject. ``is_excused``: see ``Removal``."""
+    ``was_equal``: this process has seen the replicas agree on the subject. ``is_excused``: see ``RankRemoval``."""
 
     kind: int = 0
     digest: int = 0
@@ -77,7 +77,7 @@ def leaving(found: Tally, *, can_go_back: bool) -> tuple[int, ...]:
     return tuple(sorted(slot for group in found.groups for slot in group if slot not in kept))
 
 
-class Removal(NamedTuple):
+class RankRemoval(NamedTuple):
     """A rank was removed for a difference after ``step``, and has not agreed at a later step since. ``node_id``: the
     node that was accused; empty in a tie, and if the replicas had never agreed."""
 

@@ -36,7 +36,7 @@ from lmres.adapters.variables.nodes import Graph, Kind, is_node
 from lmres.adapters.variables.scopes import Scope, own_paths, scopes
 from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.walk import Walk
-from lmres.quorum.collectives.threads import Threads
+from lmres.quorum.collectives.threads import ReplicaThreads
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.healing.donor import is_as_before
 from lmres.system.torch_names import describe
@@ -77,7 +77,7 @@ class OwnVariables:
         engine: ProgramEngine,
         contents: ProgramContents,
         program: RunStore,
-        threads: Threads,
+        threads: ReplicaThreads,
         rank: int,
         ranks: int,
     ) -> None:

@@ -124,7 +124,7 @@ class PreCopySender:
 
     def _send(self, message: object) -> None:
         transport.send(self._link, 1 - self._link.rank, message, self._replicas.hand_over.secret)
-        if isinstance(message, transport.Packed) or (not self._updated_steps and self._waiting.empty()):
+        if isinstance(message, transport.PackedObject) or (not self._updated_steps and self._waiting.empty()):
             self._is_free.set()
 
     def at_boundary(self, step: int) -> None:

@@ -20,7 +20,7 @@ from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.transport import allocate
-from lmres.quorum.epoch import Holds, PreCopy, StateLost
+from lmres.quorum.epoch import HeldState, PreCopy, StateLost
 from lmres.quorum.healing.precopy import PreCopyReceiver
 from lmres.quorum.healing.records import Begun, ForNewcomer
 from lmres.quorum.healing.sender import stored_state
@@ -57,7 +57,7 @@ class HealReceiver:
     def begin_together(self) -> ForNewcomer | None:
         """Join the others before the program of any replica has begun. If a vault has a state of an earlier run, all
         continue from the newest one. Return that, unless it is this replica's own."""
-        received = self._enter(Holds.ALIKE, least=self._replicas.size)
+        received = self._enter(HeldState.ALIKE, least=self._replicas.size)
         self._begun.note(has_begun=True)
         if self._replicas.is_late:
             log.warning("the other replicas train already, so this worker starts once more, to come back to their step")
@@ -71,7 +71,7 @@ class HealReceiver:
         if not self._begun:  # the others wait for this replica to begin together
             raise StateLost("all replicas begin again, because the training state was lost during this one's set-up")
         replicas.step, replicas.is_in_loop, replicas.is_far = 0, True, True
-        received = self._asked(lambda: self._enter(Holds.NOTHING, least=replicas.least))
+        received = self._asked(lambda: self._enter(HeldState.NOTHING, least=replicas.least))
         if received is None:
             self._begun.note(has_begun=True)  # a replica that waits to begin together must come back instead
         elif not received.is_whole:
@@ -106,11 +106,11 @@ class HealReceiver:
     def _allocate(self, size: int) -> torch.Tensor:
         return allocate(size + size // 8 + ROOM_BYTES)
 
-    def _enter(self, holds: Holds, *, least: int) -> ForNewcomer | None:
+    def _enter(self, holds: HeldState, *, least: int) -> ForNewcomer | None:
         """Join the others with the stored state. ``holds``: what this process has without one."""
         replicas, stored, state = self._replicas, self._stored, self._replicas.hand_over.state
         if stored is not None:
-            holds, replicas.step = Holds.STORED, stored.step
+            holds, replicas.step = HeldState.STORED, stored.step
             replicas.hand_over.state = functools.partial(stored_state, stored)
         try:
             received: ForNewcomer | None = replicas.enter(self._membership.join().number, holds, least=least)

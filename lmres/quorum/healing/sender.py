@@ -19,7 +19,7 @@ from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.transport import Joined
+from lmres.quorum.collectives.transport import JoinedTensors
 from lmres.quorum.epoch import MemberProgress
 from lmres.quorum.healing import buckets, groups
 from lmres.quorum.healing.digests import digests, large_tensors, without_items
@@ -155,7 +155,7 @@ class HealSender:
         )
         sent = without_items(whole, left_out)
         answer = ForNewcomer(
-            self._replicas.step, tuple(map(Joined, in_pieces(sent, plan_layout(sent)))), not far, left_out
+            self._replicas.step, tuple(map(JoinedTensors, in_pieces(sent, plan_layout(sent)))), not far, left_out
         )
         if not far:
             return answer._replace(orders=buckets.orders(), groups=groups.origins(self._replicas))

@@ -15,7 +15,7 @@ import msgspec
 from lmres.errors import ConfigError, StoreDenied, StoreError, StoreUnavailable
 from lmres.quorum.lighthouse import quorums
 from lmres.quorum.lighthouse.address import host_and_port
-from lmres.quorum.lighthouse.quorums import Answer, Quorum, QuorumMember, Settings
+from lmres.quorum.lighthouse.quorums import LighthouseSettings, Quorum, QuorumAnswer, QuorumMember
 from lmres.rendezvous.options import split_conf
 from lmres.store.api import Get, Put, Range, Store, Txn
 from lmres.store.tcp.client import TcpStore
@@ -29,12 +29,12 @@ _BEATS = 4
 """A client that waits for a quorum sends so many heartbeats within their timeout."""
 
 
-def settings_of(store: Store, address: str) -> Settings:
+def settings_of(store: Store, address: str) -> LighthouseSettings:
     """Return the settings of the lighthouse. Raises StoreError, and ConfigError if the store is none."""
     (found,) = store.transact(Txn(success=(Get(key=quorums.SETTINGS),)), timeout_ms=_REQUEST_MS).reads
     if not found:
         raise ConfigError(f"{address} is the store of a run, and no lighthouse: start one with lmres lighthouse")
-    return msgspec.json.decode(found[0].value, type=Settings)
+    return msgspec.json.decode(found[0].value, type=LighthouseSettings)
 
 
 def await_change(store: Store, prefix: str, revision: int, timeout_ms: int) -> None:
@@ -116,7 +116,7 @@ class LighthouseClient:
                     Txn(success=(read, Put(key=key, value="") if is_last else beat)), timeout_ms=_REQUEST_MS
                 )
                 seen = result.revision
-                for answer in (msgspec.json.decode(entry.value, type=Answer) for entry in result.reads[0]):
+                for answer in (msgspec.json.decode(entry.value, type=QuorumAnswer) for entry in result.reads[0]):
                     if request in answer.requests and answer.quorum is None:
                         raise ValueError("the members of the quorum say more than 1 MiB together: give less data")
                     if request in answer.requests and answer.quorum is not None:

@@ -20,7 +20,7 @@ DEFAULT_PORT = 29510
 MOST_MS = 86_400_000
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
+class LighthouseSettings(msgspec.Struct, frozen=True, kw_only=True):
     """See ``LighthouseServer``."""
 
     min_replicas: int
@@ -72,7 +72,7 @@ class Quorum(msgspec.Struct, frozen=True):
     created: Timestamp
 
 
-class Answer(msgspec.Struct, frozen=True):
+class QuorumAnswer(msgspec.Struct, frozen=True):
     """``requests``: the revisions of those that it answers. ``quorum``: None if it is too large for the store."""
 
     requests: list[int]
@@ -80,7 +80,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def next_members(
-    settings: Settings,
+    settings: LighthouseSettings,
     asking: Mapping[str, QuorumMember],
     alive: Collection[str],
     last: Collection[str],

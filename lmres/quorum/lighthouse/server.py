@@ -15,7 +15,7 @@ from lmres.errors import ConfigError, StoreError
 from lmres.quorum.lighthouse import quorums
 from lmres.quorum.lighthouse.address import host_and_port
 from lmres.quorum.lighthouse.client import await_change
-from lmres.quorum.lighthouse.quorums import Answer, Quorum, QuorumMember, Settings, Timestamp
+from lmres.quorum.lighthouse.quorums import LighthouseSettings, Quorum, QuorumAnswer, QuorumMember, Timestamp
 from lmres.store.address import joined
 from lmres.store.api import MAX_VALUE_BYTES, Compare, Delete, Put, Range, Store, StoreEntry, Txn
 from lmres.store.tcp.client import TcpStore
@@ -58,7 +58,7 @@ class LighthouseServer:
         *,
         secret_file: str | None = None,
     ) -> None:
-        self.settings = Settings(
+        self.settings = LighthouseSettings(
             min_replicas=_checked("min_replicas", min_replicas, 1, least=1),
             join_timeout_ms=_checked("join_timeout_ms", join_timeout_ms, 100, least=0),
             quorum_tick_ms=_checked("quorum_tick_ms", quorum_tick_ms, 100, least=1),
@@ -113,7 +113,7 @@ class LighthouseServer:
 class _Decider:
     """Follows the heartbeats and requests. A request counts as a heartbeat for as long as its client repeats those."""
 
-    def __init__(self, store: Store, settings: Settings) -> None:
+    def __init__(self, store: Store, settings: LighthouseSettings) -> None:
         self._store, self._settings = store, settings
         self._revision = self._number = self._id = 0
         self._beats: dict[str, tuple[float, int]] = {}
@@ -161,8 +161,8 @@ class _Decider:
             self._id, self._last = self._id + 1, members
         asked = [self._requests.pop(name) for name in members]
         requests, created = [revision for _, revision, _ in asked], Timestamp(*divmod(time.time_ns(), 10**9))
-        text = _text(Answer(requests, Quorum(self._id, [member for _, _, member in asked], created)))
-        text = text if len(text.encode()) <= MAX_VALUE_BYTES else _text(Answer(requests, None))
+        text = _text(QuorumAnswer(requests, Quorum(self._id, [member for _, _, member in asked], created)))
+        text = text if len(text.encode()) <= MAX_VALUE_BYTES else _text(QuorumAnswer(requests, None))
         self._number += 1
         put = Put(key=f"{quorums.ANSWERS}{self._number % _KEPT_ANSWERS}", value=text)
         self._store.transact(Txn(success=(put,)), timeout_ms=_REQUEST_MS)

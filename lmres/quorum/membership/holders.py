@@ -20,7 +20,7 @@ log = logging.getLogger("lmres")
 _REQUEST_MS = 5_000
 
 
-class Holders:
+class StateHolders:
     def __init__(self, store: Store, key: str) -> None:
         self._store, self._key = store, key
 

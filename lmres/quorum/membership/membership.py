@@ -19,7 +19,7 @@ from typing import NoReturn
 from lmres.errors import ConfigError, ExitCode, RecordError, StoreError, StoreLost, StoreUnavailable
 from lmres.quorum.epoch import STOPPED_S, is_outdated, joined, newcomer_patience_s, renewed, watched_by, without
 from lmres.quorum.membership.heartbeat import HeartbeatWatch, exists, is_alive
-from lmres.quorum.membership.holders import Holders
+from lmres.quorum.membership.holders import StateHolders
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.store.api import Compare, DeletePrefix, Get, Put, Store, Txn, TxnResult
@@ -66,7 +66,7 @@ class Membership:
         self._lost_after_s = lost_after_s
         self.is_new = False
         """Whether this replica does not take part in the training now."""
-        self.holders = Holders(store, f"{groups}holders/{rank}")
+        self.holders = StateHolders(store, f"{groups}holders/{rank}")
         self._watch: HeartbeatWatch | None = None
         self._watched: EpochMember | None = None
         self._changed = threading.Condition()

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Pool:
+class SamplePool:
     """The samples that no complete step has used, by their place in the order of this pass.
 
     These are ``returned``, then all from ``first`` to ``size``. ``members``: the slots to which they are assigned; none
@@ -37,7 +37,7 @@ class Pool:
         return self.first + i - len(self.returned)
 
 
-def assigned(pool: Pool, slot: int, count: int) -> int | None:
+def assigned(pool: SamplePool, slot: int, count: int) -> int | None:
     """Return the next sample of a replica that has taken ``count`` in this step, None if there is none for it."""
     if slot not in pool.members:
         return None
@@ -45,7 +45,7 @@ def assigned(pool: Pool, slot: int, count: int) -> int | None:
     return pool[i] if i < len(pool) else None
 
 
-def after_step(pool: Pool, tally: Mapping[int, int]) -> Pool:
+def after_step(pool: SamplePool, tally: Mapping[int, int]) -> SamplePool:
     """Return the pool after a step. ``tally``: the number of samples that each slot has used, 0 for one that took part
     without any."""
     stride = len(pool.members)

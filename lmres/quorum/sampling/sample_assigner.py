@@ -14,7 +14,7 @@ from lmres.errors import ConfigError, ProgramError
 from lmres.quorum.collectives.reductions import Reduction
 from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.manager import Manager
-from lmres.quorum.sampling.assignment import Pool, after_step, assigned
+from lmres.quorum.sampling.assignment import SamplePool, after_step, assigned
 
 MAX_SLOTS = 1024
 _IDLE_SAMPLES = 2
@@ -33,7 +33,7 @@ class SampleAssigner:
             raise ConfigError("DistributedSampler(manager=...) supports only replicas of one process")
         self._manager = manager
         self._pass = (-1, 0)
-        self._pool = Pool(size=size)
+        self._pool = SamplePool(size=size)
         self._step = -1
         self._drawn = 0
         self.is_idle = False
@@ -43,7 +43,7 @@ class SampleAssigner:
         manager.assigner = self
 
     def _load(self, state: tuple[tuple[int, int], dict[str, Any]]) -> None:
-        self._pass, self._pool = state[0], Pool(**state[1])
+        self._pass, self._pool = state[0], SamplePool(**state[1])
 
     def _state(self) -> tuple[tuple[int, int], dict[str, Any]]:
         self._settle()

@@ -24,7 +24,7 @@ MAX_DIFFERENCE = 0.01
 WAIT_S = 5.0
 
 
-class Equality:
+class EqualityCheck:
     """``program``: the store for what concerns the program of all replicas."""
 
     def __init__(self, engine: ProgramEngine, replicas: Replicas, program: RunStore) -> None:

@@ -45,7 +45,7 @@ from lmres.quorum.healing.sender import give
 from lmres.quorum.kept_state import RARELY
 from lmres.quorum.membership.membership import Membership
 from lmres.quorum.transparent import interpose
-from lmres.quorum.transparent.equality import Equality
+from lmres.quorum.transparent.equality import EqualityCheck
 from lmres.quorum.transparent.local_steps import STATE, Algorithm, LocalSteps
 from lmres.rendezvous.protocol.records import Keys
 from lmres.scout.evidence import DESYNC_TYPE
@@ -153,7 +153,7 @@ def attach(text: str, state: str | None, session: WorkerSession, counter: StepCo
         if settings.algorithm == "diloco":
             attachment.checkpointer.states[STATE] = steps
     elif not is_new:
-        before.append(Equality(engine, replicas, program).at_boundary)
+        before.append(EqualityCheck(engine, replicas, program).at_boundary)
     if settings.search is not None and replicas.size > 1:
         end = functools.partial(_end_as_wrong, session, membership)
         search = CorruptionSearch(

@@ -17,7 +17,7 @@ import torch
 from lmres.quorum.collectives import connector, gloo
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
-from lmres.quorum.epoch import Holds
+from lmres.quorum.epoch import HeldState
 from lmres.rendezvous.protocol.records import Keys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
@@ -37,7 +37,7 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
     place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
     size = len(addresses)
     members, here = join_replicas(place, store, Keys(run="test"), addresses[slot], size=size, timeout_s=2.0)
-    here.enter(members.join().number, Holds.ALIKE, least=size)
+    here.enter(members.join().number, HeldState.ALIKE, least=size)
     here.least = 1
     group, step = ProgramGroup(None, slot, size, replicas=here), 0
     with open(folder / f"{slot}.steps", "w", buffering=1) as notes:

@@ -14,7 +14,7 @@ from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.own_ranks import OwnRanks
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.collectives.units import Contributors, Presence, Units
+from lmres.quorum.collectives.units import Contributors, ProgramPresence, Units
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import EpochMember
@@ -47,7 +47,7 @@ def replicas_in(lane: Any, local: GlooGroup | None = None) -> Any:
         slots=tuple(range(lane.size)),
         local=local,
         contributors=Contributors(),
-        presence=Presence(),
+        presence=ProgramPresence(),
         first_results=None,
         trains_alone=False,
         hand_over=SimpleNamespace(),

@@ -18,7 +18,7 @@ from lmres.drill.cluster import free_port, wait_until
 from lmres.quorum.collectives import connector, gloo, torch_store, transport
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
-from lmres.quorum.epoch import Holds
+from lmres.quorum.epoch import HeldState
 from lmres.rendezvous.protocol.records import Keys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
@@ -36,14 +36,14 @@ def replica(folder: Path, slot: int, port: int) -> dict[str, object]:
     connector.CONNECT_S = transport.PART_S = LIMIT_S
     torch_store._REQUEST_MS = round(LIMIT_S * 1000)
     if slot == 0:
-        here.enter(members.join().number, Holds.ALIKE, least=1)
+        here.enter(members.join().number, HeldState.ALIKE, least=1)
         keys.set("trains", "1")
     keys.wait(["trains"])
     joined = members.join().number if slot else members.next(1).number
 
     def entry() -> object:
         if slot:
-            here.enter(joined, Holds.NOTHING, least=1)
+            here.enter(joined, HeldState.NOTHING, least=1)
         while len(here.slots) < 2:
             here.at_boundary(here.step + 1)
             time.sleep(0.01)

@@ -14,7 +14,7 @@ import torch
 from lmres.policy.schema import Corruption
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption import search
-from lmres.quorum.epoch import Holds
+from lmres.quorum.epoch import HeldState
 from tests.contract.quorum.members import Members
 
 NEVER = 1 << 30
@@ -40,7 +40,7 @@ class Training:
         units, model = replicas.new_group(), torch.nn.Linear(4, 4, bias=False)
         torch.nn.init.ones_(model.weight)
         replicas.hand_over.state = lambda newcomer, far: model.weight.detach().clone()
-        replicas.enter(membership.join().number, Holds.ALIKE, least=self._size)
+        replicas.enter(membership.join().number, HeldState.ALIKE, least=self._size)
         replicas.least = 1
 
         def leave() -> None:
@@ -98,7 +98,7 @@ def test_a_newcomer_never_gets_the_state_that_differs() -> None:
             assert training.has_flipped.wait(60), "the flip"
             membership, replicas = members.create(3)
             replicas.new_group()
-            state: torch.Tensor = replicas.enter(membership.join().number, Holds.NOTHING, least=1)
+            state: torch.Tensor = replicas.enter(membership.join().number, HeldState.NOTHING, least=1)
             assert replicas.compares_every == NEVER
             replicas.finish()
             return state

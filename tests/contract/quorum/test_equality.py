@@ -8,8 +8,8 @@ import torch
 
 from lmres.errors import ConfigError
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Holds
-from lmres.quorum.transparent.equality import Equality
+from lmres.quorum.epoch import HeldState
+from lmres.quorum.transparent.equality import EqualityCheck
 from tests.contract.quorum.members import Members
 
 
@@ -19,10 +19,10 @@ def compare(parameters: Callable[[int], list[torch.Tensor]]) -> dict[tuple[int, 
 
         def work(slot: int, rank: int) -> str:
             members, here = both.create(slot, rank)
-            here.enter(members.join().number, Holds.ALIKE, least=2)
+            here.enter(members.join().number, HeldState.ALIKE, least=2)
             optimizer = torch.optim.AdamW(parameters(slot))
             engine = SimpleNamespace(attempts=0, objects=SimpleNamespace(optimizers=[optimizer]))
-            equality = Equality(engine, here, RunStore(both.store.clone(), "/program/"))  # type: ignore[arg-type]
+            equality = EqualityCheck(engine, here, RunStore(both.store.clone(), "/program/"))  # type: ignore[arg-type]
             equality.at_boundary(0)
             for group in optimizer.param_groups:
                 for parameter in group["params"]:

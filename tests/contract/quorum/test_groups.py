@@ -27,13 +27,13 @@ from lmres.adapters.program.engine import ProgramEngine
 from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import connector, gloo, transport
-from lmres.quorum.collectives.entry import Entry
+from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.unpickling import NotLoadable
-from lmres.quorum.epoch import Holds
+from lmres.quorum.epoch import HeldState
 from lmres.quorum.healing.sender import give
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import KEPT_EPOCHS, Membership
@@ -220,7 +220,7 @@ class FailsAtTheEnd(RunStore):
 
 
 def test_a_failing_store_does_not_hold_up_the_training() -> None:
-    entry = Entry(FailsAtTheEnd(MemoryStore(), "/x/"), 1, threading.Condition(), lambda: 5)
+    entry = EntryAgreement(FailsAtTheEnd(MemoryStore(), "/x/"), 1, threading.Condition(), lambda: 5)
     with pytest.raises(RuntimeError, match="no answer"):
         entry.agree()
     assert not entry.is_after(6)
@@ -385,7 +385,7 @@ def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.M
     other.start()
     epochs = Epochs(me)
     here = Replicas(me, 2, epochs, lambda prefix: RunStore(store.clone(), f"/{prefix}"))
-    here.enter(1, Holds.ALIKE, least=1)
+    here.enter(1, HeldState.ALIKE, least=1)
     RunStore(store.clone(), "/2/0/control/").wait(["0/0"])
     time.sleep(0.2)
     here.stop()
@@ -399,7 +399,7 @@ def test_ranks_agree_on_a_step_also_if_none_trains_at_first() -> None:
     store = MemoryStore()
     steps: dict[int, int | None] = {0: None, 1: None}
     entries = [
-        Entry(RunStore(store.clone(), "/entry/"), 2, threading.Condition(), functools.partial(steps.get, rank))
+        EntryAgreement(RunStore(store.clone(), "/entry/"), 2, threading.Condition(), functools.partial(steps.get, rank))
         for rank in steps
     ]
     with ThreadPoolExecutor(2) as pool:

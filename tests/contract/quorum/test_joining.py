@@ -18,12 +18,12 @@ import torch.distributed as dist
 from lmres.drill.cluster import wait_until
 from lmres.quorum.collectives import connector, transport
 from lmres.quorum.collectives import replicas as replicas_module
-from lmres.quorum.collectives.entry import Entry
+from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.gloo import GlooGroup, stop_connecting
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import Holds, MemberProgress
+from lmres.quorum.epoch import HeldState, MemberProgress
 from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.membership.membership import Membership
@@ -49,7 +49,7 @@ def join(members: Membership, newcomer: Replicas) -> None:
     """Let a newcomer join in a thread."""
 
     def enter() -> None:
-        newcomer.enter(members.join().number, Holds.NOTHING, least=1)
+        newcomer.enter(members.join().number, HeldState.NOTHING, least=1)
 
     threading.Thread(target=enter, daemon=True).start()
 
@@ -60,7 +60,7 @@ def check_newcomer_is_removed(has_ended: threading.Event, **settings: Any) -> No
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
         vars(here.hand_over).update(settings)
-        here.enter(members.join().number, Holds.ALIKE, least=1)
+        here.enter(members.join().number, HeldState.ALIKE, least=1)
         join(others, newcomer)
         steps = itertools.count(1)
 
@@ -93,7 +93,7 @@ def test_a_newcomer_that_can_not_connect_is_removed(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(connector, "CONNECT_S", 0.5)
     with Members() as both:
         (members, here), (others, _) = both.create(0), both.create(1)
-        here.enter(members.join().number, Holds.ALIKE, least=1)
+        here.enter(members.join().number, HeldState.ALIKE, least=1)
         joined = others.join().number
         assert members.next(joined).slots == (0,)
 
@@ -102,7 +102,7 @@ def test_a_newcomer_that_can_not_connect_is_removed(monkeypatch: pytest.MonkeyPa
 def test_a_newcomer_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_ended: threading.Event) -> None:
     """It has connected, but does not answer when the others ask after which step all enter the epoch."""
 
-    class Hanging(Entry):
+    class Hanging(EntryAgreement):
         def agree(self) -> None:
             if self._step() is None:
                 has_ended.wait()
@@ -111,8 +111,8 @@ def test_a_newcomer_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_e
     monkeypatch.setattr(connector, "CONNECT_S", 0.5)
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.enter(members.join().number, Holds.ALIKE, least=1)
-        monkeypatch.setattr(connector, "Entry", Hanging)
+        here.enter(members.join().number, HeldState.ALIKE, least=1)
+        monkeypatch.setattr(connector, "EntryAgreement", Hanging)
         join(others, newcomer)
         assert has_ended.wait(30)
         wait_until("the others go on without it", lambda: members.next(0).slots == (0,))
@@ -124,7 +124,7 @@ def test_a_newcomer_whose_threads_all_hang_is_removed(monkeypatch: pytest.Monkey
     monkeypatch.setattr(replicas_module, "CONNECT_S", 0.25)
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.enter(members.join().number, Holds.ALIKE, least=1)
+        here.enter(members.join().number, HeldState.ALIKE, least=1)
         epochs = [others.join()]
         monkeypatch.setattr(others, "next", lambda after: epochs.pop() if epochs else sys.exit())
         monkeypatch.setattr(newcomer, "training_step", lambda: None)
@@ -143,7 +143,7 @@ def test_a_newcomer_says_why_it_gets_no_state(
     monkeypatch.setattr(replicas_module, "SAY_EVERY_S", 0.05)
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.enter(members.join().number, Holds.ALIKE, least=1)
+        here.enter(members.join().number, HeldState.ALIKE, least=1)
         unprotected: Any = SimpleNamespace(is_protected=False)
         sender, steps = HealSender(unprotected, here, unprotected, unprotected, (), unprotected), itertools.count(1)
         sender.at_boundary(next(steps), sys._getframe(), None)
@@ -163,7 +163,7 @@ def test_the_others_do_not_wait_for_a_newcomer_that_moves_its_loaders() -> None:
     is_over = threading.Event()
 
     def train() -> None:
-        here.enter(members.join().number, Holds.ALIKE, least=1)
+        here.enter(members.join().number, HeldState.ALIKE, least=1)
         for step in itertools.count(1):
             here.at_boundary(step)
             if is_over.wait(0.01):
@@ -176,7 +176,7 @@ def test_the_others_do_not_wait_for_a_newcomer_that_moves_its_loaders() -> None:
         training.start()
         wait_until("steps", lambda: here.step)
         newcomer.is_in_loop = newcomer.is_far = True
-        assert newcomer.enter(others.join().number, Holds.NOTHING, least=1) == "variables"
+        assert newcomer.enter(others.join().number, HeldState.NOTHING, least=1) == "variables"
         number = here.epoch
         members.renew(number)
         wait_until("a newer epoch", lambda: here.epoch > number)
@@ -202,13 +202,13 @@ def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
         members, here = both.create(slot, rank)
         here.hand_over.state = lambda newcomer, far: ("variables" if far else "state", here.step)
         if slot == 0:
-            here.enter(members.join().number, Holds.ALIKE, least=1)
+            here.enter(members.join().number, HeldState.ALIKE, least=1)
             trained[rank] = here
             train(here)
             return here.step
         wait_until("steps", lambda: len(trained) == 2 and all(each.step for each in trained.values()))
         here.is_in_loop = here.is_far = True
-        assert here.enter(members.join().number, Holds.NOTHING, least=1)[0] == "variables"
+        assert here.enter(members.join().number, HeldState.NOTHING, least=1)[0] == "variables"
         for _ in range(2):
             number = max(each.epoch for each in trained.values())
             members.renew(number)
@@ -240,7 +240,7 @@ def test_a_newcomer_joins_if_the_agreed_step_is_over_already() -> None:
     reconfiguration."""
     with Members() as both:
         (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.enter(members.join().number, Holds.ALIKE, least=1)
+        here.enter(members.join().number, HeldState.ALIKE, least=1)
         join(others, newcomer)
         wait_until("an agreed step", lambda: here.connector.newest.entry and here.connector.newest.entry._promised == 1)
         steps = itertools.count(10)
@@ -259,7 +259,7 @@ def test_epochs_that_are_never_entered_leave_nothing_open() -> None:
             return opened[-1]
 
         here.connector.open_store = note
-        here.enter(members.join().number, Holds.ALIKE, least=1)
+        here.enter(members.join().number, HeldState.ALIKE, least=1)
         for _ in range(10):
             number = here.connector.newest.epoch.number
             members.renew(number)
@@ -274,12 +274,12 @@ def test_a_newcomer_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
     may_agree = threading.Event()
     may_agree.set()
 
-    class SlowEntry(Entry):
+    class SlowEntry(EntryAgreement):
         def agree(self) -> None:
             may_agree.wait()
             super().agree()
 
-    monkeypatch.setattr(connector, "Entry", SlowEntry)
+    monkeypatch.setattr(connector, "EntryAgreement", SlowEntry)
     found, reached = dict[int, Replicas](), [0, 0]
 
     def work(slot: int, rank: int) -> int:
@@ -288,11 +288,11 @@ def test_a_newcomer_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
         group, is_late = ProgramGroup(None, 2 * slot + rank, 4, replicas=here), False
         if slot == 0:
             found[rank] = here
-            here.enter(members.join().number, Holds.ALIKE, least=1)
+            here.enter(members.join().number, HeldState.ALIKE, least=1)
             step = together = 0
         else:
             wait_until("steps of the other replica", lambda: min(reached) > 0)
-            step, together = here.enter(members.join().number, Holds.NOTHING, least=1), 1
+            step, together = here.enter(members.join().number, HeldState.NOTHING, least=1), 1
         epoch = here.epoch
         while together < 3:
             group.allreduce([torch.ones(1)])
@@ -327,11 +327,11 @@ def test_replicas_of_several_ranks_wait_if_they_are_too_few() -> None:
         here.hand_over.state = lambda newcomer, far: here.step
         group = ProgramGroup(None, 2 * slot + rank, 4, replicas=here)
         if slot == 0:
-            here.enter(members.join().number, Holds.ALIKE, least=1)
+            here.enter(members.join().number, HeldState.ALIKE, least=1)
             first = 0
         else:
             wait_until("steps of the other replica", lambda: min(reached) == 3)
-            first = here.enter(members.join().number, Holds.NOTHING, least=2)
+            first = here.enter(members.join().number, HeldState.NOTHING, least=2)
         alone = 0
         for step in range(first + 1, 7):
             alone += here.slots != (0, 1)
@@ -349,7 +349,7 @@ def test_replicas_of_several_ranks_wait_if_they_are_too_few() -> None:
 def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
     asked: list[int] = []
 
-    def enter(number: int, holds: Holds, *, least: int) -> NoReturn:
+    def enter(number: int, holds: HeldState, *, least: int) -> NoReturn:
         asked.append(least)
         sys.exit()
 
@@ -368,7 +368,7 @@ def test_a_newcomer_does_not_stay_away_from_an_epoch_that_its_program_has_entere
     there twice."""
     with Members() as both:
         _, newcomer = both.create(0)
-        old, newcomer.holds = newcomer.connector.met, Holds.NOTHING
+        old, newcomer.holds = newcomer.connector.met, HeldState.NOTHING
         stayed_away: list[bool] = []
         monkeypatch.setattr(newcomer, "_stay_away", lambda: stayed_away.append(True))
 

@@ -25,7 +25,7 @@ from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Units
 from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.endpoint import leave
-from lmres.quorum.epoch import Holds
+from lmres.quorum.epoch import HeldState
 from lmres.quorum.manager import Manager
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
@@ -69,7 +69,7 @@ def test_an_all_reduce_that_fails_on_one_living_member_is_repeated_by_all() -> N
     def work(slot: int, rank: int) -> tuple[float, tuple[int, ...], bool]:
         membership, replicas = members.create(slot)
         group, tensor = ProgramGroup(None, slot, 2, replicas=replicas), torch.tensor([slot + 1.0])
-        replicas.enter(membership.join().number, Holds.ALIKE, least=2)
+        replicas.enter(membership.join().number, HeldState.ALIKE, least=2)
         first, connection = replicas.epoch, replicas.connected(group.units)
         both_connected.wait(30)
         if slot == 1:
@@ -127,7 +127,7 @@ def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: p
         before, after = (replicas_in(Lane(living, living), local) for living in (3 - local.rank, 2))
         ranks[local.rank] = replicas = before
         replicas.connector = SimpleNamespace(within=lambda *_: contextlib.nullcontext(), await_entry=lambda _: None)
-        replicas.holds, replicas.at_boundary = Holds.TRAINED, lambda step: None
+        replicas.holds, replicas.at_boundary = HeldState.TRAINED, lambda step: None
         replicas.enter = lambda *arguments, **settings: None
         here, committed = Manager(rank=local.rank, world_size=1), []
         for _ in range(2):
@@ -147,7 +147,7 @@ def test_gradients_are_not_mixed_if_the_members_meet_before_all_are_there(monkey
     def work(slot: int, rank: int) -> list[float]:
         members, here = both.create(slot, rank)
         reductions = Reductions(here, here.new_group())
-        here.enter(members.join().number, Holds.ALIKE, least=2)
+        here.enter(members.join().number, HeldState.ALIKE, least=2)
         tensors = [torch.tensor([1.0]), torch.tensor([10.0])]
         for tensor in tensors:
             reductions.start(
@@ -191,7 +191,7 @@ def test_a_rank_that_waits_for_its_replica_hands_its_result_on(kind: str) -> Non
     def work(slot: int, rank: int) -> float:
         members, replicas = both.create(slot, rank)
         shards = both.group(f"shards/{slot}", rank)
-        replicas.enter(members.join().number, Holds.ALIKE, least=2)
+        replicas.enter(members.join().number, HeldState.ALIKE, least=2)
         group = ProgramGroup(None, 2 * slot + rank if size == 4 else slot, size, replicas=replicas)
         connected, calls = replicas.connected, [0]
 
@@ -220,7 +220,7 @@ def test_all_replicas_know_the_same_contributors() -> None:
 
     def work(slot: int, rank: int) -> list[tuple[int, ...]]:
         members, replicas = all_three.create(slot, rank)
-        replicas.enter(members.join().number, Holds.ALIKE, least=3)
+        replicas.enter(members.join().number, HeldState.ALIKE, least=3)
         replicas.least = 1
         group, connected, found = ProgramGroup(None, slot, 2, replicas=replicas), replicas.connected, []
         if slot == 1:
@@ -254,7 +254,7 @@ def test_a_rank_may_still_save_when_the_others_of_its_replica_have_ended(monkeyp
         for rank in range(2)
     ]
     for replicas, membership in zip(ranks, members, strict=True):
-        replicas.enter(membership.join().number, Holds.ALIKE, least=1)
+        replicas.enter(membership.join().number, HeldState.ALIKE, least=1)
     leave(ranks[0], members[0])
     assert members[1].next(1).finished == (0,)
     wait_until("rank 1 knows that it is alone", lambda: ranks[1].connector.has_left)

@@ -11,7 +11,7 @@ import torch
 from lmres.quorum.collectives import nccl
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.epoch import Holds
+from lmres.quorum.epoch import HeldState
 from tests.contract.quorum.communicator import CpuCommunicator
 from tests.contract.quorum.members import Members
 from tests.messages import mentions
@@ -26,7 +26,7 @@ def sums(kind: type, monkeypatch: pytest.MonkeyPatch) -> list[list[float]]:
         membership, replicas = members.create(slot)
         replicas.nccl = nccl.NcclUse()
         group = ProgramGroup(None, slot, 2, replicas=replicas)
-        replicas.enter(membership.join().number, Holds.ALIKE, least=2)
+        replicas.enter(membership.join().number, HeldState.ALIKE, least=2)
         return group.allreduce(torch.full((2,), slot + 1.0)).result()[0].tolist()
 
     with Members() as members:

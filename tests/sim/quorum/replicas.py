@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Literal
 
 from lmres.gemini.protocol.inventory import Key
 from lmres.quorum import epoch as rules
-from lmres.quorum.epoch import Holds, MemberProgress, StateLost
+from lmres.quorum.epoch import HeldState, MemberProgress, StateLost
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.records import Begun, Epoch, EpochMember, Stepped
 from lmres.store.api import Put, Txn
@@ -46,7 +46,7 @@ class Replica:
     nodes: dict[int, tuple[Process, Workers]] = field(default_factory=dict)
     phase: Phase = "set-up"
     due_ms: int | None = None
-    holds: Holds = Holds.NOTHING
+    holds: HeldState = HeldState.NOTHING
     is_in_loop: bool = False
     least: int = 1
     step: int = 0
@@ -73,7 +73,7 @@ class Replica:
 
     @property
     def has_state(self) -> bool:
-        return self.is_whole and self.holds is Holds.TRAINED and self.phase in ("member", "finishing")
+        return self.is_whole and self.holds is HeldState.TRAINED and self.phase in ("member", "finishing")
 
 
 class Replicas:
@@ -215,20 +215,20 @@ class Replicas:
         is_member = epoch is not None and epoch.index(replica.life) is not None
         match replica.phase:
             case "set-up" if quorum.world == "dynamic":
-                self._join(replica, Holds.INITIAL, quorum.min_replicas)
+                self._join(replica, HeldState.INITIAL, quorum.min_replicas)
             case "set-up" if not has_begun:
-                self._join(replica, Holds.ALIKE, len(self.world.groups))
+                self._join(replica, HeldState.ALIKE, len(self.world.groups))
             case "set-up":
                 replica.phase = "to the loop"
             case "to the loop" if self._is_due(replica, 0, 500, 500, 3_000):
                 replica.is_in_loop = True
                 if has_begun:
-                    self._join(replica, Holds.NOTHING, quorum.min_replicas)
+                    self._join(replica, HeldState.NOTHING, quorum.min_replicas)
                 else:
                     self._lose_state(replica)
             case "member" | "finishing" if not is_member:
                 self._end(replica, NOT_FIT)
-            case "member" if epoch is not None and replica.holds < Holds.TRAINED:
+            case "member" if epoch is not None and replica.holds < HeldState.TRAINED:
                 if not epoch.is_last:
                     replica.due_ms = None
                 elif self._is_due(replica, LAST_MS):  # it came too late
@@ -239,11 +239,11 @@ class Replicas:
                 self._without(replica, has_finished=True)
                 self._end(replica, 0)
 
-    def _join(self, replica: Replica, holds: Holds, least: int) -> None:
+    def _join(self, replica: Replica, holds: HeldState, least: int) -> None:
         stored = replica.nodes[0][0].restored
         replica.phase, replica.holds, replica.least = "member", holds, least
         if stored is not None and stored.step:
-            replica.holds, replica.step = Holds.STORED, stored.step
+            replica.holds, replica.step = HeldState.STORED, stored.step
             replica.state = self._captured[replica.group, stored]
         self._put(rules.joined(self._epoch, EpochMember(slot=replica.group, life=replica.life, pulses=("",))))
 
@@ -272,7 +272,7 @@ class Replicas:
     def _spares(self, watcher: Replica, silent: Replica) -> bool:
         has_equal = any(r.runs and self._epoch.index(r.life) is not None for r in self.with_state())  # type: ignore[union-attr]
         patience_s = rules.newcomer_patience_s(has_state=silent.has_state, is_reached=True, has_equal=has_equal)
-        return watcher.holds is not Holds.TRAINED and watcher.unheard_ms < patience_s * 1000
+        return watcher.holds is not HeldState.TRAINED and watcher.unheard_ms < patience_s * 1000
 
     def _await_sender(self, last: Epoch, sender: Replica, holders: set[str], limit_s: float) -> None:
         epoch = self._epoch
@@ -307,7 +307,7 @@ class Replicas:
             MemberProgress(holds=r.holds, can_give=True, step=r.step, finished=(), is_in_loop=r.is_in_loop)
             for r in members
         ]
-        if epoch.is_last and all(r.holds < Holds.TRAINED for r in members):
+        if epoch.is_last and all(r.holds < HeldState.TRAINED for r in members):
             return
         try:
             agreed = None if rules.is_divided(progress) else rules.agree(progress)
@@ -319,7 +319,7 @@ class Replicas:
                 self._lose_state(replica)
             return
         first = members[agreed.sender if agreed.sender is not None else agreed.present[0]]
-        is_start = first.holds < Holds.TRAINED
+        is_start = first.holds < HeldState.TRAINED
         if agreed.receivers and not is_start and self.at_hand_over(first):
             holders = {r.life for r in members if r.has_state and r is not first}
             self._stalled = epoch, first, holders, rules.sender_patience_s(progress, STATE_MS / 1000)
@@ -331,7 +331,7 @@ class Replicas:
             replica.step, replica.state = first.step, first.state
         self.present, self.step = [r for r in members if r.phase == "member"], first.step
         for replica in self.present:
-            replica.holds, replica.is_in_loop, replica.least = Holds.TRAINED, False, self.world.quorum.min_replicas
+            replica.holds, replica.is_in_loop, replica.least = HeldState.TRAINED, False, self.world.quorum.min_replicas
         self.world.log(f"epoch {epoch.number}: {[r.life for r in self.present]} go on from step {self.step}")
         if is_start and self.world.quorum.world == "fixed":
             self._put(Begun(has_begun=True))
@@ -339,7 +339,7 @@ class Replicas:
 
     def _miss(self, absent: list[Replica], members: list[Replica]) -> None:
         """Some wait for more members. Those that train go on without them after a while."""
-        is_awaited = any(r.holds is Holds.TRAINED and r not in absent for r in members)
+        is_awaited = any(r.holds is HeldState.TRAINED and r not in absent for r in members)
         self._unconnected_ms = self._unconnected_ms + STEP_MS if is_awaited else 0
         for replica in absent if self._unconnected_ms >= CONNECT_MS else ():
             self._without(replica)

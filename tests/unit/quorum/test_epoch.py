@@ -7,10 +7,10 @@ import pytest
 from lmres.errors import RecordError
 from lmres.quorum.epoch import (
     Agreement,
-    HandOver,
-    Holds,
+    HeldState,
     MemberProgress,
     PreCopy,
+    ResultTransfer,
     StateLost,
     agree,
     has_lost,
@@ -35,7 +35,7 @@ def epoch(*slots: int, number: int = 1) -> Epoch:
     return Epoch(number=number, members=tuple(replica(slot) for slot in slots))
 
 
-def progress_of(*finished: int, holds: Holds = Holds.TRAINED, can_give: bool = False) -> MemberProgress:
+def progress_of(*finished: int, holds: HeldState = HeldState.TRAINED, can_give: bool = False) -> MemberProgress:
     return MemberProgress(holds=holds, can_give=can_give, step=7, finished=finished)
 
 
@@ -133,7 +133,7 @@ def test_members_must_be_in_order() -> None:
 
 def test_who_has_a_result_hands_it_on() -> None:
     agreed = agree([progress_of(4, 9), progress_of(5, 9), progress_of(4, 9)])
-    assert agreed == Agreement(hand_overs=(HandOver(group=0, sender=1, receivers=(0, 2)),), present=(0, 1, 2))
+    assert agreed == Agreement(hand_overs=(ResultTransfer(group=0, sender=1, receivers=(0, 2)),), present=(0, 1, 2))
 
 
 def test_programs_that_differ_are_refused() -> None:
@@ -142,33 +142,33 @@ def test_programs_that_differ_are_refused() -> None:
 
 
 def test_a_newcomer_gets_the_state_of_a_member_that_can_give_it() -> None:
-    newcomer = progress_of(0, holds=Holds.NOTHING)
+    newcomer = progress_of(0, holds=HeldState.NOTHING)
     agreed = agree([newcomer, progress_of(5), progress_of(5, can_give=True)])
     assert (agreed.present, agreed.sender, agreed.receivers) == ((0, 1, 2), 2, (0,))
 
 
 def test_a_newcomer_waits_while_no_member_can_give_its_state() -> None:
-    agreed = agree([progress_of(5), progress_of(0, holds=Holds.INITIAL), progress_of(5)])
+    agreed = agree([progress_of(5), progress_of(0, holds=HeldState.INITIAL), progress_of(5)])
     assert (agreed.present, agreed.sender, agreed.receivers) == ((0, 2), None, ())
 
 
 def test_a_newcomer_that_is_away_gets_nothing_now() -> None:
-    away = MemberProgress(holds=Holds.AWAY, can_give=True, step=3, finished=(0,), is_in_loop=True)
-    agreed = agree([progress_of(5, can_give=True), away, progress_of(0, holds=Holds.NOTHING)])
+    away = MemberProgress(holds=HeldState.AWAY, can_give=True, step=3, finished=(0,), is_in_loop=True)
+    agreed = agree([progress_of(5, can_give=True), away, progress_of(0, holds=HeldState.NOTHING)])
     assert (agreed.present, agreed.sender, agreed.receivers, agreed.far) == ((0, 2), 0, (2,), ())
 
 
 def test_a_newcomer_does_not_begin_anew_while_a_member_that_skips_a_step_has_the_state() -> None:
-    skipping = MemberProgress(holds=Holds.SKIPPING, can_give=True, step=8, finished=(9,))
-    assert agree([skipping, progress_of(0, holds=Holds.INITIAL)]).present == ()
+    skipping = MemberProgress(holds=HeldState.SKIPPING, can_give=True, step=8, finished=(9,))
+    assert agree([skipping, progress_of(0, holds=HeldState.INITIAL)]).present == ()
     assert agree([skipping, progress_of(9)]).present == (1,)
-    back = replace(skipping, holds=Holds.INITIAL)
-    assert agree([progress_of(0, holds=Holds.ALIKE, can_give=True), back]).sender == 1
+    back = replace(skipping, holds=HeldState.INITIAL)
+    assert agree([progress_of(0, holds=HeldState.ALIKE, can_give=True), back]).sender == 1
 
 
-TRAINS = MemberProgress(holds=Holds.TRAINED, can_give=True, step=500, finished=(7,), precopy=PreCopy.READY)
+TRAINS = MemberProgress(holds=HeldState.TRAINED, can_give=True, step=500, finished=(7,), precopy=PreCopy.READY)
 ASKS = MemberProgress(
-    holds=Holds.NOTHING, can_give=True, step=500, finished=(0,), is_in_loop=True, precopy=PreCopy.READY
+    holds=HeldState.NOTHING, can_give=True, step=500, finished=(0,), is_in_loop=True, precopy=PreCopy.READY
 )
 
 
@@ -188,32 +188,36 @@ def test_tensors_are_compared_only_if_the_newcomer_has_followed_all_steps() -> N
     filled = replace(ASKS, precopy=PreCopy.RECEIVED)
     agreed = agree([TRAINS, filled, replace(filled, step=499), replace(ASKS, precopy=PreCopy.NONE)])
     assert (agreed.receivers, agreed.with_digests) == ((1, 2, 3), (1,))
-    assert not agree([replace(TRAINS, holds=Holds.STORED, precopy=PreCopy.NONE), filled]).with_digests
+    assert not agree([replace(TRAINS, holds=HeldState.STORED, precopy=PreCopy.NONE), filled]).with_digests
     assert agree([TRAINS, replace(TRAINS, precopy=PreCopy.SENDING), filled]).sender == 1, "it has its digests already"
 
 
 def test_a_member_without_the_newest_result_does_not_give_its_state() -> None:
-    agreed = agree([progress_of(4, can_give=True), progress_of(5), progress_of(0, holds=Holds.NOTHING)])
-    assert agreed == Agreement(hand_overs=(HandOver(group=0, sender=1, receivers=(0,)),), present=(0, 1))
+    agreed = agree([progress_of(4, can_give=True), progress_of(5), progress_of(0, holds=HeldState.NOTHING)])
+    assert agreed == Agreement(hand_overs=(ResultTransfer(group=0, sender=1, receivers=(0,)),), present=(0, 1))
 
 
 def test_all_begin_with_the_state_of_the_first() -> None:
-    first = progress_of(3, holds=Holds.INITIAL, can_give=True)
+    first = progress_of(3, holds=HeldState.INITIAL, can_give=True)
     assert agree([first, first, first]) == Agreement(hand_overs=(), present=(0, 1, 2), sender=0, receivers=(1, 2))
 
 
 def test_replicas_that_begin_alike_may_have_loaded_different_checkpoints() -> None:
-    first, newest = (MemberProgress(holds=Holds.ALIKE, can_give=True, step=step, finished=(0,)) for step in (20, 30))
+    first, newest = (
+        MemberProgress(holds=HeldState.ALIKE, can_give=True, step=step, finished=(0,)) for step in (20, 30)
+    )
     assert agree([first, newest, first]) == Agreement(hand_overs=(), present=(0, 1, 2), sender=1, receivers=(0, 2))
 
 
 def test_a_lost_state_is_an_error() -> None:
     with pytest.raises(StateLost):
-        agree([progress_of(0, holds=Holds.NOTHING)])
+        agree([progress_of(0, holds=HeldState.NOTHING)])
 
 
 def test_a_replica_that_is_far_gets_only_the_variables() -> None:
-    trained = MemberProgress(holds=Holds.TRAINED, can_give=True, step=20, finished=(7,))
-    newcomer = MemberProgress(holds=Holds.NOTHING, can_give=True, step=20, finished=(0,), is_in_loop=True, is_far=True)
+    trained = MemberProgress(holds=HeldState.TRAINED, can_give=True, step=20, finished=(7,))
+    newcomer = MemberProgress(
+        holds=HeldState.NOTHING, can_give=True, step=20, finished=(0,), is_in_loop=True, is_far=True
+    )
     agreed = agree([trained, newcomer])
     assert (agreed.sender, agreed.far, agreed.receivers, agreed.present) == (0, (1,), (), (0,))

@@ -7,7 +7,7 @@ import pytest
 
 from lmres.policy.load import parse_policy
 from lmres.quorum.corruption.search import SearchSettings
-from lmres.quorum.corruption.vote import Ballot, Removal, interval_for, leaving, tally
+from lmres.quorum.corruption.vote import Ballot, RankRemoval, interval_for, leaving, tally
 from lmres.rendezvous.protocol.planner.corruption import Difference, charge_of_replica, why_not_compared
 
 
@@ -46,7 +46,7 @@ def test_two_replicas_that_never_agreed_differ_by_design() -> None:
 
 
 def test_a_rank_that_differs_again_is_excused_unless_its_node_is_the_same() -> None:
-    assert not Removal(5, "a").excuses("a") and Removal(5, "a").excuses("b") and Removal(5, "").excuses("a")
+    assert not RankRemoval(5, "a").excuses("a") and RankRemoval(5, "a").excuses("b") and RankRemoval(5, "").excuses("a")
     assert [tally(ballots("baa", excused=0), slot).result for slot in range(3)] == ["program", "equal", "equal"]
     assert [tally(ballots("ab", excused=1), slot).result for slot in range(2)] == ["program", "program"]
     assert tally(ballots("aaa", excused=0), 0).result == "equal"
