@@ -95,7 +95,7 @@ class Pair:
             for name, vault in (("owner", owner), ("holder", holder))
         )
         task = Assignment(generation=self._generation, ranks=(), world_size=1, topology="one rank", safe=safe)
-        holder.assign(replace(task, hub=first))
+        holder.assign(replace(task, coordinator=first))
         owner.assign(replace(task, ranks=(0,), peers=(second,), members=("owner",)))
         self._worker = WorkerVault.connect(self._socket, rank=0, generation=self._generation)
 

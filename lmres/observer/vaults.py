@@ -50,7 +50,7 @@ class RunVaults:
 
     def hold(self, step: int | None, *, in_memory: bool = True) -> StepHold:
         """Have the vaults keep a step, None for the newest in memory. Raises VaultAway."""
-        hub = next((peer for peer in self.peers if peer.node_id == self.nodes[0]), None)
-        if hub is None:
+        coordinator = next((peer for peer in self.peers if peer.node_id == self.nodes[0]), None)
+        if coordinator is None:
             raise VaultAway(f"the node of slot 0 ({self.nodes[0]}) has no vault at present")
-        return StepHold(hub, step, run_id=self.name, secret=self.secret, in_memory=in_memory)
+        return StepHold(coordinator, step, run_id=self.name, secret=self.secret, in_memory=in_memory)

@@ -68,7 +68,7 @@ class Replicas:
         self.files = folder / "files"
         self.options = {"durable_directory": str(self.files), "durable_every": 2, "durable_keep": 1, **options}
         self.group = group_of(stack, folder, hosts, copies=1, **self.options)
-        self.hub, self.writer = self.group.nodes[0], self.group.nodes[-1]
+        self.coordinator, self.writer = self.group.nodes[0], self.group.nodes[-1]
         ranks = {n: (2 * (hosts - 1 - n), 2 * (hosts - 1 - n) + 1) for n in range(hosts)}
         self.group.assign(1, ranks_of=ranks, world_size=2 * hosts)
         self.workers = [node.reserving(rank, 1, SMALL) for n, node in enumerate(self.group.nodes) for rank in ranks[n]]

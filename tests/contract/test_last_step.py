@@ -26,7 +26,7 @@ def test_a_step_behind_the_gate_becomes_safe_and_training_goes_on(stack: ExitSta
     step = 0
     while (gate := max(worker.gate for worker in workers)) < step + 4:  # the ranks never capture the same step
         step = max(step + 1, gate)
-        assert step < 200, "the hub has not shut the gate"
+        assert step < 200, "the coordinator has not shut the gate"
         capture(workers[step % 2], step)
         wait_grant(workers[1 - step % 2])
     last = step + 1

@@ -39,7 +39,7 @@ def test_a_step_has_its_shared_part_once_and_counts_only_with_it(stack: ExitStac
         run.train(3, 4)
         for rank in (0, 1):  # both at the same time
             until((run.writer.folder / f"disk-reached-by-{rank}").exists, f"rank {rank} is being written")
-        until(lambda: len(run.hub.told("durable")) == 2, "the other host has written its ranks")
+        until(lambda: len(run.coordinator.told("durable")) == 2, "the other host has written its ranks")
         run.train(5, 6, 7)
         assert run.in_files() == [2, 2]
         os.kill(run.writer.vault.pid, signal.SIGKILL)
@@ -58,16 +58,16 @@ def test_failures_give_one_message_and_leave_only_the_last_complete_step(stack: 
     with gate(run.writer, "full"), gate(run.group.nodes[1], "full"):
         for step in (4, 6, 8):
             run.train(step)
-            until(lambda step=step: run.hub.told("durable")[-1]["step"] == step, f"one host has written {step}")
+            until(lambda step=step: run.coordinator.told("durable")[-1]["step"] == step, f"one host has written {step}")
             run.train(step + 1)
             until(lambda: list(run.written()) == [2], f"what is left of step {step} is removed")
         assert run.in_files() == [2, 2, 2]
     run.train(10)
     run.until_in_files(10)
-    until(lambda: run.hub.told("files_back") and list(run.written()) == [10], "only the new step is left")
+    until(lambda: run.coordinator.told("files_back") and list(run.written()) == [10], "only the new step is left")
     for kind in ("problem", "files_back"):
         assert [len(node.told(kind)) for node in run.group.nodes] == [1, 0, 0]
-    assert "No space left" in run.hub.told("problem")[0]["reason"]
+    assert "No space left" in run.coordinator.told("problem")[0]["reason"]
 
 
 def test_old_steps_that_may_not_be_removed_give_one_warning(
@@ -83,7 +83,11 @@ def test_old_steps_that_may_not_be_removed_give_one_warning(
     run.train(10)
     until(lambda: list(run.written()) == [10], "the old steps are removed after all")
     (told,) = run.writer.told("not_removed")
-    assert not run.hub.told("not_removed") and not run.hub.told("problem") and not run.writer.told("problem")
+    assert (
+        not run.coordinator.told("not_removed")
+        and not run.coordinator.told("problem")
+        and not run.writer.told("problem")
+    )
 
     reporter = Mock()
     AgentReporter.vault_event(reporter, "not_removed", told)

@@ -34,7 +34,15 @@ def test_a_part_that_replicas_share_is_written_once_and_restored_for_all(stack: 
     again = group_of(stack, tmp_path / "two", 2, copies=1, **files)
     copies = sum(again.freeze(0), ())
     for rank, node in enumerate(again.nodes):
-        restore(node, 5, copies, (1, 1), (rank,), hub=None if rank == 0 else again.nodes[0].peer, members=("n0", "n1"))
+        restore(
+            node,
+            5,
+            copies,
+            (1, 1),
+            (rank,),
+            coordinator=None if rank == 0 else again.nodes[0].peer,
+            members=("n0", "n1"),
+        )
         worker = node.connect(rank, 5)
         assert restored_whole(worker, alike=True).source == "durable"
 

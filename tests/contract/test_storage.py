@@ -194,8 +194,8 @@ def test_vaults_save_to_a_bucket_and_others_restore_from_it(server: S3Server, tm
         vault_kit.until(lambda: all(node.vault.freeze(0) for node in again.nodes), "the vaults have read the bucket")
         copies = sum(again.freeze(0), ())
         for rank, node in enumerate(again.nodes):
-            hub = None if rank == 0 else again.nodes[0].peer
-            vault_kit.restore(node, 5, copies, (1, 1), (rank,), hub=hub, members=("n0", "n1"))
+            coordinator = None if rank == 0 else again.nodes[0].peer
+            vault_kit.restore(node, 5, copies, (1, 1), (rank,), coordinator=coordinator, members=("n0", "n1"))
             worker = node.connect(rank, 5)
             restored = worker.await_restore(vault_kit.BOUND_S)
             assert restored is not None and restored.source == "durable"

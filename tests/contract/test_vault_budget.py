@@ -67,7 +67,7 @@ class Hosts:
                 world_size=count * self.local,
                 safe=safe,
                 peers=tuple(self.nodes[(n + k) % count].peer for k in range(1, min(count, self.peers + 1))),
-                hub=None if n == 0 else self.nodes[0].peer,
+                coordinator=None if n == 0 else self.nodes[0].peer,
                 members=tuple(each.name for each in self.nodes),
             )
         self.workers = [

@@ -106,8 +106,17 @@ def test_repeated_steps_show_who_was_wrong(stack: ExitStack, tmp_path: Path) -> 
     copies = group.freeze(1)
     for n, node in enumerate(group.nodes):
         peers = (group.nodes[1 - n].peer,)
-        hub = None if n == 0 else group.nodes[0].peer
-        restore(node, 2, copies[n], (1, 1), (n,), peers=peers, hub=hub, members=("n0", "n1") if n == 0 else ())
+        coordinator = None if n == 0 else group.nodes[0].peer
+        restore(
+            node,
+            2,
+            copies[n],
+            (1, 1),
+            (n,),
+            peers=peers,
+            coordinator=coordinator,
+            members=("n0", "n1") if n == 0 else (),
+        )
     workers = group.workers(2, SIZE)
     step_of_all(workers, 2)
     group.until_safe(2)

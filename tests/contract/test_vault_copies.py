@@ -57,7 +57,7 @@ def test_vaults_that_captured_different_steps_meet_at_the_gate(stack: ExitStack,
     capture(early, gate, size=SIZE)
     until(lambda: early.gate > gate, "the next gate")
     step = gate + 1
-    for _ in range(3):  # the hub may still be hearing of the earlier misses, and then names another gate
+    for _ in range(3):  # the coordinator may still be hearing of the earlier misses, and then names another gate
         step = max(step + 1, early.gate, late.gate)
         for worker in workers:
             capture(worker, step, size=SIZE)
@@ -96,7 +96,7 @@ def test_a_lost_host_is_restored_from_its_peer(stack: ExitStack, tmp_path: Path)
     held = {(copy.rank, copy.step) for copy in copies if copy.has == ("shared", "own", "log")}
     assert (0, 7) in held
     restore(survivors[1], 2, copies, (7, 1), (0,), sources=peers)
-    restore(survivors[0], 2, copies, (7, 1), (1,), sources=peers, hub=survivors[1].peer, members=())
+    restore(survivors[0], 2, copies, (7, 1), (1,), sources=peers, coordinator=survivors[1].peer, members=())
     for rank, node in ((0, survivors[1]), (1, survivors[0])):
         worker = node.connect(rank, 2)
         found = restored_whole(worker)
@@ -194,7 +194,7 @@ def test_without_any_source_the_error_names_what_was_tried(stack: ExitStack, tmp
     assert problem["rank"] == 0
 
 
-def test_after_a_missed_capture_its_key_is_dead_and_captures_continue(stack: ExitStack, tmp_path: Path) -> None:
+def test_after_a_missed_capture_its_key_is_aborted_and_captures_continue(stack: ExitStack, tmp_path: Path) -> None:
     group = group_of(stack, tmp_path, 3, copies=1)
     group.assign(1)
     workers = group.workers(1, 4096)
@@ -265,7 +265,7 @@ def test_an_unreachable_hub_only_stops_captures(stack: ExitStack, tmp_path: Path
         capture(workers[1], 2, size=4096)
         time.sleep(0.2)
         assert workers[1].poll_grant() is None
-        until(lambda: not group.nodes[1].status()["hub_connected"], "the hub counts as unreachable")
+        until(lambda: not group.nodes[1].status()["coordinator_connected"], "the coordinator counts as unreachable")
     capture(workers[0], 2, size=4096)
     group.until_safe(2)
 
@@ -273,7 +273,7 @@ def test_an_unreachable_hub_only_stops_captures(stack: ExitStack, tmp_path: Path
 def test_a_peer_without_memory_is_excluded(stack: ExitStack, tmp_path: Path) -> None:
     big = node_of(stack, tmp_path, "n0")
     small = node_of(stack, tmp_path, "n1", memory_limit_fraction=0.0001)
-    small.assign(1, hub=big.peer, members=())
+    small.assign(1, coordinator=big.peer, members=())
     big.assign(1, 0, peers=(small.peer,))
     worker = big.reserving(0, 1, 64 << 20, own=64)
     capture(worker, 1, size=64 << 20, own=64)
@@ -289,7 +289,7 @@ def test_a_restored_snapshot_is_copied_again(stack: ExitStack, tmp_path: Path) -
     (copies,) = group.freeze(1)
     worker.close()
     node = node_of(stack, tmp_path, "n9")
-    node.assign(2, hub=group.nodes[0].peer, members=())
+    node.assign(2, coordinator=group.nodes[0].peer, members=())
     restore(group.nodes[0], 2, copies, (1, 1), (0,), peers=(node.peer,))
     until(
         lambda: [(c.rank, c.step, c.has) for c in node.vault.freeze(2)] == [(0, 1, ("shared", "own", "log"))], "a copy"
@@ -333,7 +333,9 @@ def test_files_outlive_all_vaults_and_old_ones_are_removed(stack: ExitStack, tmp
     key = max((c.step, c.origin) for c in copies)
     assert key == (8, 1)
     for rank, node in enumerate(again.nodes):
-        restore(node, 5, copies, key, (rank,), hub=None if rank == 0 else again.nodes[0].peer, members=("n0", "n1"))
+        restore(
+            node, 5, copies, key, (rank,), coordinator=None if rank == 0 else again.nodes[0].peer, members=("n0", "n1")
+        )
         worker = node.connect(rank, 5)
         found = restored_whole(worker)
         assert (found.step, found.source) == (8, "durable")
@@ -375,7 +377,7 @@ def test_a_host_that_is_no_longer_active_is_still_a_source(stack: ExitStack, tmp
     worker.close()
     copies = group.nodes[0].vault.freeze(1)
     old, new = group.nodes
-    old.assign(2, safe=(1, 1), hub=new.peer, members=())
+    old.assign(2, safe=(1, 1), coordinator=new.peer, members=())
     restore(new, 2, copies, (1, 1), (0,), sources=(old.peer,))
     again = new.connect(0, 2)
     found = restored_whole(again)
@@ -418,7 +420,7 @@ def test_an_announcement_before_the_assignment_is_kept(stack: ExitStack, tmp_pat
     until(lambda: active.status()["copies"]["peers"]["n1"]["up"], "the vaults are connected")
     time.sleep(0.2)
     assert active.safe_step() == -1
-    standby.assign(1, hub=active.peer, members=())
+    standby.assign(1, coordinator=active.peer, members=())
     until(lambda: active.safe_step() == 1, "step 1 is safe")
 
 

@@ -86,7 +86,7 @@ def start_anew(group: Group, *victims: int) -> None:
     group.assign(1, late=True)
 
 
-@pytest.mark.parametrize("victims", [(0,), (1,), (2,), (0, 1, 2)], ids=["hub", "other", "standby", "all"])
+@pytest.mark.parametrize("victims", [(0,), (1,), (2,), (0, 1, 2)], ids=["coordinator", "other", "standby", "all"])
 def test_the_group_is_protected_again(group: Group, victims: tuple[int, ...]) -> None:
     """Each vault holds copies of the vault before it. The standby holds those of the second one."""
     group.assign(1)

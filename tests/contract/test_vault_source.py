@@ -96,7 +96,7 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
 ) -> None:
     directory = tmp_path / "files"
     group, workers = started(stack, tmp_path, 2, durable_directory=str(directory), durable_every=1, durable_keep=1)
-    hub = group.nodes[0].peer
+    coordinator = group.nodes[0].peer
 
     def in_files() -> set[int]:
         return {copy.step for copy in layout.scan(directory, RUN).images}
@@ -109,7 +109,7 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
     write(1)
     with pytest.raises(VaultAway, match="does not decide"):
         StepHold(group.nodes[1].peer, None, run_id=RUN, secret=None)
-    with StepHold(hub, None, run_id=RUN, secret=None) as hold:
+    with StepHold(coordinator, None, run_id=RUN, secret=None) as hold:
         assert (hold.key, hold.directory) == ((1, 1), str(directory))
         write(2)
         for node in group.nodes:
@@ -121,13 +121,13 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
     until(lambda: in_files() == {3}, "the released step is pruned")
 
     write(4)
-    with StepHold(hub, None, run_id=RUN, secret=None) as hold:
+    with StepHold(coordinator, None, run_id=RUN, secret=None) as hold:
         write(5)
         workers[0].need_slot(6)
         wait_grant(workers[1])
         assert "needs this memory" in hold.why_lost()
 
-    with StepHold(hub, 6, run_id=RUN, secret=None) as hold:
+    with StepHold(coordinator, 6, run_id=RUN, secret=None) as hold:
         assert hold.key is None
         for step in (6, 7, 8):
             write(step)

@@ -66,7 +66,7 @@ class Story:
             worker.reserve(shared_bytes=SIZE, own_bytes=4096)
 
     def assign(self) -> None:
-        generation, hub = self.generation, self.slots[0].peer
+        generation, coordinator = self.generation, self.slots[0].peer
         for rank, node in enumerate(self.slots):
             node.vault.assign(
                 Assignment(
@@ -76,13 +76,15 @@ class Story:
                     topology="t",
                     safe=self.key,
                     peers=(self.slots[(rank + 1) % RANKS].peer,),
-                    hub=hub if rank else None,
+                    coordinator=coordinator if rank else None,
                     members=tuple(n.name for n in self.slots) if not rank else (),
                     late=node is self.replaced,
                 )
             )
         self.standby.vault.assign(
-            Assignment(generation=generation, ranks=(), world_size=RANKS, topology="t", safe=self.key, hub=hub)
+            Assignment(
+                generation=generation, ranks=(), world_size=RANKS, topology="t", safe=self.key, coordinator=coordinator
+            )
         )
 
     def replace_vault(self, step: int) -> None:

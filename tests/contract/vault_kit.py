@@ -108,7 +108,7 @@ class Group:
                 generation,
                 *ranks,
                 peers=peers,
-                hub=None if n == 0 else self.nodes[0].peer,
+                coordinator=None if n == 0 else self.nodes[0].peer,
                 members=tuple(node.name for node in active) if n == 0 else (),
                 **fields,
             )

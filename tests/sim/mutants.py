@@ -12,7 +12,7 @@ from typing import Any
 from unittest import mock
 
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.watermark import GroupVerdict
+from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.rendezvous.protocol import pausing, peer_loss, preemption_state
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.codec import encode
@@ -221,7 +221,7 @@ def _give_up_at_once(holdings: Any, **what: Any) -> Any:
 
 def _own_buffer_only(self: GroupVerdict, held: Any) -> bool:
     """The safe image itself may be written over."""
-    return held is None or self.is_dead(held) or (self.safe is not None and held <= self.safe)
+    return held is None or self.is_aborted(held) or (self.safe is not None and held <= self.safe)
 
 
 # -- witnesses --------------------------------------------------------------------------------------------------------

@@ -1,8 +1,8 @@
 """The vaults of a simulated run: which images are where. Played after the rules of ``lmres/gemini/README.md``.
 
-The hub, its verdicts and the placement are the shipped ones. A vault belongs to a node on a host: it outlives its agent
-and is found again by the next agent there, unless the host crashes or the vault itself is killed. What it says over the
-network takes its time, and is lost when it, or the other, is gone.
+The coordinator, its verdicts and the placement are the shipped ones. A vault belongs to a node on a host: it outlives
+its agent and is found again by the next agent there, unless the host crashes or the vault itself is killed. What it
+says over the network takes its time, and is lost when it, or the other, is gone.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from lmres.gemini.files import layout
+from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, donor_of, topology_text
 from lmres.gemini.protocol.placement import PlacedHost, placement
-from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Saved
@@ -51,8 +51,8 @@ class Vault:
     origin: int = 0
     rank: int | None = None
     peers: tuple[Vault, ...] = ()
-    hub_at: Vault | None = None
-    hub: Hub | None = None
+    coordinator_at: Vault | None = None
+    coordinator: Coordinator | None = None
     members: dict[str, Vault] = field(default_factory=dict)
     verdict: GroupVerdict = field(default_factory=GroupVerdict)
     passed: int = -1
@@ -88,7 +88,13 @@ class Vault:
         """Known images that are newer than the restored one are of no use any more."""
         self.states.note(plan)
         start = Key(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
-        self.origin, self.frozen, self.rank, self.hub, self.hub_at = plan.origin, False, None, None, None
+        self.origin, self.frozen, self.rank, self.coordinator, self.coordinator_at = (
+            plan.origin,
+            False,
+            None,
+            None,
+            None,
+        )
         self.verdict, self.passed, self.peers = GroupVerdict(safe=start), plan.recovery_step, ()
         self.persisted = {k for k in self.persisted if self.states.is_kin(k.origin, plan.origin)}
         self.held.clear()
@@ -103,11 +109,11 @@ class Vault:
         spare = [PlacedHost(node_id=n, domain=domain(n)) for n in plan.standby]
         partners = placement(active, REPLICAS, spare)[plan.active[rank].node_id]
         self.peers = tuple(by_node[n] for n in partners if n in by_node)
-        self.hub_at = by_node.get(plan.active[0].node_id)
+        self.coordinator_at = by_node.get(plan.active[0].node_id)
         if rank == 0:
             members = {n.node_id: by_node[n.node_id] for n in plan.active if n.node_id in by_node}
             self.members = members
-            self.hub = Hub(
+            self.coordinator = Coordinator(
                 members=frozenset(n.node_id for n in plan.active),
                 safe=self.verdict.safe,
                 durable_interval=self.states.durable_interval,
@@ -121,7 +127,12 @@ class Vault:
         assert self.rank is not None
         key = Key(step, self.origin)
         self.passed = max(self.passed, step)
-        if self.alive and not self.frozen and step >= self.verdict.gate and self._put(self.rank, Image(key)):
+        if (
+            self.alive
+            and not self.frozen
+            and step >= self.verdict.steps.not_before
+            and self._put(self.rank, Image(key))
+        ):
             for peer in self.peers:
                 self.send(peer, lambda p=peer: p.offered(self, key))  # type: ignore[misc]
         self.report()
@@ -132,7 +143,12 @@ class Vault:
         key = Key(step, self.origin)
         if self.find(self.rank, key) is not None:
             return True
-        if self.alive and not self.frozen and step >= self.verdict.gate and self._put(self.rank, Image(key)):
+        if (
+            self.alive
+            and not self.frozen
+            and step >= self.verdict.steps.not_before
+            and self._put(self.rank, Image(key))
+        ):
             for peer in self.peers:
                 self.send(peer, lambda p=peer: p.offered(self, key))  # type: ignore[misc]
             self.report()
@@ -166,29 +182,29 @@ class Vault:
         self.held.add((by, key))
         self.report()
 
-    # -- the hub ------------------------------------------------------------------------------------------------------
+    # -- the coordinator ----------------------------------------------------------------------------------------------
 
     def report(self) -> None:
-        if self.rank is None or self.hub_at is None or not self.alive:
+        if self.rank is None or self.coordinator_at is None or not self.alive:
             return
         seen = frozenset(i.key for r, i in self.images() if r == self.rank)
         whole = frozenset(k for k in seen if all((p.name, k) in self.held for p in self.peers if p.alive))
         pending = [k.step - 1 for k in seen - whole if not self.verdict.reusable(k)]
         report = VaultReport(
             node_id=self.name,
-            whole=whole,
+            complete=whole,
             seen=seen,
-            floor=min([self.passed, *pending]),
+            settled_step=min([self.passed, *pending]),
             durable=frozenset(self.persisted),
         )
-        hub_at = self.hub_at
-        self.send(hub_at, lambda: hub_at.judge(report))
+        coordinator_at = self.coordinator_at
+        self.send(coordinator_at, lambda: coordinator_at.judge(report))
 
     def judge(self, report: VaultReport) -> None:
-        if self.hub is None:
+        if self.coordinator is None:
             return
-        before = self.hub.verdict()
-        verdict = self.hub.report(report)
+        before = self.coordinator.verdict()
+        verdict = self.coordinator.report(report)
         if verdict.number == before.number:
             return
         if verdict.safe != before.safe and verdict.safe is not None:

@@ -50,7 +50,7 @@ def sights(world: World) -> set[str]:
             found.add("states doubted")
         if any("process faults" in q.reason for q in plan.quarantined) and plan.failure_class == "hang":
             found.add("put aside for a hang")
-    if any(v.verdict.gate for v in world.states.vaults.values()):
+    if any(v.verdict.steps.not_before for v in world.states.vaults.values()):
         found.add("gate")
     for process in world.processes:
         found.add(f"exit {process.exit_code}")

@@ -16,7 +16,7 @@ Rules:
    - ``refused``: there is no memory for the ranks. ``no_room``: there is none for the keys that replay needs.
    - ``not_removed``: old files could not be removed. It comes once.
    - ``not_kept``: a multiple of ``keep_every`` was not captured. ``overdue``: see ``messages.Overdue``.
-   - ``covered``, ``corruption``: findings of the hub (``certify``).
+   - ``covered``, ``corruption``: findings of the coordinator (``certify``).
    - ``problem``: any other failure.
    - ``gone``: the vault has ended. This is the last event.
 """

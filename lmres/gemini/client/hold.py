@@ -17,14 +17,14 @@ _PING_S = 2.0
 class StepHold:
     """Holds a step (None: the newest that all ranks have in memory) until ``close``. Raises VaultAway.
 
-    ``hub``: the vault of slot 0. ``in_memory``: else only its files are held. ``key``: what stays in memory, if
+    ``coordinator``: the vault of slot 0. ``in_memory``: else only its files are held. ``key``: what stays in memory, if
     anything. ``directory``: where the vaults write files.
     """
 
     def __init__(
-        self, hub: VaultPeer, step: int | None, *, run_id: str, secret: Secret | None, in_memory: bool = True
+        self, coordinator: VaultPeer, step: int | None, *, run_id: str, secret: Secret | None, in_memory: bool = True
     ) -> None:
-        self._visit = VaultVisit(hub, run_id=run_id, secret=secret)
+        self._visit = VaultVisit(coordinator, run_id=run_id, secret=secret)
         try:
             held = self._visit.ask(messages.HoldStep(step, in_memory), messages.StepHeld)
         except VaultAway:
@@ -38,7 +38,7 @@ class StepHold:
         threading.Thread(target=self._renew, name="lmres-hold", daemon=True).start()
 
     def why_lost(self) -> str:
-        """Ask the hub, and return why the hold has ended; "" if it has not."""
+        """Ask the coordinator, and return why the hold has ended; "" if it has not."""
         with self._lock:
             if not self._lost and not self._closed.is_set():
                 try:

@@ -461,10 +461,10 @@ class WorkerVault:
                     stores_shared=message.stores_shared,
                     wants_checksum=message.wants_checksum,
                 )
-            case messages.Gate():
-                self._gate, self.soon = message.step, message.soon
-                self.interval = message.interval or self.interval  # a new vault sends 0 until it knows
-                self.replay_interval = message.replay_interval or self.replay_interval
+            case messages.Schedule(steps=steps):
+                self._gate, self.soon = steps.not_before, steps.extra_step
+                self.interval = steps.interval or self.interval  # a new vault sends 0 until it knows
+                self.replay_interval = steps.replay_interval or self.replay_interval
             case messages.ClientRefused():
                 self._end(message.why)
             case messages.Flushed():

@@ -1,6 +1,6 @@
 """Detect silent corruption: replicas must hold the same state and compute the same results. Pure.
 
-The vaults and workers report digests, and the hub only compares them. There are two checks:
+The vaults and workers report digests, and the coordinator only compares them. There are two checks:
 
 - *State.* Replicas hold the shared part of a snapshot (parameters, optimizer state) bit for bit. If their digests
   differ, the key is corrupt and never becomes safe. So where a rank has replicas, the newest safe key was always
@@ -140,7 +140,7 @@ class Certifier:
     """The checks of one generation.
 
     - ``base``: the restored key, unless it is of another number of ranks. ``certified``: whether it was an anchor.
-    - ``late``: an earlier hub of this generation died with what it knew, so there is no base.
+    - ``late``: an earlier coordinator of this generation died with what it knew, so there is no base.
     - ``holds_back``: a key whose replicas differ does not become safe.
     - ``before``: the certifier of an earlier generation. The following is learned from it.
     - ``questioned``: keys whose replicas differed in an earlier generation without a majority, with the digests.
@@ -258,7 +258,7 @@ class Certifier:
         prints = _comparable(self._prints.get(key, {}))
         if self._replica_sets is None and prints:
             self._learn(prints, by_layout=True)
-            if self.late:  # some ranks reported their earlier replays to the hub that died
+            if self.late:  # some ranks reported their earlier replays to the coordinator that died
                 self._replayed_to = key.step
                 self._replays = {step: replays for step, replays in self._replays.items() if step > key.step}
         replicas = list(self._replicas(prints))
@@ -561,7 +561,7 @@ class Certifier:
         elif self.candidate is None and safe is not None and self._passed and safe not in self.differing:
             is_kept = self.late or safe == self.base or safe.origin == self.origin  # else it is in no rank's buffers
             self.candidate = safe if is_kept and (self.anchor is None or safe > self.anchor) else None
-        knows_replicas = self._replica_sets is not None or not self.late  # a late hub learns them from the next key
+        knows_replicas = self._replica_sets is not None or not self.late  # else the next key shows them
         if safe is not None and not self._state_found and knows_replicas:
             self._compare_replays(safe)
         for key in [key for key in self._prints if safe is not None and key < safe and key != self.base]:

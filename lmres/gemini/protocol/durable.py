@@ -1,14 +1,14 @@
-"""The hub's decisions about files: which keys are written, by which ranks, and which are removed. Pure.
+"""The coordinator's decisions about files: which keys are written, by which ranks, and which are removed. Pure.
 
 1. The first safe key at or after each multiple of the interval is due. It is ordered when no vault writes any more, if
    it is still the safe key then. Else vaults that differ in speed would write different keys, and complete none.
-   When the hub's clock says that it is time, the safe key is due as soon as all vaults have sent its digests.
+   When the coordinator's clock says that it is time, the safe key is due as soon as all vaults have sent its digests.
    A multiple of ``keep_every`` is ordered at once. A vault that still writes keeps it in memory until then.
 2. A shared part is written by the lowest rank that has it (``inventory.sharing_ranks``). Each vault is told only about
    its own ranks, so a verdict does not grow with the group.
 3. A key is in files when all vaults have written it. Only such keys count for ``keep``.
 4. A key that a vault could not write is removed once it is not the safe key, so that it does not fill the store.
-5. Failures are announced once, and again only after a key has come into files. Vaults tell a new hub of that.
+5. Failures are announced once, and again only after a key has come into files. Vaults tell a new coordinator of that.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Writing:
 
     - ``shared``: for the keys that may be ordered, the digest of each rank's shared part.
     - ``failed``: the newest key of this generation that it could not write. ``problem``: why.
-    - ``is_announced``: a hub has said that writes fail.
+    - ``is_announced``: a coordinator has said that writes fail.
     """
 
     is_busy: bool = False
@@ -64,7 +64,7 @@ class FilesNews:
 
 @dataclass(slots=True)
 class FileOrders:
-    """``persist``, ``in_files``, ``is_failing``: see ``watermark.GroupVerdict``. ``news``: not announced yet.
+    """``persist``, ``in_files``, ``is_failing``: see ``coordinator.GroupVerdict``. ``news``: not announced yet.
 
     ``is_time``: the owner sets it when the interval in seconds is over. The next order resets it.
     """

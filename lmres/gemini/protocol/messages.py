@@ -13,8 +13,8 @@ import msgspec
 
 from lmres.errors import RecordError
 from lmres.gemini.protocol.certify import Replayed
+from lmres.gemini.protocol.coordinator import AgreedSteps, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Copy, Doubt, Key
-from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 
 MAX_MESSAGE_BYTES: Final = 32 << 20
 HOLD_S: Final = 30.0
@@ -66,7 +66,7 @@ class Assignment:
 
     - ``ranks``: the ranks whose snapshots it keeps.
     - ``peers``: vaults that hold copies of these snapshots.
-    - ``hub``: the vault that decides which key is safe, None if it is this vault. Then ``members`` are all nodes.
+    - ``coordinator``: the vault that decides which key is safe. If it is this one: None, and ``members`` are all nodes.
     - ``safe``: the key that the generation begins from, None for step 0.
     - ``late``: this vault replaces one that died in this generation.
     - ``is_resized``: ``safe`` was captured by another number of ranks.
@@ -78,7 +78,7 @@ class Assignment:
     topology: str
     safe: tuple[Count, Count] | None = None
     peers: tuple[VaultPeer, ...] = ()
-    hub: VaultPeer | None = None
+    coordinator: VaultPeer | None = None
     members: tuple[str, ...] = ()
     late: bool = False
     is_resized: bool = False
@@ -302,16 +302,10 @@ class Loading(_Message):
     """The snapshot to continue from is not there yet, but the vault makes progress with it."""
 
 
-class Gate(_Message):
-    """No step before this one is captured. The intervals are 0 until the group has agreed.
+class Schedule(_Message):
+    """The steps that the worker captures from now on."""
 
-    ``soon``: see ``watermark.GroupVerdict``.
-    """
-
-    step: Count
-    interval: Count
-    replay_interval: Count
-    soon: Count = 0
+    steps: AgreedSteps
 
 
 class Found(_Message):
@@ -541,9 +535,10 @@ class Snapshots(_Message):
 
 
 class HoldStep(_Message):
-    """Asks the hub to keep a step (None: the safe one) in files and ``in_memory``, until this connection ends.
+    """Asks the coordinator to keep a step (None: the safe one) in files and ``in_memory``, until this connection ends.
 
-    The hub ends the connection if no ``Ping`` comes for ``HOLD_S``, and when the hold must give way (``vault.holds``).
+    The coordinator ends the connection if no ``Ping`` comes for ``HOLD_S``, and when the hold must give way
+    (``vault.holds``).
     """
 
     step: Count | None = None
@@ -594,7 +589,7 @@ FromWorker: TypeAlias = (
     | Overdue
 )
 ToWorker: TypeAlias = (
-    WorkerWelcome | SlotMemory | GrantSlot | Gate | RoundLimit | Flushed | Opened | Loading | Found | NotFound
+    WorkerWelcome | SlotMemory | GrantSlot | Schedule | RoundLimit | Flushed | Opened | Loading | Found | NotFound
 )
 WithAgent: TypeAlias = AgentHello | AgentWelcome | Request | Answer | Event
 WithVault: TypeAlias = (

@@ -86,7 +86,7 @@ class SlotTable:
     def grantable(self, reusable: Callable[[Key], bool], among: Container[int] | None = None) -> int | None:
         """Return the slot to write next, or None. Empty slots come first, then the one with the oldest reusable key.
 
-        ``reusable``: see ``watermark.GroupVerdict.reusable``. ``among``: the slots that have memory, None for all.
+        ``reusable``: see ``coordinator.GroupVerdict.reusable``. ``among``: the slots that have memory, None for all.
         """
         if self.granted is not None:
             return None

@@ -21,8 +21,8 @@ from typing import Any
 
 from lmres.gemini.memory import MemoryRefused, Segment, Wish
 from lmres.gemini.protocol.budget import Lack, MemoryBudget, MemoryNeeds, budget, shortage
+from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.messages import Assignment
-from lmres.gemini.protocol.watermark import GroupVerdict
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replicas import keepers
 from lmres.gemini.vault.replication.receiver import CopyReceiver

@@ -19,22 +19,22 @@ from lmres.gemini.files import layout
 from lmres.gemini.memory import Segment
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import StateDigest
+from lmres.gemini.protocol.coordinator import GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart, donor_of, in_past, newest_steps, to_report
 from lmres.gemini.protocol.lag import LagMeter
 from lmres.gemini.protocol.limits import round_limit_s
 from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.protocol.slot import SlotState
-from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 from lmres.gemini.vault import replicas
 from lmres.gemini.vault.abandon import Abandoner
 from lmres.gemini.vault.allocator import Allocator
 from lmres.gemini.vault.fetch import Fetched
-from lmres.gemini.vault.holds import Holds
+from lmres.gemini.vault.holds import ReaderHolds
 from lmres.gemini.vault.listing import Listing
 from lmres.gemini.vault.persisting import Persister
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.announcer import CopyAnnouncer
-from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink, whole_keys
+from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink, sum_up_keys
 from lmres.gemini.vault.replication.receiver import CopyReceiver
 from lmres.gemini.vault.restoring import Restoration
 from lmres.gemini.vault.retired import RetiredRanks
@@ -86,7 +86,7 @@ class VaultCore:
             on_change=self.changed,
         )
         self.coordinator = CoordinatorLink(services, on_verdict=self._on_verdict)
-        self.holds = Holds(services, self.coordinator)
+        self.holds = ReaderHolds(services, self.coordinator)
         self.persister = Persister(services, on_change=self.changed)
         self._abandoner = Abandoner(services, is_writing=lambda: bool(self.persister.status()["writing"]))
         self.saver = Saver(
@@ -148,13 +148,13 @@ class VaultCore:
         found = self._listing.found
         is_partial = self._listing.ranks is not None
         copies = to_report(self._copies(), newest_steps(found.images) if is_partial else found.images)
-        is_any_whole = any(copy.for_all for copy in copies)
+        is_any_complete = any(copy.for_all for copy in copies)
         return messages.Frozen(
             copies=copies,
             ever=self.ever,
             problem="; ".join(found.problems),
             unlisted=found.unlisted,
-            unreadable=found.unreadable or ("" if is_any_whole or is_partial else found.damaged),
+            unreadable=found.unreadable or ("" if is_any_complete or is_partial else found.damaged),
         )
 
     def in_memory(self) -> list[Copy]:
@@ -409,7 +409,7 @@ class VaultCore:
         self._conditions.until(ready)
 
     def insist(self, rank: LocalRank, step: int, answer: Callable[[messages.Opened], None]) -> None:
-        """Ask the hub to open this step, and call ``answer`` when it has."""
+        """Ask the coordinator to open this step, and call ``answer`` when it has."""
         rank.insisted, key, worker = step, Key(step, self.generation), rank.worker
         rank.skip_before(step)
 
@@ -457,7 +457,7 @@ class VaultCore:
     # -- changes
 
     def changed(self) -> None:
-        """Report to the hub and grant free slots, after anything was sealed, copied, dropped or became safe."""
+        """Report to the coordinator and grant free slots, after anything was sealed, copied, dropped or became safe."""
         replicas.pair(self.ranks.values())
         if self.frozen or self.assignment is None:
             self._balance()
@@ -498,14 +498,14 @@ class VaultCore:
 
     def _report(self) -> VaultReport:
         ranks = self.ranks.values()
-        whole, seen, floor = whole_keys([self._keys_of(rank) for rank in ranks])
+        complete, seen, settled_step = sum_up_keys([self._keys_of(rank) for rank in ranks])
         comparing = self._services.options.compare != "off"
         digested = replicas.digested(ranks)
         return VaultReport(
             node_id=self._services.options.node_id,
-            whole=whole,
+            complete=complete,
             seen=seen,
-            floor=floor,
+            settled_step=settled_step,
             durable=frozenset(self.persister.durable - self.persister.aside),
             ranks=tuple(sorted(self.ranks)) if comparing else (),
             prints=self._prints(digested) if comparing else {},
@@ -516,10 +516,10 @@ class VaultCore:
             replay_interval=max((rank.pace.replay_interval for rank in ranks), default=0),
             room=comparing and all(rank.memory.has_room for rank in ranks),
             safe=self.coordinator.safe,
-            insisted=max((rank.insisted for rank in ranks), default=-1),
-            opened=self._opened,
-            soon=max((rank.soon for rank in ranks), default=0),
-            writing=self.persister.report(ranks, whole, self.coordinator.verdict),
+            forced_step=max((rank.insisted for rank in ranks), default=-1),
+            accepted_step=self._opened,
+            extra_step=max((rank.soon for rank in ranks), default=0),
+            writing=self.persister.report(ranks, complete, self.coordinator.verdict),
             not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
         )
 
@@ -537,10 +537,10 @@ class VaultCore:
             open_yet = key is not None and (self.coordinator.safe is None or key >= self.coordinator.safe)
             if key is not None and open_yet and key.origin == self.generation and not rank.unwanted(key):
                 verdict = self.announcer.verdict(rank.rank, key)
-                is_whole = bool(verdict) and rank.table.state(index) is SlotState.SEALED
-                # A dead key gets no copies any more. If it kept the floor down, later keys of others would never die.
-                if is_whole or not (verdict is None or self.coordinator.verdict.is_dead(key)):
-                    keys[key] = is_whole
+                is_complete = bool(verdict) and rank.table.state(index) is SlotState.SEALED
+                # An aborted key gets no more copies. If it stayed unsettled, no later key would be aborted.
+                if is_complete or not (verdict is None or self.coordinator.verdict.is_aborted(key)):
+                    keys[key] = is_complete
         return rank.last_step, keys
 
     def _tell_if_insisted(self) -> None:
@@ -559,14 +559,14 @@ class VaultCore:
         if verdict.safe is not None and verdict.safe.origin == self.generation:
             self.lag.became_safe(verdict.safe.step, time.monotonic())
             self._retired.close()
-        is_opened, self._opened = verdict.opened > self._opened, max(self._opened, verdict.opened)
-        if is_opened and (verdict.safe is None or verdict.safe.step < verdict.opened):
+        is_opened, self._opened = verdict.accepted_step > self._opened, max(self._opened, verdict.accepted_step)
+        if is_opened and (verdict.safe is None or verdict.safe.step < verdict.accepted_step):
             for rank in self.ranks.values():
-                rank.reopen(verdict.opened)
-            self.announcer.announce_anew(Key(verdict.opened, self.generation))
+                rank.reopen(verdict.accepted_step)
+            self.announcer.announce_anew(Key(verdict.accepted_step, self.generation))
         if gate_moved:
             for rank in self.ranks.values():
-                rank.skip_before(verdict.gate)
+                rank.skip_before(verdict.steps.not_before)
             self._send_gate()
         if verdict.delete:
             self.persister.delete(verdict.delete, verdict.in_files)
@@ -594,10 +594,7 @@ class VaultCore:
             self._services.emit("verified", {"step": anchor.step, "origin": anchor.origin, "checks": checks})
 
     def _send_gate(self) -> None:
-        verdict = self.coordinator.verdict
-        gate = messages.Gate(
-            verdict.gate, interval=verdict.interval, replay_interval=verdict.replay_interval, soon=verdict.soon
-        )
+        gate = messages.Schedule(self.coordinator.verdict.steps)
         for rank in self.ranks.values():
             if rank.worker is not None:
                 rank.worker.send(gate)

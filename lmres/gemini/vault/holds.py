@@ -1,6 +1,7 @@
-"""Keep a step for a reader, such as ``lmres checkpoints export``, while the training goes on. Only the hub does that.
+"""Keep a step for a reader, such as ``lmres checkpoints export``, while the training goes on.
 
-1. The hub names the key in each verdict as kept, so no vault reuses its buffers, and does not order its files deleted.
+1. Only the coordinator does that. It names the key in each verdict as kept, so no vault reuses its buffers, and does
+   not order its files deleted.
 2. Only a key that every vault still must keep can be held in memory: the safe one, or one that is kept for replay.
 3. With two buffers, one more step becomes safe, and later captures are skipped until the hold ends.
 4. A hold ends with its connection, with the generation, and if the reader is silent for ``HOLD_S``.
@@ -12,8 +13,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.coordinator import Coordinator
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.watermark import Hub
 from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.channel import VaultChannel
@@ -23,34 +24,35 @@ _CHECK_S = 1.0
 
 @dataclass(slots=True, kw_only=True)
 class _ReaderHold:
-    hub: Hub
+    coordinator: Coordinator
     step: int | None
     key: Key | None
     heard_s: float
 
 
-class Holds:
+class ReaderHolds:
     """The holds of all readers, in the event loop."""
 
-    def __init__(self, services: Services, coordinator: CoordinatorLink) -> None:
+    def __init__(self, services: Services, link: CoordinatorLink) -> None:
         self._services = services
-        self._coordinator = coordinator
+        self._link = link
         self._holds: dict[VaultChannel, _ReaderHold] = {}
-        self._is_watching = False
 
     def add(self, channel: VaultChannel, step: int | None, *, in_memory: bool) -> None:
         """Hold this step (None: the safe one) in place of the one that this reader has held, and answer it."""
-        hub = self._coordinator.hub
-        if hub is None:
+        coordinator = self._link.local
+        if coordinator is None:
             self._end(channel, "this vault does not decide for its group at present")
             return
-        kept = [key for key in (hub.safe, *hub.verdict().kept) if key is not None and in_memory]
+        kept = [key for key in (coordinator.safe, *coordinator.verdict().kept) if key is not None and in_memory]
         key = next((key for key in kept if step in (None, key.step)), None)
         step = step if key is None else key.step
-        self._holds[channel] = _ReaderHold(hub=hub, step=step, key=key, heard_s=self._services.loop.attended_s)
+        hold = self._holds[channel] = _ReaderHold(
+            coordinator=coordinator, step=step, key=key, heard_s=self._services.loop.attended_s
+        )
         self._apply()
         channel.send(messages.StepHeld(key, self._services.options.durable_directory))
-        self._watch()
+        self._check(channel, hold)
 
     def renew(self, channel: VaultChannel) -> None:
         if channel in self._holds:
@@ -67,24 +69,20 @@ class Holds:
                 self._end(channel, "the job needs this memory to save its newest step, for a drain or its end")
 
     def _apply(self) -> None:
-        if self._coordinator.hub is not None:
-            holds = [hold for hold in self._holds.values() if hold.hub is self._coordinator.hub]
+        if self._link.local is not None:
+            holds = [hold for hold in self._holds.values() if hold.coordinator is self._link.local]
             keys = frozenset(hold.key for hold in holds if hold.key is not None)
-            self._coordinator.hold(keys, frozenset(hold.step for hold in holds if hold.step is not None))
+            self._link.hold(keys, frozenset(hold.step for hold in holds if hold.step is not None))
 
-    def _watch(self) -> None:
-        if self._holds and not self._is_watching:
-            self._is_watching = True
-            self._services.loop.after(_CHECK_S, self._check)
-
-    def _check(self) -> None:
-        self._is_watching = False
-        for channel, hold in list(self._holds.items()):
-            if hold.hub is not self._coordinator.hub:
-                self._end(channel, "the workers have restarted")
-            elif self._services.loop.attended_s - hold.heard_s > messages.HOLD_S:
-                self._end(channel, f"the reader was silent for {messages.HOLD_S:g} s")
-        self._watch()
+    def _check(self, channel: VaultChannel, hold: _ReaderHold) -> None:
+        if self._holds.get(channel) is not hold:
+            return
+        if hold.coordinator is not self._link.local:
+            self._end(channel, "the workers have restarted")
+        elif self._services.loop.attended_s - hold.heard_s > messages.HOLD_S:
+            self._end(channel, f"the reader was silent for {messages.HOLD_S:g} s")
+        else:
+            self._services.loop.after(_CHECK_S, lambda: self._check(channel, hold))
 
     @staticmethod
     def _end(channel: VaultChannel, why: str) -> None:

@@ -2,8 +2,8 @@
 
 Rules:
 
-1. The hub says which keys are written, and which ranks write a shared part (``protocol.durable``). One key is written
-   at a time, all its local ranks at once. A failed key is not tried again, but the next one is.
+1. The coordinator says which keys are written, and which ranks write a shared part (``protocol.durable``). One key is
+   written at a time, all its local ranks at once. A failed key is not tried again, but the next one is.
 2. The slots themselves are written. If the next capture comes before they are read, they are copied to spare memory, so
    that a slow store does not block a slot. That memory is kept for the next key. If there is too little, captures wait,
    but only while the store takes bytes.
@@ -25,10 +25,10 @@ from typing import Any
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import mark_set_aside, write_image
 from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes
+from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.durable import Writing, is_due, is_lasting
 from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks
 from lmres.gemini.protocol.messages import Assignment
-from lmres.gemini.protocol.watermark import GroupVerdict
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.services import Services
 
@@ -65,7 +65,7 @@ class Persister:
         self._changed: set[Key] = set()  # written or removed since the last listing began
         self._assignment: Assignment | None = None
         self._history = 0
-        self._in_files: Key | None = None  # as a hub has said, also in an earlier generation
+        self._in_files: Key | None = None  # as a coordinator has said, also in an earlier generation
         self._is_announced = False
         self._last_finite: Key | None = None
         self._marked: Key | None = None
@@ -76,7 +76,7 @@ class Persister:
         self.aside: set[Key] = set()
 
     def follow(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
-        """Start to write what the hub has ordered, unless that has already started."""
+        """Start to write what the coordinator has ordered, unless that has already started."""
         if verdict.number >= 0:
             self._in_files, self._is_announced = verdict.in_files or self._in_files, verdict.is_failing
         self._write_lasting(verdict, ranks)
@@ -111,7 +111,7 @@ class Persister:
         return sharing
 
     def report(self, ranks: Collection[LocalRank], whole: Collection[Key], verdict: GroupVerdict) -> Writing | None:
-        """Return what the hub needs to know. Digests are sent only for the few keys that it may order."""
+        """Return what the coordinator needs to know. Digests are sent only for the few keys that it may order."""
         options = self._services.options
         if options.durable_directory is None:
             return None
@@ -280,7 +280,7 @@ class Persister:
             job = _Job(self._services, image, sources, self._moved, spare=2 * len(slots))
             self._jobs.append(job)
             self._services.writing.run(partial(job.write, sharing.get(copy.rank)), partial(self._written, job))
-        self._services.loop.call(self._on_change)  # the hub is to know that this vault is busy
+        self._services.loop.call(self._on_change)  # the coordinator is to know that this vault is busy
         self._services.loop.after(_LOOK_S, partial(self._watch, self._jobs[0].copy.key))
 
     def _moved(self) -> None:

@@ -18,9 +18,9 @@ from lmres.gemini.memory import PartPlace, Segment, Wish, whole_pages
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import RankNeed
 from lmres.gemini.protocol.certify import StateDigest
+from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart
 from lmres.gemini.protocol.slot import SLOTS_PER_RANK, SLOTS_WITH_ANCHORS, SlotState, SlotTable
-from lmres.gemini.protocol.watermark import GroupVerdict
 from lmres.gemini.vault.services import Services
 
 MEMORY_PARTS = ("shared", "own")

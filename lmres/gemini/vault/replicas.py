@@ -7,16 +7,16 @@ send a checksum of the shared part. Rules:
    no rank is ever restored from bytes that it did not have itself.
 2. Which ranks are replicas is a guess: those with the same layout and size, or with the same digest at the restored
    key. A wrong guess costs a capture or two.
-3. If no stored part matches, the key cannot become safe. The hub gets the checksums and compares them like digests. If
-   it finds no corruption, the ranks that differ get buffers of their own.
+3. If no stored part matches, the key cannot become safe. The coordinator gets the checksums and compares them like
+   digests. If it finds no corruption, the ranks that differ get buffers of their own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable
 
+from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.watermark import GroupVerdict
 from lmres.gemini.vault.ranks import LocalRank
 
 

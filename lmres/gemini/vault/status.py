@@ -28,8 +28,8 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
         "verified": _newest(core.coordinator.verdict.verified),
         "anchor": _newest([key for key in (core.coordinator.verdict.anchor,) if key is not None]),
         "replayed_share": core.coordinator.verdict.replayed_share,
-        "gate": core.coordinator.verdict.gate,
-        "hub_connected": core.coordinator.connected,
+        "not_before": core.coordinator.verdict.steps.not_before,
+        "coordinator_connected": core.coordinator.connected,
         "ranks": {
             str(number): {
                 "newest": None if rank.table.newest is None else list(rank.table.newest),

@@ -62,7 +62,7 @@ def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, re
         if _peer(vault_plan.holdings.get(n))
     ]
     partners = placement(active, replicas, spare).get(node_id, ())
-    hub = plan.active[0].node_id
+    coordinator = plan.active[0].node_id
     return Assignment(
         generation=plan.origin,
         ranks=_ranks(vault_plan.slot, local_world_size),
@@ -70,7 +70,7 @@ def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, re
         topology=topology_text(nodes=size, local_world_size=local_world_size),
         safe=(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None,
         peers=_peers(vault_plan, partners),
-        hub=None if hub == node_id else _peer(vault_plan.holdings.get(hub)),
+        coordinator=None if coordinator == node_id else _peer(vault_plan.holdings.get(coordinator)),
         members=tuple(n.node_id for n in plan.active),
         is_resized=_old_shape(plan, local_world_size) is not None,
     )

@@ -1,9 +1,9 @@
-"""Keys, reports of vaults and hubs, in few words."""
+"""Keys, reports of vaults and coordinators, in few words."""
 
 from __future__ import annotations
 
+from lmres.gemini.protocol.coordinator import Coordinator, VaultReport
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.watermark import Hub, VaultReport
 
 
 def key(step: int) -> Key:
@@ -15,11 +15,11 @@ def keys(*steps: int) -> frozenset[Key]:
     return frozenset(key(s) for s in steps)
 
 
-def has(name: str, *steps: int, floor: int, **more) -> VaultReport:
-    """Return the report of a vault that has these steps whole."""
-    return VaultReport(node_id=name, whole=keys(*steps), seen=keys(*steps), floor=floor, **more)
+def has(name: str, *steps: int, settled_step: int, **more) -> VaultReport:
+    """Return the report of a vault that has these steps complete."""
+    return VaultReport(node_id=name, complete=keys(*steps), seen=keys(*steps), settled_step=settled_step, **more)
 
 
-def hub(*names: str, **settings) -> Hub:
-    """Return the hub of these vaults, or of a and b."""
-    return Hub(members=frozenset(names or ("a", "b")), **settings)
+def coordinator(*names: str, **settings) -> Coordinator:
+    """Return the coordinator of these vaults, or of a and b."""
+    return Coordinator(members=frozenset(names or ("a", "b")), **settings)

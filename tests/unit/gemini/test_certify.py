@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from lmres.gemini.protocol.certify import NOT_FINITE, Certifier, Covered, Replayed, ReplicaMismatch, StateDigest
+from lmres.gemini.protocol.coordinator import Coordinator, VaultReport
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.watermark import Hub, VaultReport
 from tests.unit.gemini.reports import key
 
 PARTS = 3
@@ -19,9 +19,9 @@ class Group:
 
     def __init__(self, ranks: int = 3, *, base: Key | None = None, **settings: Any) -> None:
         self.names = [f"n{rank}" for rank in range(ranks)]
-        self.hub = Hub(members=frozenset(self.names), safe=base)
-        self.certifier = Certifier(members=self.hub.members, origin=1, base=base, **settings)
-        self.hub.certifier = self.certifier
+        self.coordinator = Coordinator(members=frozenset(self.names), safe=base)
+        self.certifier = Certifier(members=self.coordinator.members, origin=1, base=base, **settings)
+        self.coordinator.certifier = self.certifier
         self.newest = base.step if base is not None else 0
         if base is not None:
             self.step(base.step, origin=base.origin)
@@ -43,12 +43,14 @@ class Group:
         for rank in range(len(self.names)):
             said = StateDigest(layout=layout, digest=(differs or {}).get(rank, f"d{step}"), finite=finite)
             replays = ((rank, replay[rank]),) if replay is not None and rank in replay else ()
-            self.reports(rank, at, floor=step, prints={at: {rank: said}}, replays=replays, room=room)
+            self.reports(rank, at, settled_step=step, prints={at: {rank: said}}, replays=replays, room=room)
 
     def reports(self, rank: int, *whole: Key, **fields: Any) -> None:
         """Let the vault of one rank report these keys as whole."""
         held = frozenset(whole)
-        self.hub.report(VaultReport(node_id=self.names[rank], whole=held, seen=held, ranks=(rank,), **fields))
+        self.coordinator.report(
+            VaultReport(node_id=self.names[rank], complete=held, seen=held, ranks=(rank,), **fields)
+        )
 
     def replayed(
         self,
@@ -65,7 +67,7 @@ class Group:
 
     @property
     def safe(self) -> Key | None:
-        return self.hub.safe
+        return self.coordinator.safe
 
     def findings(self) -> list[ReplicaMismatch]:
         found, self.certifier.findings = self.certifier.findings, []
@@ -87,7 +89,7 @@ def group() -> Group:
 def test_a_key_whose_replicas_differ_never_becomes_safe(group: Group) -> None:
     group.step(1)
     group.step(2, {1: "flipped"})
-    assert group.safe == key(1) and group.hub.verdict().is_dead(key(2))
+    assert group.safe == key(1) and group.coordinator.verdict().is_aborted(key(2))
     assert group.findings() == [ReplicaMismatch(check="state", key=key(2), groups=((0, 2), (1,)), trusted=key(1))]
     group.step(3, {1: "still"})
     assert group.safe == key(1) and group.findings() == [], "the finding is not repeated"
@@ -95,20 +97,20 @@ def test_a_key_whose_replicas_differ_never_becomes_safe(group: Group) -> None:
 
 def test_a_key_whose_replicas_agree_is_verified(group: Group) -> None:
     group.step(1)
-    assert group.hub.verdict().verified == (key(1),)
+    assert group.coordinator.verdict().verified == (key(1),)
 
 
 def test_a_state_that_is_not_finite_is_safe_but_not_verified(group: Group) -> None:
     group.step(1)
     group.step(2, finite=False)
-    assert group.safe == key(2) and group.hub.verdict().verified == ()
+    assert group.safe == key(2) and group.coordinator.verdict().verified == ()
 
 
 def test_a_single_rank_is_not_verified_and_that_is_reported_once() -> None:
     group = Group(1)
     group.step(1)
     group.step(2)
-    assert group.safe == key(2) and group.hub.verdict().verified == ()
+    assert group.safe == key(2) and group.coordinator.verdict().verified == ()
     assert group.told() == [Covered(check="state", ranks=(), alone=(0,))]
 
 
@@ -117,7 +119,7 @@ def test_ranks_that_never_agreed_are_not_compared() -> None:
     group = Group(4)
     group.step(1, {2: "own", 3: "another"})
     group.step(2, {2: "x", 3: "y"})
-    assert group.safe == key(2) and group.findings() == [] and group.hub.verdict().verified == ()
+    assert group.safe == key(2) and group.findings() == [] and group.coordinator.verdict().verified == ()
     assert group.told() == [Covered(check="state", ranks=(0, 1), alone=(2, 3))]
     group.step(3, {0: "flipped", 2: "x", 3: "y"})
     assert [f.groups for f in group.findings()] == [((0,), (1,))]
@@ -127,7 +129,7 @@ def test_shards_are_compared_along_the_replicated_dimension() -> None:
     group = Group(4)
     for step in (1, 2):
         group.step(step, {0: f"left {step}", 1: f"right {step}", 2: f"left {step}", 3: f"right {step}"})
-    assert group.hub.verdict().verified == (key(2),)
+    assert group.coordinator.verdict().verified == (key(2),)
     group.step(3, {0: "left", 1: "right", 2: "left", 3: "wrong"})
     assert [f.groups for f in group.findings()] == [((1,), (3,))]
 
@@ -142,7 +144,7 @@ def test_ranks_equal_in_the_restored_key_are_compared_from_the_first_step_on() -
 def test_ranks_of_another_layout_are_not_compared() -> None:
     group = Group(2)
     group.step(1)
-    group.reports(0, key(2), floor=2)
+    group.reports(0, key(2), settled_step=2)
     assert group.findings() == []
 
 
@@ -202,7 +204,7 @@ def test_without_holding_back_a_key_that_differs_is_safe_but_not_verified() -> N
     group = Group(3, holds_back=False)
     group.step(1)
     group.step(2, {1: "flipped"})
-    assert group.safe == key(2) and len(group.findings()) == 1 and group.hub.verdict().verified == ()
+    assert group.safe == key(2) and len(group.findings()) == 1 and group.coordinator.verdict().verified == ()
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
@@ -212,7 +214,7 @@ def test_a_rank_that_is_not_finite_while_its_replicas_are_is_wrong(ranks: int) -
     group.step(1)
     for rank in range(ranks):
         said = StateDigest(layout="l", digest=NOT_FINITE if rank == 1 else "d2", finite=rank != 1)
-        group.reports(rank, *[key(2)] * (rank != 1), floor=1, prints={key(2): {rank: said}})
+        group.reports(rank, *[key(2)] * (rank != 1), settled_step=1, prints={key(2): {rank: said}})
     (finding,) = group.findings()
     assert finding.check == "state" and finding.ranks == (1,) and finding.trusted == key(1)
 
@@ -221,7 +223,9 @@ def test_if_no_rank_is_finite_the_program_causes_it() -> None:
     group = Group(2)
     group.step(1)
     for rank in range(2):
-        group.reports(rank, floor=1, prints={key(2): {rank: StateDigest(layout="l", digest=NOT_FINITE, finite=False)}})
+        group.reports(
+            rank, settled_step=1, prints={key(2): {rank: StateDigest(layout="l", digest=NOT_FINITE, finite=False)}}
+        )
     assert group.findings() == []
 
 
@@ -237,21 +241,21 @@ def test_a_key_is_the_anchor_once_all_parts_have_passed_after_it(group: Group) -
     group.step(1)
     group.replayed(2, 0)
     group.replayed(3, 1)
-    assert group.hub.verdict().anchor is None and group.hub.verdict().kept == (key(2),)
+    assert group.coordinator.verdict().anchor is None and group.coordinator.verdict().kept == (key(2),)
     group.replayed(4, 2)
-    assert group.hub.verdict().anchor == key(2)
+    assert group.coordinator.verdict().anchor == key(2)
     group.step(5)
-    verdict = group.hub.verdict()
+    verdict = group.coordinator.verdict()
     assert not verdict.reusable(key(2)) and verdict.reusable(key(1)) and verdict.reusable(key(3))
     rotation(group, 6)
-    assert group.hub.verdict().anchor == key(4)
-    assert group.hub.verdict().reusable(key(2)) and not group.hub.verdict().reusable(key(4))
+    assert group.coordinator.verdict().anchor == key(4)
+    assert group.coordinator.verdict().reusable(key(2)) and not group.coordinator.verdict().reusable(key(4))
 
 
 def test_a_wrong_replay_trusts_only_keys_after_which_its_part_passed(group: Group) -> None:
     for first in (1, 4, 7):
         rotation(group, first)
-    anchor = group.hub.verdict().anchor
+    anchor = group.coordinator.verdict().anchor
     assert anchor is not None
     group.replayed(10, 0, differs={2: "wrong"})
     (finding,) = group.findings()
@@ -312,7 +316,7 @@ def test_if_several_shards_differ_at_once_the_program_causes_it() -> None:
     assert group.findings() == [] and group.safe == key(2)
     assert "several shards differ" in group.told()[-1].reason
     group.step(3, {2: "more"})
-    assert group.safe == key(3) and group.hub.verdict().verified == ()
+    assert group.safe == key(3) and group.coordinator.verdict().verified == ()
 
 
 def test_only_ranks_that_agreed_are_reported_as_covered() -> None:
@@ -326,7 +330,7 @@ def test_a_rank_with_other_tensors_is_no_replica_any_more(group: Group) -> None:
     group.replayed(1, 0)
     for rank in range(3):
         said = StateDigest(layout="more" if rank == 0 else "l", digest=f"d{rank == 0}")
-        group.reports(rank, key(2), floor=2, prints={key(2): {rank: said}}, room=True)
+        group.reports(rank, key(2), settled_step=2, prints={key(2): {rank: said}}, room=True)
     assert group.safe == key(2) and group.findings() == []
     assert [t.alone for t in group.told() if t.reason] == [(0,)]
     group.replayed(3, 0, differs={0: "its own"})
@@ -359,7 +363,7 @@ def test_if_a_replay_still_differs_on_another_node_the_program_causes_it() -> No
     assert first.findings()[0].groups == ((0, 2), (1,))
     again = Group(base=Key(1, 0), **known)
     again.names[1] = "other"
-    again.certifier.members = again.hub.members = frozenset(again.names)
+    again.certifier.members = again.coordinator.members = frozenset(again.names)
     again.replayed(2, 0, differs={1: "later"})
     assert again.findings() == [] and known["unlike"] == {"part 0"}
     again.replayed(3, 0, differs={1: "later"})
@@ -376,9 +380,9 @@ def test_a_replay_with_two_results_is_reported_and_certifies_nothing(group: Grou
     group.replayed(1, 0)
     group.replayed(2, 1, steady=False)
     group.replayed(3, 2)
-    assert [f.check for f in group.findings()] == ["once"] and group.hub.verdict().anchor is None
+    assert [f.check for f in group.findings()] == ["once"] and group.coordinator.verdict().anchor is None
     rotation(group, 4)
-    assert group.hub.verdict().anchor == key(1)
+    assert group.coordinator.verdict().anchor == key(1)
 
 
 def test_a_flipped_parameter_is_not_reported_as_wrong_computing(group: Group) -> None:
@@ -412,7 +416,7 @@ def test_a_part_that_no_rank_can_compute_counts_as_passed(group: Group) -> None:
         group.replayed(first + 1, 1)
         said = {r: Replayed(step=first + 2, part=2, parts=PARTS, what="", digest="") for r in range(3)}
         group.step(first + 2, replay=said)
-    assert group.hub.verdict().anchor is not None
+    assert group.coordinator.verdict().anchor is not None
 
 
 def test_a_doubted_part_is_cleared_after_it_passed_twice() -> None:
@@ -449,31 +453,31 @@ def test_the_hub_does_not_wait_forever_for_a_missing_replay() -> None:
 def test_without_memory_no_older_key_is_kept(group: Group) -> None:
     for first in (1, 4, 7):
         rotation(group, first)
-    assert group.hub.verdict().kept
+    assert group.coordinator.verdict().kept
     group.step(10, room=False)
     group.step(11, room=False)
-    assert group.hub.verdict().kept == () and group.hub.verdict().anchor is None
+    assert group.coordinator.verdict().kept == () and group.coordinator.verdict().anchor is None
     rotation(group, 12)
-    assert all(k >= key(11) for k in group.hub.verdict().kept)
+    assert all(k >= key(11) for k in group.coordinator.verdict().kept)
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 5])
 def test_strangers_do_not_count(ranks: int) -> None:
     group = Group(ranks)
     group.step(1)
-    before = group.hub.verdict()
+    before = group.coordinator.verdict()
     prints = {key(2): {9: StateDigest(layout="l", digest="x")}}
-    assert group.hub.report(VaultReport(node_id="stranger", ranks=(9,), prints=prints)) == before
+    assert group.coordinator.report(VaultReport(node_id="stranger", ranks=(9,), prints=prints)) == before
 
 
 def test_a_late_hub_learns_the_replicas_from_the_next_key() -> None:
     """It knows neither which ranks are replicas nor what the generation began from."""
     group = Group(late=True, agreed=agreed(1))
-    group.hub.safe = key(4)  # as the vaults report it
+    group.coordinator.safe = key(4)  # as the vaults report it
     for step in range(1, 5):  # the vault of rank 0 has lost these replays
         said = ((2, Replayed(step=step, part=0, parts=PARTS, what="part 0", digest="same")),)
         for rank in range(3):
-            group.reports(rank, floor=4, replays=said if rank == 2 else (), room=True)
+            group.reports(rank, settled_step=4, replays=said if rank == 2 else (), room=True)
     assert group.certifier.coverage == [], "no rank is reported as not covered"
     group.step(5)
     assert group.certifier.coverage == [Covered(check="state", ranks=(0, 1, 2), alone=())]
@@ -505,7 +509,7 @@ def divided(group: Group, step: int, turns: list[int], differs: Mapping[int, str
 def test_ranks_with_different_states_are_compared_with_generated_parameters(group: Group) -> None:
     for step in range(1, 6):
         divided(group, step, [2, 2, 2])
-    verdict = group.hub.verdict()
+    verdict = group.coordinator.verdict()
     assert verdict.anchor is not None and verdict.verified == () and verdict.replayed_share == 0.9
     divided(group, 6, [2, 2, 2], {1: "wrong"})
     (finding,) = group.findings()
@@ -516,21 +520,21 @@ def test_a_state_is_certified_only_after_the_longest_turn_of_a_pipeline() -> Non
     group, anchors = Group(4), []
     for step in range(1, 7):
         divided(group, step, [2, 2, 5, 5])
-        anchors.append(group.hub.verdict().anchor)
-    assert anchors == [None] * 4 + [key(1)] * 2 and group.hub.verdict().replayed_share == 0.9
+        anchors.append(group.coordinator.verdict().anchor)
+    assert anchors == [None] * 4 + [key(1)] * 2 and group.coordinator.verdict().replayed_share == 0.9
 
 
 def test_a_rank_without_an_equal_is_not_covered_and_certifies_nothing(group: Group) -> None:
     for step in range(1, 12):
         divided(group, step, [2, 2, 3])
-    assert group.hub.verdict().anchor is None and group.hub.verdict().replayed_share == 0
+    assert group.coordinator.verdict().anchor is None and group.coordinator.verdict().replayed_share == 0
 
 
 def test_ranks_that_compute_with_their_place_are_compared_with_those_of_the_same_place() -> None:
     group, odd = Group(6), dict.fromkeys((1, 3, 5), "odd")
     for step in range(1, 4):
         divided(group, step, [1] * 6, odd)
-    assert group.findings() == [] and group.hub.verdict().anchor is not None
+    assert group.findings() == [] and group.coordinator.verdict().anchor is not None
     divided(group, 4, [1] * 6, {**odd, 3: "wrong"})
     assert group.findings()[0].groups == ((1, 5), (3,))
 
@@ -558,14 +562,14 @@ def test_nothing_is_certified_while_a_rank_has_nothing_compared(group: Group, la
     for step in range(1, 12):
         one = Replayed(step=step, part=0, parts=1, what="part", digest="")
         group.step(step, replay={0: one, 1: one, 2: replace(one, what=last)})
-    assert (group.hub.verdict().anchor is not None) == (last == "part")
+    assert (group.coordinator.verdict().anchor is not None) == (last == "part")
 
 
 def test_no_key_is_trusted_from_the_time_in_which_the_wrong_rank_was_not_compared() -> None:
     group = Group(4)
     for step in range(1, 30):
         uneven(group, step, lacking=[3] if step >= 8 else [])
-    assert group.hub.verdict().replayed_share == 0.5
+    assert group.coordinator.verdict().replayed_share == 0.5
     uneven(group, 30, wrong=[3])
     (finding,) = group.findings()
     assert finding.groups == ((0, 1, 2), (3,)) and finding.trusted is None

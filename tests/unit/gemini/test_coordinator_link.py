@@ -2,14 +2,14 @@
 
 import pytest
 
-from lmres.gemini.vault.replication.coordinator_link import whole_keys
+from lmres.gemini.vault.replication.coordinator_link import sum_up_keys
 from tests.unit.gemini.reports import key, keys
 
-# For each local rank: its floor, and which of its steps have their copies. Then: whole steps, seen steps, the floor.
+# For each local rank: its last step, and which of its steps have their copies. Then: complete, seen and settled steps.
 REPORTS = {
     "no rank": ([], (), (), -1),
     "no sealed key": ([(-1, {})], (), (), -1),
-    "the floor starts at the restored step": ([(7, {})], (), (), 7),
+    "the restored step is settled": ([(7, {})], (), (), 7),
     "one local rank lacks the key": ([(1, {1: True}), (-1, {})], (), (1,), 0),
     "every local rank has it": ([(1, {1: True}), (1, {1: True})], (1,), (1,), 1),
     "a key waits for its copies": ([(2, {1: True, 2: False})], (1,), (1, 2), 1),
@@ -19,7 +19,7 @@ REPORTS = {
 }
 
 
-@pytest.mark.parametrize(("ranks", "whole", "seen", "floor"), REPORTS.values(), ids=REPORTS)
-def test_the_keys_and_the_floor_of_a_report(ranks: list, whole: tuple, seen: tuple, floor: int) -> None:
+@pytest.mark.parametrize(("ranks", "complete", "seen", "settled"), REPORTS.values(), ids=REPORTS)
+def test_the_keys_and_the_settled_step_of_a_report(ranks: list, complete: tuple, seen: tuple, settled: int) -> None:
     sealed = [(own, {key(step): is_copied for step, is_copied in steps.items()}) for own, steps in ranks]
-    assert whole_keys(sealed) == (keys(*whole), keys(*seen), floor)
+    assert sum_up_keys(sealed) == (keys(*complete), keys(*seen), settled)

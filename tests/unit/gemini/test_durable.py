@@ -1,14 +1,14 @@
-"""The hub's decisions about files."""
+"""The coordinator's decisions about files."""
 
 from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.coordinator import Coordinator
 from lmres.gemini.protocol.durable import Writing
-from lmres.gemini.protocol.watermark import Hub
-from tests.unit.gemini.reports import has, hub, key, keys
+from tests.unit.gemini.reports import coordinator, has, key, keys
 
 
-def tell(group: Hub, step: int, durable=(), **by_node: Writing):
+def tell(group: Coordinator, step: int, durable=(), **by_node: Writing):
     reports = (
-        has(name, step, floor=step, durable=keys(*durable), writing=by_node.get(name, Writing()))
+        has(name, step, settled_step=step, durable=keys(*durable), writing=by_node.get(name, Writing()))
         for name in sorted(group.members)
     )
     return group.report(*reports)
@@ -19,7 +19,7 @@ def failed(step: int, **more) -> Writing:
 
 
 def test_the_lowest_replica_writes_a_shared_part():
-    group = hub("a", "b", "c", durable_interval=1)
+    group = coordinator("a", "b", "c", durable_interval=1)
     digests = {"a": {4: "x", 5: "z"}, "b": {0: "x", 1: "y"}, "c": {2: "y", 3: "z"}}
     tell(group, 1, **{name: Writing(shared={key(1): of_node}) for name, of_node in digests.items()})
     told = [dict(group.verdict_for(name).sharing).get(key(1)) for name in "abc"]
@@ -28,7 +28,7 @@ def test_the_lowest_replica_writes_a_shared_part():
 
 def test_a_verdict_does_not_grow_with_the_group():
     def size(hosts: int) -> int:
-        group = hub(*(f"n{n}" for n in range(hosts)), durable_interval=1)
+        group = coordinator(*(f"n{n}" for n in range(hosts)), durable_interval=1)
         pairs = {f"n{n}": {rank: str(rank // 2) for rank in range(8 * n, 8 * n + 8)} for n in range(hosts)}
         tell(group, 1, **{name: Writing(shared={key(1): digests}) for name, digests in pairs.items()})
         assert group.verdict_for("n1").sharing == ((key(1), ((9, 8), (11, 10), (13, 12), (15, 14))),)
@@ -38,7 +38,7 @@ def test_a_verdict_does_not_grow_with_the_group():
 
 
 def test_no_key_is_ordered_while_a_vault_writes():
-    group = hub(durable_interval=10)
+    group = coordinator(durable_interval=10)
     assert tell(group, 10).persist == (key(10),)
     assert tell(group, 20, a=Writing(is_busy=True)).persist == (key(10),)
     assert tell(group, 21).persist == (key(10),)
@@ -47,16 +47,16 @@ def test_no_key_is_ordered_while_a_vault_writes():
 
 
 def test_a_key_counts_only_when_all_vaults_have_written_it():
-    group = hub(durable_interval=10, keep=1)
+    group = coordinator(durable_interval=10, keep=1)
     tell(group, 20, [10])
-    verdict = group.report(has("b", 20, floor=20, durable=keys(10, 20), writing=Writing()))
+    verdict = group.report(has("b", 20, settled_step=20, durable=keys(10, 20), writing=Writing()))
     assert (verdict.in_files, verdict.delete) == (key(10), ())
     verdict = tell(group, 20, [10, 20])
     assert (verdict.in_files, verdict.delete) == (key(20), (key(10),))
 
 
 def test_failures_are_announced_once_and_their_keys_are_removed():
-    group = hub(durable_interval=10, keep=1)
+    group = coordinator(durable_interval=10, keep=1)
     tell(group, 10)
     for step in range(20, 200, 10):
         tell(group, step, [10])
@@ -70,7 +70,7 @@ def test_failures_are_announced_once_and_their_keys_are_removed():
 
 
 def test_a_new_hub_does_not_announce_the_same_failure_again():
-    group = hub(durable_interval=10)
+    group = coordinator(durable_interval=10)
     tell(group, 10, b=Writing(is_announced=True))
     assert tell(group, 10, a=failed(10)).is_failing and not group.files.news
     tell(group, 20)
@@ -79,7 +79,7 @@ def test_a_new_hub_does_not_announce_the_same_failure_again():
 
 
 def test_a_slow_write_that_ends_is_kept():
-    group = hub(durable_interval=10)
+    group = coordinator(durable_interval=10)
     tell(group, 10)
     assert tell(group, 15, a=failed(10, is_busy=True)).delete == ()
     verdict = tell(group, 16, [10])

@@ -11,9 +11,9 @@ import pytest
 from lmres.errors import RecordError
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Replayed, StateDigest
+from lmres.gemini.protocol.coordinator import GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import Assignment, Prepare
-from lmres.gemini.protocol.watermark import GroupVerdict, VaultReport
 from lmres.gemini.wire.channel import MessageReader, pack
 from tests.samples import copy_of
 
@@ -21,7 +21,7 @@ COPY = copy_of(1, 5, origin=2, has=("own", "log"), trust="unverified")
 KEY = Key(5, 2)
 REPORT = VaultReport(
     node_id="b",
-    whole=frozenset({KEY}),
+    complete=frozenset({KEY}),
     prints={KEY: {1: StateDigest(layout="l", digest="d")}},
     replays=((1, Replayed(step=5, part=0, parts=2, what="linear", digest="d")),),
     safe=KEY,

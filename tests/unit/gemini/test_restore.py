@@ -148,7 +148,7 @@ def stocks(draw):
     return held, nodes[:count], topology, banned
 
 
-def whole_keys(held, count, topology, banned) -> set[Key]:
+def sum_up_keys(held, count, topology, banned) -> set[Key]:
     """Return the keys that all ranks can restore, straight from the definition."""
     copies = [c for h in held for c in h.copies]
     parts = {p for c in copies for p in c.held()}
@@ -169,7 +169,7 @@ def whole_keys(held, count, topology, banned) -> set[Key]:
 def test_the_newest_complete_key_is_always_chosen(stock):
     held, slots, topology, banned = stock
     found = pick(*held, slots=slots, topology=topology, banned=banned)
-    whole = whole_keys(held, len(slots), topology, banned)
+    whole = sum_up_keys(held, len(slots), topology, banned)
     if isinstance(found, RestoreChoice):
         assert (found.step, found.origin) == max(whole)
         check_sources(held, slots, found)

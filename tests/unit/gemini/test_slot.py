@@ -4,9 +4,9 @@ import itertools
 
 import pytest
 
+from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.slot import TRANSITIONS, SlotState, SlotTable
-from lmres.gemini.protocol.watermark import GroupVerdict
 
 FIRST, SECOND, THIRD = Key(1, 1), Key(2, 1), Key(3, 1)
 
@@ -20,8 +20,8 @@ def table(*keys: Key | None) -> SlotTable:
     return found
 
 
-def grantable(found: SlotTable, *, safe: Key | None = None, dead: tuple[Key, ...] = ()) -> int | None:
-    return found.grantable(GroupVerdict(safe=safe, dead=dead).reusable)
+def grantable(found: SlotTable, *, safe: Key | None = None, aborted: tuple[Key, ...] = ()) -> int | None:
+    return found.grantable(GroupVerdict(safe=safe, aborted=aborted).reusable)
 
 
 GRANTS = {
@@ -32,7 +32,7 @@ GRANTS = {
     "both stay while only the older is safe": ((FIRST, SECOND), {"safe": FIRST}, None),
     "the older once the newer is safe": ((FIRST, SECOND), {"safe": SECOND}, 0),
     "the older in the other slot": ((SECOND, FIRST), {"safe": SECOND}, 1),
-    "a dead key that is newer than the safe one": ((FIRST, SECOND), {"safe": FIRST, "dead": (SECOND,)}, 1),
+    "an aborted key that is newer than the safe one": ((FIRST, SECOND), {"safe": FIRST, "aborted": (SECOND,)}, 1),
     "the oldest of two reusable ones": ((SECOND, FIRST), {"safe": THIRD}, 1),
 }
 
@@ -53,9 +53,9 @@ def test_a_slot_is_not_granted_while_its_digests_are_computed() -> None:
     found = table(None, FIRST)
     found.grant(0)
     found.fill(0, SECOND)
-    assert grantable(found, safe=FIRST, dead=(SECOND,)) is None
+    assert grantable(found, safe=FIRST, aborted=(SECOND,)) is None
     found.seal(0)
-    assert grantable(found, safe=FIRST, dead=(SECOND,)) == 0
+    assert grantable(found, safe=FIRST, aborted=(SECOND,)) == 0
 
 
 def test_the_slot_of_a_dead_writer_is_empty() -> None:

@@ -1,4 +1,4 @@
-"""Model vaults that follow the rules of ``lmres.gemini.protocol.watermark``, and a network that the test controls.
+"""Model vaults that follow the rules of ``lmres.gemini.protocol.coordinator``, and a network that the test controls.
 
 Each vault has local ranks, and holds copies for another vault. Each rank has two buffers in both places, or four if
 keys are kept for replay.
@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from lmres.gemini.protocol.certify import Certifier, Replayed, StateDigest
+from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
 
 GENERATION = 2
 PARTS = 3
@@ -74,7 +74,11 @@ class Vault:
         self.step[rank] += 1
         step = self.step[rank]
         key = Key(step, GENERATION)
-        if step % self.interval == 0 and step >= self.verdict.gate and self.slots[rank].put(key, self.verdict):
+        if (
+            step % self.interval == 0
+            and step >= self.verdict.steps.not_before
+            and self.slots[rank].put(key, self.verdict)
+        ):
             self._offer(rank, key)
         self.report()
 
@@ -82,27 +86,27 @@ class Vault:
         if self.peer is not None:
             self.send(Message(self.peer, "manifest", (self.name, rank, key)))
 
-    def whole(self) -> set[Key]:
+    def complete(self) -> set[Key]:
         sealed = set.intersection(*({k for k in s.keys if k is not None} for s in self.slots))
         return {k for k in sealed if self.peer is None or all((r, k) in self.held for r in range(self.ranks))}
 
     def report(self) -> None:
         seen = {k for s in self.slots for k in s.keys if k is not None}
         sealed = [k for k in seen if all(k in s.keys for s in self.slots)]
-        whole = self.whole()
-        pending = [k.step - 1 for k in sealed if k not in whole and not self.verdict.reusable(k)]
-        floor = min([*self.step, *pending])
+        complete = self.complete()
+        pending = [k.step - 1 for k in sealed if k not in complete and not self.verdict.reusable(k)]
+        settled_step = min([*self.step, *pending])
         body = VaultReport(
             node_id=self.name,
-            whole=frozenset(whole),
+            complete=frozenset(complete),
             seen=frozenset(seen),
-            floor=floor,
+            settled_step=settled_step,
             durable=frozenset(self.persisted),
             **self._compared(),
         )
         if body != self.told:
             self.told = body
-            self.send(Message("hub", "report", body))
+            self.send(Message("coordinator", "report", body))
 
     def _compared(self) -> dict[str, Any]:
         if self.first_rank is None:
@@ -136,7 +140,7 @@ class Vault:
         self.verdict = verdict
         for key in verdict.persist:
             if key not in self.persisted:
-                assert key in self.whole(), f"{self.name} heard too late that it should persist {key}"
+                assert key in self.complete(), f"{self.name} heard too late that it should persist {key}"
                 self.persisted.append(key)
         self.held = {(r, k) for r, k in self.held if not verdict.reusable(k)}
         self._hold()
@@ -154,10 +158,10 @@ class Vault:
 
 @dataclass
 class Group:
-    """A group of vaults and its hub. ``bag``: messages that are not delivered yet."""
+    """A group of vaults and its coordinator. ``bag``: messages that are not delivered yet."""
 
     vaults: dict[str, Vault]
-    hub: Hub
+    coordinator: Coordinator
     bag: list[Message]
     now: int = 0
     safes: list[Key] = field(default_factory=list)
@@ -165,10 +169,12 @@ class Group:
     gone: set[Key] = field(default_factory=set)
 
     @staticmethod
-    def of(*, count: int, ranks: int, replicated: bool, interval: int = 1, anchors: bool = False, **hub: Any) -> Group:
+    def of(
+        *, count: int, ranks: int, replicated: bool, interval: int = 1, anchors: bool = False, **coordinator: Any
+    ) -> Group:
         names = [f"v{i}" for i in range(count)]
         bag: list[Message] = []
-        start = hub.get("safe")
+        start = coordinator.get("safe")
         vaults = {
             n: Vault(
                 name=n,
@@ -185,10 +191,10 @@ class Group:
             if start is not None and vault.peer is not None:
                 for rank in range(ranks):
                     vaults[vault.peer].replicas[vault.name, rank] = vault._buffers(start)
-        made = Hub(members=frozenset(names), **hub)
+        made = Coordinator(members=frozenset(names), **coordinator)
         if anchors:
             made.certifier = Certifier(members=made.members, origin=GENERATION, base=start)
-        return Group(vaults=vaults, hub=made, bag=bag)
+        return Group(vaults=vaults, coordinator=made, bag=bag)
 
     def may_step(self, name: str, rank: int) -> bool:
         """Return whether this rank may step. Ranks train together, so no rank is more than a step ahead."""
@@ -196,18 +202,18 @@ class Group:
         return self.vaults[name].step[rank] <= slowest
 
     def deliver(self, message: Message) -> None:
-        if message.to != "hub":
+        if message.to != "coordinator":
             self.vaults[message.to].take(message)
             return
-        before = self.hub.verdict().number
-        verdict = self.hub.report(message.body)
+        before = self.coordinator.verdict().number
+        verdict = self.coordinator.report(message.body)
         if verdict.number == before:
             return
         if verdict.safe is not None and (not self.safes or self.safes[-1] != verdict.safe):
             self.safes.append(verdict.safe)
         if verdict.anchor is not None and verdict.anchor not in self.anchors:
             self.anchors.append(verdict.anchor)
-        self.gone |= set(verdict.dead)
+        self.gone |= set(verdict.aborted)
         for name in self.vaults:
             self.bag.append(Message(name, "verdict", verdict))
 
@@ -215,8 +221,8 @@ class Group:
         assert self.safes == sorted(set(self.safes)), "the safe key went back"
         assert not self.gone & set(self.safes), "a dead key was called safe"
         assert self.anchors == sorted(self.anchors), "the anchor went back"
-        safe = self.hub.safe
-        for key in {*self.hub.verdict().kept, *([safe] if safe is not None else ())}:
+        safe = self.coordinator.safe
+        for key in {*self.coordinator.verdict().kept, *([safe] if safe is not None else ())}:
             self._check_whole(key)
 
     def _check_whole(self, key: Key) -> None:

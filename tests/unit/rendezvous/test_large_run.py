@@ -53,7 +53,7 @@ def test_a_standby_learns_where_its_state_is_from_one_report(recovered: Run) -> 
     assert [source.node_id for source in order.sources] == [holder]
     assert sorted((c.rank, c.step) for c in order.manifests) == [(rank, STEP) for rank in order.ranks]
     task = assignment(vault_plan, agent.me.node_id, local_world_size=RANKS, replicas=2)
-    assert len(task.peers) == 1 and task.hub.node_id == plan.active[0].node_id
+    assert len(task.peers) == 1 and task.coordinator.node_id == plan.active[0].node_id
 
 
 def test_a_node_sets_aside_only_what_it_has_and_no_other_node_writes(recovered: Run) -> None:

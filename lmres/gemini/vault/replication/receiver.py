@@ -6,8 +6,9 @@ Rules:
    data-parallel training they have its shared part. The key cannot become safe before that anyway.
 2. A copy becomes readable when all its parts are here. The older copy stays until a newer key is safe. Parts that both
    have in common are stored once, and pass to the newer copy when the older one is dropped.
-3. Each rank has as many buffers as the host's budget gives (``buffers``). Further snapshots wait until the hub's
-   verdict frees a buffer. The oldest is fetched first, so that all ranks use their last buffer for the same key.
+3. Each rank has as many buffers as the host's budget gives (``buffers``). Further snapshots wait until the
+   coordinator's verdict frees a buffer. The oldest is fetched first, so that all ranks use their last buffer for the
+   same key.
 4. If the budget has no memory for an owner, the owner is told the numbers and no longer waits for this vault. Copies
    that it has here already stay until their buffers are needed.
 5. Copies of a group of another size are kept apart from those of the same rank number, each with its own log.
@@ -25,10 +26,10 @@ from lmres.errors import DigestMismatch, VaultError
 from lmres.gemini.memory import MemoryRefused, PartPlace, Segment, Wish
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import MemoryBudget
+from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.protocol.slot import SLOTS_WITH_ANCHORS
-from lmres.gemini.protocol.watermark import GroupVerdict
 from lmres.gemini.vault.journal import VaultJournal
 from lmres.gemini.vault.rank_memory import MEMORY_PARTS
 from lmres.gemini.vault.replication.buffers import CopyBuffers
@@ -158,7 +159,7 @@ class CopyReceiver:
         self._advance_all()
 
     def advance(self, verdict: GroupVerdict) -> None:
-        """Apply a verdict of the hub: drop old copies, and fetch those that were waiting for a buffer."""
+        """Apply a verdict of the coordinator: drop old copies, and fetch those that were waiting for a buffer."""
         if verdict is not self._verdict:
             self._verdict = verdict
             for name, held in list(self._held.items()):

@@ -5,66 +5,66 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from lmres.gemini.protocol.coordinator import AgreedSteps, Coordinator, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.watermark import GroupVerdict, Hub, VaultReport
-from tests.unit.gemini.reports import has, hub, key, keys
+from tests.unit.gemini.reports import coordinator, has, key, keys
 from tests.unit.gemini.vaults import Group
 
 
 @pytest.fixture
 def group():
-    return hub()
+    return coordinator()
 
 
 def test_the_safe_key_is_the_newest_that_all_vaults_have(group):
-    assert group.report(has("a", 1, 2, floor=2)).safe is None
-    assert group.report(has("b", 1, floor=1)).safe == key(1)
-    assert group.report(has("b", 1, 2, floor=2)).safe == key(2)
+    assert group.report(has("a", 1, 2, settled_step=2)).safe is None
+    assert group.report(has("b", 1, settled_step=1)).safe == key(1)
+    assert group.report(has("b", 1, 2, settled_step=2)).safe == key(2)
 
 
 def test_safe_never_goes_back(group):
-    group.report(has("a", 2, floor=2))
-    group.report(has("b", 2, floor=2))
-    group.report(has("a", 1, floor=1))
-    assert group.report(has("b", 1, floor=1)).safe == key(2)
+    group.report(has("a", 2, settled_step=2))
+    group.report(has("b", 2, settled_step=2))
+    group.report(has("a", 1, settled_step=1))
+    assert group.report(has("b", 1, settled_step=1)).safe == key(2)
 
 
-def test_a_key_that_one_vault_missed_is_dead_for_good(group):
-    group.report(has("a", 1, floor=1))
-    verdict = group.report(has("b", floor=1))
-    assert verdict.is_dead(key(1)) and verdict.reusable(key(1))
-    assert not verdict.is_dead(key(2)) and not verdict.reusable(key(2))
-    verdict = group.report(has("b", 1, floor=1))
-    assert verdict.safe is None and verdict.is_dead(key(1))
+def test_a_key_that_one_vault_missed_is_aborted_for_good(group):
+    group.report(has("a", 1, settled_step=1))
+    verdict = group.report(has("b", settled_step=1))
+    assert verdict.is_aborted(key(1)) and verdict.reusable(key(1))
+    assert not verdict.is_aborted(key(2)) and not verdict.reusable(key(2))
+    verdict = group.report(has("b", 1, settled_step=1))
+    assert verdict.safe is None and verdict.is_aborted(key(1))
 
 
 def test_all_ranks_capture_at_the_longest_requested_interval(group):
-    assert group.report(has("a", floor=-1)).interval == 0
-    assert group.report(has("a", floor=-1, interval=64)).interval == 64
-    assert group.report(has("b", floor=-1, interval=128)).interval == 128
-    assert group.report(has("b", floor=-1, interval=8)).interval == 64
+    assert group.report(has("a", settled_step=-1)).steps.interval == 0
+    assert group.report(has("a", settled_step=-1, interval=64)).steps.interval == 64
+    assert group.report(has("b", settled_step=-1, interval=128)).steps.interval == 128
+    assert group.report(has("b", settled_step=-1, interval=8)).steps.interval == 64
 
 
-def test_a_key_that_waits_for_its_copies_is_not_dead(group):
-    group.report(has("a", 1, floor=1))
-    verdict = group.report(VaultReport(node_id="b", seen=keys(1), floor=0))
-    assert not verdict.is_dead(key(1))
-    assert group.report(has("b", 1, floor=1)).safe == key(1)
+def test_a_key_that_waits_for_its_copies_is_not_aborted(group):
+    group.report(has("a", 1, settled_step=1))
+    verdict = group.report(VaultReport(node_id="b", seen=keys(1), settled_step=0))
+    assert not verdict.is_aborted(key(1))
+    assert group.report(has("b", 1, settled_step=1)).safe == key(1)
 
 
-def test_a_key_that_some_ranks_missed_is_dead():
-    verdict = hub("a").report(VaultReport(node_id="a", seen=keys(1), floor=1))
-    assert verdict.is_dead(key(1))
+def test_a_key_that_some_ranks_missed_is_aborted():
+    verdict = coordinator("a").report(VaultReport(node_id="a", seen=keys(1), settled_step=1))
+    assert verdict.is_aborted(key(1))
 
 
-def test_only_dead_keys_and_keys_older_than_the_safe_one_are_reusable():
-    verdict = GroupVerdict(safe=key(5), dead=(key(8),))
+def test_only_aborted_keys_and_keys_older_than_the_safe_one_are_reusable():
+    verdict = GroupVerdict(safe=key(5), aborted=(key(8),))
     assert [k for k in range(4, 10) if verdict.reusable(key(k))] == [4, 8]
     assert verdict.reusable(None)
 
 
 def test_strangers_do_not_count():
-    assert hub("a").report(has("x", 1, floor=9)).safe is None
+    assert coordinator("a").report(has("x", 1, settled_step=9)).safe is None
 
 
 @pytest.mark.parametrize(
@@ -72,42 +72,42 @@ def test_strangers_do_not_count():
 )
 def test_settings_are_checked(wrong):
     with pytest.raises(ValueError):
-        Hub(**{"members": frozenset("a"), **wrong})
+        Coordinator(**{"members": frozenset("a"), **wrong})
 
 
 def test_the_first_safe_key_after_each_multiple_is_persisted_once():
-    group = hub("a", durable_interval=10)
-    ordered = [group.report(has("a", s, floor=s)).persist[-1:] for s in (3, 9, 12, 15, 19, 20, 41, 42)]
+    group = coordinator("a", durable_interval=10)
+    ordered = [group.report(has("a", s, settled_step=s)).persist[-1:] for s in (3, 9, 12, 15, 19, 20, 41, 42)]
     assert [k[0].step if k else None for k in ordered] == [None, None, 12, 12, 12, 20, 41, 41]
 
 
 def test_a_restored_step_is_not_persisted_again():
-    group = hub("a", durable_interval=10, safe=Key(20, 1))
-    assert group.report(VaultReport(node_id="a", whole=frozenset({Key(21, 2)}), floor=21)).persist == ()
+    group = coordinator("a", durable_interval=10, safe=Key(20, 1))
+    assert group.report(VaultReport(node_id="a", complete=frozenset({Key(21, 2)}), settled_step=21)).persist == ()
 
 
 def test_files_older_than_the_kept_ones_are_deleted():
-    group = hub(durable_interval=10, keep=2)
-    group.report(has("a", floor=0, durable=keys(10, 20, 30, 40)))
-    assert group.report(has("b", floor=0, durable=keys(10, 20))).delete == ()
-    assert group.report(has("b", floor=0, durable=keys(10, 20, 30))).delete == keys_in_order(10)
-    assert group.report(has("b", floor=0, durable=keys(40))).delete == keys_in_order(10, 20)
+    group = coordinator(durable_interval=10, keep=2)
+    group.report(has("a", settled_step=0, durable=keys(10, 20, 30, 40)))
+    assert group.report(has("b", settled_step=0, durable=keys(10, 20))).delete == ()
+    assert group.report(has("b", settled_step=0, durable=keys(10, 20, 30))).delete == keys_in_order(10)
+    assert group.report(has("b", settled_step=0, durable=keys(40))).delete == keys_in_order(10, 20)
 
 
 def test_no_files_are_deleted_before_a_new_key_is_safe():
-    group = hub(durable_interval=10, keep=2, safe=key(30))
+    group = coordinator(durable_interval=10, keep=2, safe=key(30))
     for name in "ab":
-        assert group.report(has(name, floor=30, durable=keys(10, 20, 30))).delete == ()
-    group.report(has("a", 31, floor=31, durable=keys(10, 20, 30)))
-    assert group.report(has("b", 31, floor=31, durable=keys(10, 20, 30))).delete == keys_in_order(10)
+        assert group.report(has(name, settled_step=30, durable=keys(10, 20, 30))).delete == ()
+    group.report(has("a", 31, settled_step=31, durable=keys(10, 20, 30)))
+    assert group.report(has("b", 31, settled_step=31, durable=keys(10, 20, 30))).delete == keys_in_order(10)
 
 
 def test_deleted_files_do_not_pile_up():
-    group, files = hub(durable_interval=1), {"a": set(), "b": set()}
+    group, files = coordinator(durable_interval=1), {"a": set(), "b": set()}
     for step in range(1, 200):
         for name, written in files.items():
             written.add(key(step))
-            verdict = group.report(has(name, step, floor=step, durable=frozenset(written)))
+            verdict = group.report(has(name, step, settled_step=step, durable=frozenset(written)))
             written -= set(verdict.delete)
             assert len(verdict.delete) < 5
     assert {len(written) for written in files.values()} <= {2, 3}
@@ -117,25 +117,25 @@ def keys_in_order(*steps: int) -> tuple[Key, ...]:
     return tuple(key(s) for s in steps)
 
 
-def test_one_missed_capture_sets_no_gate():
+def test_one_missed_capture_causes_no_back_off():
     group = Group.of(count=2, ranks=1, replicated=True)
-    group.vaults["v1"].verdict = GroupVerdict(gate=3)
+    group.vaults["v1"].verdict = GroupVerdict(steps=AgreedSteps(not_before=3))
     group.run(ticks=30, delay=lambda m: 0)
-    assert group.hub.verdict().gate == 0 and group.safes[-1].step == 30
+    assert group.coordinator.verdict().steps.not_before == 0 and group.safes[-1].step == 30
 
 
-def test_dead_keys_do_not_pile_up(group):
+def test_aborted_keys_do_not_pile_up(group):
     for step in range(1, 500):
-        group.report(has("a", *([step] if step % 2 else []), floor=step))
-        verdict = group.report(has("b", *([] if step % 2 else [step]), floor=step))
-        assert len(verdict.dead) < 5
+        group.report(has("a", *([step] if step % 2 else []), settled_step=step))
+        verdict = group.report(has("b", *([] if step % 2 else [step]), settled_step=step))
+        assert len(verdict.aborted) < 5
 
 
 @pytest.mark.parametrize("slow", range(0, 40, 3))
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_training_faster_than_the_messages_is_still_protected(slow, ranks):
     group = Group.of(count=3, ranks=ranks, replicated=True)
-    waits = {"v0": 0, "v1": slow, "v2": slow // 2, "hub": 0}
+    waits = {"v0": 0, "v1": slow, "v2": slow // 2, "coordinator": 0}
     group.run(ticks=1500, delay=lambda m: waits[m.to])
     assert len(group.safes) >= 1500 // (12 * (slow + 1)), group.safes
 
@@ -214,10 +214,10 @@ class Vaults(RuleBasedStateMachine):
         if not hasattr(self, "group"):
             return
         self.group.settle()
-        before, rounds = self.group.hub.safe, 0
-        while self.group.hub.safe in (None, before):
+        before, rounds = self.group.coordinator.safe, 0
+        while self.group.coordinator.safe in (None, before):
             rounds += 1
-            assert rounds < 20 + 2 * self.group.hub.verdict().gate, "captures have stopped"
+            assert rounds < 20 + 2 * self.group.coordinator.verdict().steps.not_before, "captures have stopped"
             for name, vault in self.group.vaults.items():
                 for rank in range(vault.ranks):
                     if self.group.may_step(name, rank):
@@ -231,17 +231,17 @@ Vaults.TestCase.settings = settings(
 TestVaults = Vaults.TestCase
 
 
-def test_a_late_hub_takes_over_the_safe_key():
-    """Each vault reports the safe key it knows. The hub sends no verdict before all have reported."""
-    group = hub("a", "b", "c", safe=Key(1, 0))
-    group.report(has("a", floor=0))
-    group.report(has("b", 5, 6, floor=6, safe=key(5)))
+def test_a_late_coordinator_takes_over_the_safe_key():
+    """Each vault reports the safe key it knows. The coordinator sends no verdict before all have reported."""
+    group = coordinator("a", "b", "c", safe=Key(1, 0))
+    group.report(has("a", settled_step=0))
+    group.report(has("b", 5, 6, settled_step=6, safe=key(5)))
     assert not group.has_heard_all
-    assert not group.verdict().dead
-    verdict = group.report(has("c", 5, 6, floor=6, safe=key(6)))
+    assert not group.verdict().aborted
+    verdict = group.report(has("c", 5, 6, settled_step=6, safe=key(6)))
     assert group.has_heard_all
     assert verdict.safe == key(6)
-    verdict = group.report(has("a", 9, floor=9))
+    verdict = group.report(has("a", 9, settled_step=9))
     assert not verdict.reusable(key(6)), "the safe key stays until a newer one is safe"
-    group.report(has("b", 9, floor=9))
-    assert group.report(has("c", 9, floor=9)).safe == key(9)
+    group.report(has("b", 9, settled_step=9))
+    assert group.report(has("c", 9, settled_step=9)).safe == key(9)

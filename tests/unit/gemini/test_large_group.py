@@ -1,11 +1,11 @@
-"""The hub of a large group judges many reports together, and every vault still gets the verdict."""
+"""The coordinator of a large group judges many reports together, and every vault still gets the verdict."""
 
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.coordinator import VaultReport
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.watermark import VaultReport
 from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink
 
 NAMES = tuple(f"n{number}" for number in range(100))
@@ -25,18 +25,18 @@ class Group:
         self.timers: list = []
         options = messages.VaultOptions(run_id="r", node_id="n0", address="127.0.0.1")
         loop = SimpleNamespace(after=lambda _s, act: self.timers.append(act))
-        self.hub = CoordinatorLink(SimpleNamespace(options=options, loop=loop), on_verdict=lambda *_: None)
+        self.coordinator = CoordinatorLink(SimpleNamespace(options=options, loop=loop), on_verdict=lambda *_: None)
         self.channels = {name: Channel() for name in NAMES[1:]}
 
     def begin(self, generation: int) -> None:
         task = messages.Assignment(generation=generation, ranks=(0,), world_size=100, topology="t", members=NAMES)
-        self.hub.assign(task, None, new=True)
+        self.coordinator.assign(task, None, new=True)
 
     def capture(self, key: Key) -> None:
-        reports = {n: VaultReport(node_id=n, whole=frozenset({key}), floor=key.step) for n in NAMES}
-        self.hub.report(reports["n0"])
+        reports = {n: VaultReport(node_id=n, complete=frozenset({key}), settled_step=key.step) for n in NAMES}
+        self.coordinator.report(reports["n0"])
         for name, channel in self.channels.items():
-            self.hub.receive_report(channel, messages.Report(key.origin, reports[name]))
+            self.coordinator.receive_report(channel, messages.Report(key.origin, reports[name]))
 
 
 def test_the_reports_of_one_step_are_judged_once() -> None:
@@ -48,7 +48,7 @@ def test_the_reports_of_one_step_are_judged_once() -> None:
         group.timers.pop()()
         assert {(len(c.got), c.got[-1].verdict.safe) for c in group.channels.values()} == {(step, Key(step, 1))}
     late = Channel()
-    group.hub.receive_report(late, messages.Report(1, VaultReport(node_id="n5")))
+    group.coordinator.receive_report(late, messages.Report(1, VaultReport(node_id="n5")))
     group.timers.pop()()
     assert [message.verdict.safe for message in late.got] == [Key(2, 1)]
 
@@ -60,4 +60,4 @@ def test_collected_reports_do_not_count_in_the_next_generation() -> None:
     group.begin(2)
     group.capture(Key(1, 2))
     group.timers.pop()()
-    assert group.hub.safe == Key(1, 2) and not group.timers
+    assert group.coordinator.safe == Key(1, 2) and not group.timers
