@@ -111,7 +111,6 @@ def _copies(plan: Plan, slot: int, steps: tuple[int, ...], place: Place) -> list
             origin=plan.origin,
             shared=StatePart(digest=_random("shared", rank, step), length=26 << 30),
             own=StatePart(digest=_random("own", rank, step), length=1_234_567),
-            log=StatePart(digest=_random("log", rank, step), length=40 * step),
             has=PART_NAMES,
             place=place,
             finite=True,

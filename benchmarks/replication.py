@@ -116,7 +116,7 @@ class Pair:
         grant.shared[: self._size] = state
 
         def work() -> None:
-            worker.seal(grant, step=self._step, shared_length=self._size, own_length=OWN_BYTES, log_length=0)
+            worker.seal(grant, step=self._step, shared_length=self._size, own_length=OWN_BYTES)
             # With two buffers the next grant comes when this step is safe. Only the first step finds an empty one.
             wait(worker.poll_grant, "the next buffer")
             wait(lambda: self.vaults[0].status()["safe"] == [self._step, self._generation], "the step is safe")

@@ -101,7 +101,7 @@ class LmresSaver:
         def finish() -> None:
             pending.finish()
             lengths: dict[str, Any] = {"shared_length": sizes.shared_bytes, "own_length": sizes.own_bytes}
-            self._worker.seal(grant, step=self._step, topology=TOPOLOGY, log_length=0, **lengths)
+            self._worker.seal(grant, step=self._step, topology=TOPOLOGY, **lengths)
 
         return finish, self._ended
 

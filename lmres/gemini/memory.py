@@ -117,10 +117,6 @@ class Segment:
             raise VaultError(f"this descriptor is not a memory segment of {self.capacity} bytes")
         self.fd = fd
 
-    def is_file(self, fd: int) -> bool:
-        """Return whether the descriptor refers to the same memory."""
-        return os.path.sameopenfile(self.fd, fd)
-
     def touch(self, start: int = 0, end: int | None = None) -> None:
         """Allocate pages, which takes about a second per GiB. Raises MemoryRefused if the system has too little."""
         end = self.capacity if end is None else min(end, self.capacity)
@@ -312,12 +308,6 @@ class SegmentPool:
             self._held -= segment.charged
             segment.charged = 0
         segment.close()
-
-    def charge(self, segment: Segment, total: int) -> None:
-        """Count ``total`` bytes of a sparse segment as used."""
-        with self._lock:
-            self._held += total - segment.charged
-            segment.charged = total
 
     def _drop_spare(self) -> None:
         for segment in self._spare:

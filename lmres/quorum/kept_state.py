@@ -147,7 +147,6 @@ class KeptState:
             step=step,
             shared_length=layout.shared_bytes,
             own_length=layout.own_bytes,
-            log_length=0,
             layout=f"manager {vault.rank}",  # no other rank may vouch for this state
             topology=self._settings.topology,
             blocking_ms=took_ms,

@@ -34,7 +34,6 @@ class Made:
     image: Copy
     shared: bytes
     own: bytes
-    log: bytes
 
     def write(
         self, directory: Path, *, run_id: str = RUN, cancel: threading.Event | None = None, **changed: bytes
@@ -48,7 +47,7 @@ class Made:
         """Yield a descriptor of the memory of each part."""
         with ExitStack() as files:
             fds = {}
-            for name in ("shared", "own", "log"):
+            for name in ("shared", "own"):
                 memory = files.enter_context(os.fdopen(linux.memfd_create(name), "wb"))
                 memory.write(changed.get(name, getattr(self, name)))
                 memory.flush()
@@ -70,12 +69,11 @@ def make(*, step: int = 10, origin: int = 1, rank: int = 0, length: int = 50_000
     }
     text = json.dumps({"__metadata__": {"step": str(step)}, **header}).encode()
     own = len(text).to_bytes(8, "little") + text + rng
-    log = chance.randbytes(step)
     image = Copy(
-        rank=rank, step=step, origin=origin, shared=part(shared), own=part(own), log=part(log),
-        has=("shared", "own", "log"), place="durable", finite=True, trust="unverified", topology=TOPOLOGY,
+        rank=rank, step=step, origin=origin, shared=part(shared), own=part(own),
+        has=("shared", "own"), place="durable", finite=True, trust="unverified", topology=TOPOLOGY,
     )  # fmt: skip
-    return Made(image=image, shared=shared, own=own, log=log)
+    return Made(image=image, shared=shared, own=own)
 
 
 def check_whole(directory: Path) -> None:

@@ -68,7 +68,7 @@ def save(
     snapshot = collect(state)
     snapshot.meta["items"].update({item: {"shard": spec} for item, spec in fields.pop("specs", {}).items()})
     own, shared = (b"".join(map(as_bytes, part)) for part in in_pieces(snapshot, plan_layout(snapshot)))
-    data = {"own": own, "shared": shared, "log": b"a log"}
+    data = {"own": own, "shared": shared}
     parts = {name: StatePart(digest=digest_of(memoryview(each)), length=len(each)) for name, each in data.items()}
     usual = {"step": 5, "origin": 1, "history": 1, "has": PART_NAMES, "finite": True, "trust": "unverified"}
     copy = Copy(rank=rank, place="durable", topology=f"{ranks} ranks", **parts, **usual | fields)

@@ -35,7 +35,6 @@ PROGRAMS = Path(__file__).parent / "programs"
 COMMON = Path(__file__).parent.parent / "e2e" / "programs" / "state"
 LIFE_S = 240
 REPLAY_EVERY = 2
-LOG_BYTES = 1 << 24
 HASHES_BYTES = 1 << 17
 
 Mode = Literal["clean", "record", "resume"]
@@ -478,7 +477,7 @@ class FileVault:
     """A fake vault inside the worker. It saves the chosen steps in files, together with the program's folder."""
 
     def __init__(self, rank: int, keep: Sequence[int], images: Path, note: Callable[..., None]) -> None:
-        self.log = memoryview(bytearray(LOG_BYTES))
+        self.step_hashes = memoryview(bytearray(HASHES_BYTES))
         self._rank = rank
         self._keep = keep
         self._images = images
@@ -513,15 +512,14 @@ class FileVault:
     def discard(self, grant: Any) -> None:
         pass
 
-    def seal(self, grant: Any, *, step: int, shared_length: int, own_length: int, log_length: int, **_: Any) -> None:
+    def seal(self, grant: Any, *, step: int, shared_length: int, own_length: int, **_: Any) -> None:
         if step not in self._keep:
             return
         self._images.mkdir(exist_ok=True)
         for name, data in (
             ("shared", grant.shared[:shared_length]),
             ("own", grant.own[:own_length]),
-            ("log", self.log[:log_length]),
-            ("hashes", self.log[-HASHES_BYTES:]),
+            ("hashes", self.step_hashes),
         ):
             (self._images / f"{step}-{name}{self._rank}").write_bytes(data)
 
@@ -538,7 +536,7 @@ class FileVault:
         return True
 
     def withdraw(self, step: int) -> None:
-        for name in ("shared", "own", "log"):
+        for name in ("shared", "own"):
             (self._images / f"{step}-{name}{self._rank}").unlink(missing_ok=True)
 
     def spoilt(self, step: int, *, layout: str) -> None:
@@ -561,16 +559,14 @@ class FileVault:
 
     def restored(self, step: int, later: int, ranks: int) -> Any:
         saved = SavedStep(self._images, step)
-        shared, own, log = (saved.part(self._rank % saved.ranks, name) for name in ("shared", "own", "log"))
-        self.log[: len(log)] = log
+        shared, own = (saved.part(self._rank % saved.ranks, name) for name in ("shared", "own"))
         if later:
-            self.log[-HASHES_BYTES:] = (self._images / f"{later}-hashes{self._rank}").read_bytes()
+            self.step_hashes[:] = (self._images / f"{later}-hashes{self._rank}").read_bytes()
         return SimpleNamespace(
             step=step,
             source="local",
             shared=memoryview(shared),
             own=memoryview(own),
-            log_length=len(log),
             bytes=len(shared) + len(own),
             other=saved if saved.ranks != ranks else None,
         )
@@ -586,7 +582,7 @@ class SavedStep:
         from lmres.gemini.protocol.inventory import Key
 
         self.key = Key(step, 1)
-        self.ranks = len(list(images.glob(f"{step}-log*")))
+        self.ranks = sum(not path.suffix for path in images.glob(f"{step}-own*"))
         self._images = images
 
     def part(self, rank: int, name: str, ending: str = "") -> bytes:

@@ -61,14 +61,14 @@ def write_and_die(folder: Path, calls: int) -> None:
     make().write(folder)
 
 
-@pytest.mark.parametrize("calls", [1, 2, 3, 4], ids=["draft", "tensors", "log", "manifest"])
+@pytest.mark.parametrize("calls", [1, 2, 3], ids=["draft", "tensors", "manifest"])
 def test_what_a_killed_writer_leaves_is_no_snapshot_and_no_damage(place: Path, calls: int) -> None:
     for name in ("written again", "removed"):
         writer = multiprocessing.get_context("fork").Process(target=write_and_die, args=(place / name, calls))
         writer.start()
         writer.join(60)
         assert writer.exitcode == -signal.SIGKILL
-        assert bool(list((place / name).rglob("rank-*.json"))) == (calls == 4)
+        assert bool(list((place / name).rglob("rank-*.json"))) == (calls == 3)
         found = scan(place / name, RUN)
         assert (found.images, found.damaged, found.unreadable, found.unlisted) == ((), "", "", "")
     make().write(place / "written again")
@@ -89,13 +89,13 @@ def test_a_manifest_that_is_cut_later_is_damage(place: Path) -> None:
 def test_writing_again_keeps_good_files_and_replaces_bad_ones(place: Path) -> None:
     made = make()
     with pytest.raises(DurableError):
-        made.write(place, log=bytes(len(made.log)))
+        made.write(place, own=bytes(len(made.own)))
     assert tree(place) == {}
-    log = made.write(place) / "rank-000000.log"
+    data = made.write(place) / "rank-000000.safetensors"
     before = tree(place)
     made.write(place, shared=b"")  # it is not read
-    log.unlink()
-    log.write_bytes(bytes(len(made.log)))
+    data.unlink()
+    data.write_bytes(bytes(len(made.own + made.shared)))
     made.write(place)
     assert tree(place) == before
 

@@ -111,7 +111,6 @@ HARMS = {
     "a bit of a weight": ("rank-000000.safetensors", lambda path: flip_bit(path, -1)),
     "a bit of the header": ("rank-000000.safetensors", lambda path: flip_bit(path, 20)),
     "a bit of an own part": ("rank-000001.own", lambda path: flip_bit(path, -1)),
-    "a bit of a log": ("rank-000001.log", lambda path: flip_bit(path, 0)),
     "a bit of a manifest": ("rank-000001.json", lambda path: flip_bit(path, 100)),
     "the manifest of another rank": ("rank-000001.json", lambda p: shutil.copy(p.with_name("rank-000000.json"), p)),
     "a short file": ("rank-000000.safetensors", lambda path: path.write_bytes(path.read_bytes()[:-1])),
@@ -124,7 +123,7 @@ def test_verify_names_each_damaged_file(tmp_path, state, harm, capsys):
     name, do = HARMS[harm]
     for step in (3, 2, 1):
         folder = kit.save(tmp_path, state, ranks=2, step=step)
-        kit.save(tmp_path, state, rank=1, ranks=2, step=step, has=("own", "log"))
+        kit.save(tmp_path, state, rank=1, ranks=2, step=step, has=("own",))
         if step > 1:
             do(folder / name)
     found = [[Path(each["file"]).name for each in s["damaged"]] for s in lmres("verify", tmp_path, code=1)["steps"]]

@@ -45,12 +45,8 @@ def test_a_written_snapshot_is_found_with_all_its_fields(tmp_path: Path) -> None
     (found,) = scan(tmp_path, RUN).images
     assert found == made.image
     assert done == run_folder(tmp_path, RUN) / "step-000000000010-g000001"
-    assert sorted(path.name for path in done.iterdir()) == [
-        "rank-000000.json",
-        "rank-000000.log",
-        "rank-000000.safetensors",
-    ]
-    for name in ("shared", "own", "log"):
+    assert sorted(path.name for path in done.iterdir()) == ["rank-000000.json", "rank-000000.safetensors"]
+    for name in ("shared", "own"):
         into = memoryview(bytearray(found.part(name).length + 3))
         read_part(tmp_path, RUN, found, name, into)
         assert into[:-3] == getattr(made, name)
@@ -70,14 +66,6 @@ def test_the_file_opens_with_the_safetensors_library(tmp_path: Path) -> None:
         assert file.metadata() == {"step": "10"}
         assert b"".join(file.get_tensor(name).tobytes() for name in ("weight", "état")) == made.shared
         assert file.get_tensor("weight").dtype == numpy.int32
-
-
-def test_empty_parts(tmp_path: Path) -> None:
-    made = make(step=0)
-    assert made.log == b""
-    made.write(tmp_path)
-    check_whole(tmp_path)
-    assert keys(tmp_path) == [(0, 1, 0)]
 
 
 def test_newest_first_then_by_rank(tmp_path: Path) -> None:
@@ -208,7 +196,7 @@ def test_memory_that_changes_during_the_write_is_noticed(tmp_path: Path) -> None
 
 def test_a_part_that_is_too_short_is_refused(tmp_path: Path) -> None:
     made = make()
-    for name in ("shared", "log"):
+    for name in ("shared", "own"):
         with pytest.raises(DurableError, match=r"\b1 bytes early"):
             made.write(tmp_path, **{name: getattr(made, name)[:-1]})
     assert keys(tmp_path) == [] and left(tmp_path) == []
@@ -360,15 +348,14 @@ def test_a_directory_that_is_a_file(tmp_path: Path) -> None:
 # -- what lies there is not believed blindly
 
 
-@pytest.mark.parametrize("name", ["shared", "own", "log"])
+@pytest.mark.parametrize("name", ["shared", "own"])
 def test_a_flipped_byte_is_found_by_the_digest(tmp_path: Path, name: str) -> None:
     made = make()
     done = made.write(tmp_path)
     assert done is not None
-    kind = "log" if name == "log" else "safetensors"
-    flip_bit(done / f"rank-000000.{kind}", len(made.own) + 5 if name == "shared" else 5)
+    flip_bit(done / "rank-000000.safetensors", len(made.own) + 5 if name == "shared" else 5)
     (found,) = scan(tmp_path, RUN).images
-    for each in ("shared", "own", "log"):
+    for each in ("shared", "own"):
         into = memoryview(bytearray(found.part(each).length))
         if each == name:
             with pytest.raises(DurableError, match=f"has changed: the digest of its {name} part"):
@@ -395,7 +382,7 @@ def test_any_changed_byte_of_a_manifest_is_noticed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changed", "why"),
     [
-        ({"version": 3}, "version"),
+        ({"version": 0}, "version"),
         ({"format": "other"}, "format"),
         ({"run_id": "other"}, "run 'other'"),
         ({"step": 11}, "it says step 11"),
@@ -407,7 +394,7 @@ def test_any_changed_byte_of_a_manifest_is_noticed(tmp_path: Path) -> None:
         ({"trust": []}, "trust"),
         ({"parts": {}}, "shared"),
         ({"parts": None}, "parts"),
-        ({"parts": {"shared": 1, "own": 2, "log": 3}}, "parts"),
+        ({"parts": {"shared": 1, "own": 2}}, "parts"),
     ],
 )
 def test_invalid_manifests_are_skipped_and_reported(tmp_path: Path, changed: dict[str, object], why: str) -> None:
@@ -430,7 +417,7 @@ def test_files_of_another_size_or_kind_are_skipped(tmp_path: Path) -> None:
     assert folder is not None
     with open(folder / "rank-000000.safetensors", "ab") as file:
         file.write(b"x")
-    (folder / "rank-000001.log").unlink()
+    (folder / "rank-000001.safetensors").unlink()
     os.truncate(folder / "rank-000002.safetensors", 10)
     (folder / "rank-000003.json").unlink()
     (folder / "rank-000004.json").rename(folder / "aside")
@@ -454,20 +441,22 @@ def test_a_file_that_changes_after_the_scan(tmp_path: Path) -> None:
     (found,) = scan(tmp_path, RUN).images
     into = memoryview(bytearray(100_000))
     os.truncate(done / "rank-000000.safetensors", 10)
-    (done / "rank-000000.log").unlink()
-    for name, why in (("own", "has 10 bytes"), ("shared", "has 10 bytes"), ("log", "log is missing")):
-        with pytest.raises(DurableError, match=why):
+    for name in ("own", "shared"):
+        with pytest.raises(DurableError, match="has 10 bytes"):
             read_part(tmp_path, RUN, found, name, into)
-    os.mkfifo(done / "rank-000000.log")
+    (done / "rank-000000.safetensors").unlink()
+    with pytest.raises(DurableError, match="safetensors is missing"):
+        read_part(tmp_path, RUN, found, "own", into)
+    os.mkfifo(done / "rank-000000.safetensors")
     with pytest.raises(DurableError, match="plain file"):
-        read_part(tmp_path, RUN, found, "log", into)
+        read_part(tmp_path, RUN, found, "own", into)
 
 
 def test_too_little_memory_for_a_part_is_refused(tmp_path: Path) -> None:
     make().write(tmp_path)
     (found,) = scan(tmp_path, RUN).images
     with pytest.raises(DurableError, match="do not fit"):
-        read_part(tmp_path, RUN, found, "log", memoryview(bytearray(9)))
+        read_part(tmp_path, RUN, found, "own", memoryview(bytearray(9)))
 
 
 # -- what is not needed any more

@@ -142,7 +142,7 @@ def test_a_vault_of_a_large_run_opens_only_the_files_that_it_needs(stack: ExitSt
     files, topology = tmp_path / "files", "24 ranks as 24 nodes of 1"
     made = [make(step=10, rank=rank, length=64) for rank in range(24)]
     for each in made:  # replicas: only rank 0 has written the shared part
-        has = ("own", "log") if each.image.rank else each.image.has
+        has = ("own",) if each.image.rank else each.image.has
         image = replace(each.image, shared=made[0].image.shared, has=has, topology=topology)
         replace(each, image=image, shared=made[0].shared).write(files, run_id=RUN)
     folder = layout.step_folder(layout.run_folder(files, RUN), Key(10, 1))
@@ -181,19 +181,19 @@ def test_a_step_of_more_ranks_than_a_report_can_name_is_found() -> None:
 def test_a_step_whose_shared_part_is_in_no_file_is_not_complete() -> None:
     files = [make(rank=rank, length=64).image for rank in (0, 1)]
     assert [copy.for_all for copy in to_report([], files)] == [True]
-    assert [copy.for_all for copy in to_report([], [files[0], replace(files[1], has=("own", "log"))])] == [False, False]
+    assert [copy.for_all for copy in to_report([], [files[0], replace(files[1], has=("own",))])] == [False, False]
 
 
 @pytest.mark.parametrize("with_check_sum", [True, False])
 def test_a_manifest_from_the_future_is_reported(stack: ExitStack, tmp_path: Path, with_check_sum: bool) -> None:
     manifest = write(tmp_path / "files", 10) / "rank-000001.json"
     if with_check_sum:
-        rewrite(manifest, version=5)
+        rewrite(manifest, version=6)
     else:
-        manifest.write_text('{"version": 5}')
+        manifest.write_text('{"version": 6}')
     held = listed(agent_of(stack, tmp_path, tmp_path / "files"))
     assert str(manifest.parent) in held.unreadable
-    assert "version 5" in held.unreadable
+    assert "version 6" in held.unreadable
 
 
 @pytest.mark.parametrize("has_older", [True, False])
@@ -370,7 +370,6 @@ def test_a_state_that_is_given_up_is_written_and_a_new_job_continues_from_it(
     plan = replace(SECOND, recovery_step=0, recovery_origin=0, set_aside=(7, 1))
     scene = VaultPlan(plan=plan, slot=0, holdings={"n0": report(agent, 1)}, domains={})
     worker = stack.enter_context(closing_worker(agent, scene))
-    worker.log[:64] = bytes(64)
     capture(worker, 1)
     agent.safe.close()
     directory = files if place == "directory" else tmp_path / "lmres-set-aside" / "run-g2"

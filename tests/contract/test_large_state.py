@@ -62,7 +62,7 @@ def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: Exi
     grant = wait_grant(worker)
     grant.shared[:SIZE] = bytes(SIZE)
     long_ago_ms = 1000 * BOUND_S  # so this round counts as very long
-    worker.seal(grant, step=1, shared_length=SIZE, own_length=8, log_length=0, blocking_ms=long_ago_ms)
+    worker.seal(grant, step=1, shared_length=SIZE, own_length=8, blocking_ms=long_ago_ms)
     group.until_safe(1)
     with gate(holder, "link"):
         with gate(owner, "digest"):
@@ -194,7 +194,7 @@ def test_a_restore_reports_progress_and_only_progress(stack: ExitStack, tmp_path
         if len(marks) == 3:
             (node.folder / "trickle").unlink()
 
-    check_whole(worker.await_restore(BOUND_S, on_progress), 0, worker.log)
+    check_whole(worker.await_restore(BOUND_S, on_progress), 0)
     assert len(marks) >= 3
 
 

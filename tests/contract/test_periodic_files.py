@@ -48,7 +48,7 @@ def test_a_step_has_its_shared_part_once_and_counts_only_with_it(stack: ExitStac
     new = node_of(stack, tmp_path, "new", **run.options)
     restore(new, 2, (), (2, 1), (3,))
     worker = new.connect(3, 2)
-    check_whole(worker.await_restore(BOUND_S), 3, worker.log, alike=True)
+    check_whole(worker.await_restore(BOUND_S), 3, alike=True)
 
 
 def test_failures_give_one_message_and_leave_only_the_last_complete_step(stack: ExitStack, tmp_path: Path) -> None:
@@ -135,7 +135,7 @@ def test_a_silent_write_that_no_capture_waits_for_is_not_given_up(stack: ExitSta
 
 def test_a_write_goes_on_from_a_copy_when_its_memory_is_reused(tmp_path: Path) -> None:
     data = os.urandom(3 * CHUNK_BYTES + 5)
-    parts = {"own": data[:7], "shared": data[7:], "log": b""}
+    parts = {"own": data[:7], "shared": data[7:]}
     image = replace(copy_of(0), **{name: part_of(content) for name, content in parts.items()})
     with ExitStack() as stack:
         fds = {name: memory_with(stack, content) for name, content in parts.items()}

@@ -73,7 +73,7 @@ class Flaky(FilesSource):
 def test_a_byte_that_is_wrong_once_is_found(tmp_path, offsets):
     state = TrainingState(roots=(nn.Linear(1000, 600),))
     kit.save(tmp_path, state, ranks=2)
-    kit.save(tmp_path, state, rank=1, ranks=2, has=("own", "log"))
+    kit.save(tmp_path, state, rank=1, ranks=2, has=("own",))
 
     def reads(wrong):
         source = Flaky(tmp_path, "run", KEY)

@@ -33,7 +33,7 @@ def shared_of(rank: int) -> bytes:
 
 
 def image_of(rank: int) -> Copy:
-    parts = {"shared": part_of(shared_of(rank)), "own": part_of(b"own"), "log": part_of(b"")}
+    parts = {"shared": part_of(shared_of(rank)), "own": part_of(b"own")}
     return replace(copy_of(rank), topology=f"{RANKS} ranks as 40 nodes of 8", place="durable", history=1, **parts)
 
 
@@ -43,7 +43,7 @@ def write_stages(directory: Path, named: Callable[[int], int | None] = lambda wr
     folder.mkdir(parents=True)
     sharing = sharing_ranks({rank: shared_of(rank) for rank in range(RANKS)})
     for rank in range(RANKS):
-        image, data = image_of(rank).for_files(sharing), {"shared": shared_of(rank), "own": b"own", "log": b""}
+        image, data = image_of(rank).for_files(sharing), {"shared": shared_of(rank), "own": b"own"}
         for name, parts in layout.data_files(image).items():
             (folder / name).write_bytes(b"".join(data[part] for part in parts))
         manifest = layout.encode_manifest(RUN, image, named(sharing[rank]) if rank in sharing else None)
@@ -85,10 +85,10 @@ def test_a_late_stage_reads_one_manifest_beside_its_own(tmp_path: Path, read: li
     assert read == [HOST[0], LAST_STAGE]
 
 
-def test_a_writer_among_the_first_ranks_is_found_without_the_new_version(tmp_path: Path, read: list[int]) -> None:
+def test_a_writer_among_the_first_ranks_is_found_without_being_named(tmp_path: Path, read: list[int]) -> None:
     folder = write_stages(tmp_path)
-    versions = [json.loads(path.read_bytes())["version"] for path in sorted(folder.glob("*.json"))]
-    assert versions[: 2 * STAGE] == [3] * (STAGE + 1) + [4] * (STAGE - 1)
+    named = ["shared_by" in json.loads(path.read_bytes()) for path in sorted(folder.glob("*.json"))]
+    assert named[: 2 * STAGE] == [False] * (STAGE + 1) + [True] * (STAGE - 1)
     assert writer_for(tmp_path, (30,)) == 0
     assert shared_from(tmp_path, 30) == shared_of(30)
     assert sorted(read) == sorted([30, *range(8)] * 2)
@@ -132,4 +132,4 @@ def test_vaults_name_the_writer_and_restore_from_it(stack: ExitStack, tmp_path: 
     new = node_of(stack, tmp_path, "new", durable_directory=str(files))
     restore(new, 2, (), (1, 1), (21,))
     worker = new.connect(21, 2)
-    check_whole(worker.await_restore(BOUND_S), 21, worker.log, alike=True)
+    check_whole(worker.await_restore(BOUND_S), 21, alike=True)

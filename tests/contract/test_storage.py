@@ -79,10 +79,10 @@ def overwrite(path: Place, data: bytes) -> None:
 @pytest.mark.parametrize("length", [8, LARGE])
 def test_what_is_written_is_read(directory: str, length: int) -> None:
     assert found(directory) == []
-    made = make(step=0, length=length)  # its log is empty
+    made = make(step=0, length=length)
     folder = made.write(directory)
     assert str(folder).startswith(directory)
-    assert names(folder) == ["rank-000000.json", "rank-000000.log", "rank-000000.safetensors"]
+    assert names(folder) == ["rank-000000.json", "rank-000000.safetensors"]
     scanned = layout.scan(directory, RUN)
     assert scanned == layout.Scanned(images=(made.image,), damage=scanned.damage)
     assert [(each.file, each.kind) for each in scanned.damage] == [(f"{folder}/rank-000001.json", "missing")]
@@ -132,7 +132,7 @@ def test_damage_is_noticed_also_after_a_scan(directory: str) -> None:
     made = make()
     folder = made.write(directory)
     assert found(directory) == [(10, 0)]
-    overwrite(folder / "rank-000000.log", bytes(len(made.log)))
+    overwrite(folder / "rank-000000.safetensors", bytes(len(made.own + made.shared)))
     with pytest.raises(DurableError, match="digest"):
         check_whole(directory)
     manifest = folder / layout.manifest_name(0)
@@ -199,7 +199,7 @@ def test_vaults_save_to_a_bucket_and_others_restore_from_it(server: S3Server, tm
             worker = node.connect(rank, 5)
             restored = worker.await_restore(vault_kit.BOUND_S)
             assert restored is not None and restored.source == "durable"
-            vault_kit.check_whole(restored, rank, worker.log, alike=True)
+            vault_kit.check_whole(restored, rank, alike=True)
 
 
 def test_a_bucket_that_fails_is_not_taken_for_a_lost_or_damaged_step(server: S3Server, tmp_path: Path) -> None:
@@ -243,15 +243,15 @@ def sent(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, s
 
 def test_a_step_of_more_files_than_a_page_of_a_listing(server: S3Server, sent: list[tuple[str, str]]) -> None:
     directory, made = server.directory(), make(step=0, length=8)
-    in_parallel(lambda rank: replace(made, image=replace(made.image, rank=rank)).write(directory), range(340), 8)
-    for reads in (340, 0):
+    in_parallel(lambda rank: replace(made, image=replace(made.image, rank=rank)).write(directory), range(510), 8)
+    for reads in (510, 0):
         sent.clear()
-        assert found(directory) == [(0, rank) for rank in range(340)]
+        assert found(directory) == [(0, rank) for rank in range(510)]
         assert Counter(method for method, _ in sent) == Counter(list_objects_v2=3, cat_file=reads)
     sent.clear()
     assert layout.prune(directory, RUN, {(1, 1)}).removed == (Key(0, 1),)
     removed = [url for method, url in sent if method == "delete_object"]
-    assert all(url.endswith(".json") for url in removed[:340]) and removed[339].endswith("rank-000000.json")
+    assert all(url.endswith(".json") for url in removed[:510]) and removed[509].endswith("rank-000000.json")
     assert not server.client.list_objects_v2(Bucket="bucket", Prefix=directory.rpartition("/")[2]).get("Contents")
 
 

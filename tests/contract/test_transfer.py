@@ -70,34 +70,6 @@ def test_two_pulls_at_once_over_kept_connections(parts: Parts) -> None:
         assert server.connections <= 8
 
 
-def test_only_the_missing_end_of_a_log_is_sent(parts: Parts) -> None:
-    log = noise(5 * MB)
-    into = memory(len(log))
-    state: xxhash.xxh3_128 | None = None
-    have = 0
-    budget = itertools.repeat(6 * MB)  # less than all of these logs
-    with serving(parts) as server, Proxy(server.port, budget) as proxy:
-        with Puller("127.0.0.1", proxy.port, run_id=RUN) as puller:
-            for end in (0, 10, 10, 11, 3 * MB, 5 * MB):
-                state = puller.pull(parts.add(log[:end]), into, have=have, state=state)
-                assert into[:end] == log[:end]
-                have = end
-        assert proxy.connections == 1
-
-
-def test_a_tail_on_another_prefix_is_refused(parts: Parts) -> None:
-    log = noise(MB)
-    into = memory(MB)
-    into[:100] = noise(100, 7)
-    before = xxhash.xxh3_128(into[:100])
-    with serving(parts) as server, Puller("127.0.0.1", server.port, run_id=RUN) as puller:
-        with pytest.raises(DigestMismatch, match="from 100 on"):
-            puller.pull(parts.add(log), into, have=100, state=before)
-        assert before.hexdigest() == xxhash.xxh3_128_hexdigest(bytes(into[:100]))  # unchanged
-        puller.pull(parts.add(log), into)
-        assert into[:MB] == log
-
-
 # -- the network fails
 
 

@@ -43,7 +43,7 @@ def test_a_new_worker_gets_the_last_snapshot_without_copying(node: Node) -> None
         capture(worker, step, size=SIZE)
     copies = node.vault.freeze(1)
     newest = max(copies, key=lambda copy: copy.key)
-    assert (newest.step, newest.origin, newest.has) == (5, 1, ("shared", "own", "log"))
+    assert (newest.step, newest.origin, newest.has) == (5, 1, ("shared", "own"))
     worker.close()
     restore(node, 2, copies, (5, 1), (0,))
     with contextlib.closing(node.connect(0, 2)) as again:
@@ -382,7 +382,7 @@ def test_late_writes_of_an_old_worker_do_no_harm(node: Node) -> None:
     found = new.await_restore(BOUND_S)
     assert found is not None
     late.shared[:SIZE] = b"\xee" * SIZE
-    check_whole(found, 0, new.log)
+    check_whole(found, 0)
     new.reserve(shared_bytes=SIZE, own_bytes=4096)
     for step in range(2, 5):
         capture(new, step, size=SIZE)

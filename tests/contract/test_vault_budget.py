@@ -19,7 +19,6 @@ from tests.contract.vault_kit import (
     Node,
     kernel_bytes,
     kill,
-    log_bytes,
     own_bytes,
     replace_vault,
     shared_bytes,
@@ -86,14 +85,13 @@ class Hosts:
         return bytearray(shared_bytes(step, SIZE, self.shard(rank)))
 
     def capture(self, worker: WorkerVault, step: int, *, flip: bool = False) -> None:
-        grant, state, log = wait_grant(worker), self.state(step, worker.rank), log_bytes(step, worker.rank)
+        grant, state = wait_grant(worker), self.state(step, worker.rank)
         state[SIZE // 2] ^= flip
         if grant.stores_shared:
             grant.shared[:SIZE] = state
         grant.own[:OWN] = own_bytes(step, worker.rank, OWN)
-        worker.log[: len(log)] = log
         checksum = f"sum {digest_of(memoryview(state))}" if grant.wants_checksum else ""  # as on a GPU: not the digest
-        lengths = {"shared_length": SIZE, "own_length": OWN, "log_length": len(log)}
+        lengths = {"shared_length": SIZE, "own_length": OWN}
         worker.seal(grant, step=step, **lengths, layout="l", topology="t", checksum=checksum)
 
     def step(self, step: int, *flipped: int) -> None:

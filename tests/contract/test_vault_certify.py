@@ -6,7 +6,7 @@ from typing import Any
 
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.inventory import Copy
-from tests.contract.vault_kit import Group, group_of, log_bytes, own_bytes, restore, shared_bytes, wait_grant
+from tests.contract.vault_kit import Group, group_of, own_bytes, restore, shared_bytes, wait_grant
 from tests.waiting import until
 
 SIZE = 1 << 20
@@ -24,14 +24,11 @@ def capture(worker: WorkerVault, step: int, *, flip: bool = False, all_finite: b
     shared[SIZE // 2] ^= flip
     grant.shared[:SIZE] = shared
     grant.own[:4096] = own_bytes(step, worker.rank, 4096)
-    log = log_bytes(step, worker.rank)
-    worker.log[: len(log)] = log
     worker.seal(
         grant,
         step=step,
         shared_length=SIZE,
         own_length=4096,
-        log_length=len(log),
         topology="t",
         layout="l",
         all_finite=all_finite,
@@ -151,7 +148,7 @@ def test_a_key_certified_by_replay_is_kept_by_every_vault(stack: ExitStack, tmp_
     for copies in group.freeze(1):
         held = {copy.rank: copy for copy in copies if [copy.step, copy.origin] == anchor}
         assert held.keys() == {0, 1}, copies
-        assert all(copy.has == ("shared", "own", "log") and copy.trust == "verified" for copy in held.values())
+        assert all(copy.has == ("shared", "own") and copy.trust == "verified" for copy in held.values())
 
 
 def test_a_wrong_replay_trusts_the_anchor(stack: ExitStack, tmp_path: Path) -> None:

@@ -80,7 +80,7 @@ def test_a_vault_killed_between_the_plan_and_the_workers_is_told_again(agent: Ag
     worker = agent.begin(now)
     found = worker.await_restore(BOUND_S / 2)
     assert found is not None and found.step == 1
-    check_whole(found, 0, worker.log)
+    check_whole(found, 0)
     worker.close()
 
 

@@ -21,7 +21,6 @@ from tests.contract.vault_kit import (
     own_bytes,
     restore,
     restored_whole,
-    wait_grant,
 )
 from tests.processes import stopped
 from tests.waiting import BOUND_S, until
@@ -40,7 +39,7 @@ def test_an_unchanged_part_outlives_the_snapshot_it_came_with(
         group.advance(workers, step)
     for rank, (_, peer) in enumerate(zip(group.nodes, reversed(group.nodes), strict=True)):
         held = {(copy.rank, copy.step): copy.has for copy in peer.vault.freeze(1)}
-        assert held[rank, last] == ("shared", "own", "log")
+        assert held[rank, last] == ("shared", "own")
 
 
 def test_vaults_that_captured_different_steps_meet_at_the_gate(stack: ExitStack, tmp_path: Path) -> None:
@@ -93,7 +92,7 @@ def test_a_lost_host_is_restored_from_its_peer(stack: ExitStack, tmp_path: Path)
         worker.close()
     # n2 replaces n0, whose snapshots n1 holds.
     peers = tuple(node.peer for node in survivors)
-    held = {(copy.rank, copy.step) for copy in copies if copy.has == ("shared", "own", "log")}
+    held = {(copy.rank, copy.step) for copy in copies if copy.has == ("shared", "own")}
     assert (0, 7) in held
     restore(survivors[1], 2, copies, (7, 1), (0,), sources=peers)
     restore(survivors[0], 2, copies, (7, 1), (1,), sources=peers, coordinator=survivors[1].peer, members=())
@@ -120,7 +119,7 @@ def test_parts_that_the_other_vault_has_are_not_sent(stack: ExitStack, tmp_path:
     copies = group.freeze(1)
     for held in copies:
         assert {(c.rank, c.step, c.has) for c in held if c.step == 10} == {
-            (rank, 10, ("shared", "own", "log")) for rank in (0, 1)
+            (rank, 10, ("shared", "own")) for rank in (0, 1)
         }
     for worker in workers:
         worker.close()
@@ -131,23 +130,6 @@ def test_parts_that_the_other_vault_has_are_not_sent(stack: ExitStack, tmp_path:
     worker = node.connect(0, 2)
     found = restored_whole(worker, alike=True)
     assert found.source == "replica"
-
-
-def test_only_new_bytes_of_a_log_are_sent(stack: ExitStack, tmp_path: Path) -> None:
-    group = group_of(stack, tmp_path, 2)
-    group.assign(1)
-    workers = group.workers(1, 4096)
-    before = 0
-    for step in range(1, 4):
-        log = b"x" * (1 << 20)
-        for worker in workers:
-            grant = wait_grant(worker)
-            worker.log[(step - 1) << 20 : step << 20] = log
-            worker.seal(grant, step=step, shared_length=0, own_length=0, log_length=step << 20, topology="t")
-        group.until_safe(step)
-        pulled = group.nodes[0].status()["pulled_bytes"]
-        assert pulled - before <= 1 << 20
-        before = pulled
 
 
 def test_a_damaged_copy_of_a_peer_is_not_used(stack: ExitStack, tmp_path: Path) -> None:
@@ -291,9 +273,7 @@ def test_a_restored_snapshot_is_copied_again(stack: ExitStack, tmp_path: Path) -
     node = node_of(stack, tmp_path, "n9")
     node.assign(2, coordinator=group.nodes[0].peer, members=())
     restore(group.nodes[0], 2, copies, (1, 1), (0,), peers=(node.peer,))
-    until(
-        lambda: [(c.rank, c.step, c.has) for c in node.vault.freeze(2)] == [(0, 1, ("shared", "own", "log"))], "a copy"
-    )
+    until(lambda: [(c.rank, c.step, c.has) for c in node.vault.freeze(2)] == [(0, 1, ("shared", "own"))], "a copy")
 
 
 def test_a_vault_remembers_its_files_across_assignments(stack: ExitStack, tmp_path: Path) -> None:

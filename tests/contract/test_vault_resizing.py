@@ -25,7 +25,6 @@ from tests.contract.vault_kit import (
     Node,
     check_whole,
     kernel_bytes,
-    log_bytes,
     open_segments,
     own_bytes,
     replace_vault,
@@ -104,7 +103,7 @@ class Run:
         for worker in self.workers if step else ():
             restored = worker.await_restore(BOUND_S)
             assert restored is not None and restored.step == step and len(restored.shared) == self.size(old)
-            check_whole(restored, worker.rank % old, worker.log, alike=self.alike)
+            check_whole(restored, worker.rank % old, alike=self.alike)
             assert (restored.other is None) == (old == len(self.workers))
             self.restored.append(restored)
         self.read_old_ranks(step, old)
@@ -128,9 +127,7 @@ class Run:
         grant.shared[:size] = shared_bytes(step, size, 0 if self.alike else rank)
         grant.shared[0] ^= flip
         grant.own[:OWN] = own_bytes(step, rank, OWN)
-        log = log_bytes(step, rank)
-        worker.log[: len(log)] = log
-        lengths = {"shared_length": size, "own_length": OWN, "log_length": len(log)}
+        lengths = {"shared_length": size, "own_length": OWN}
         worker.seal(grant, step=step, **lengths, layout=self.layout(rank), topology=self.topology)
 
     def train(self, *steps: int) -> None:
@@ -194,8 +191,7 @@ def test_a_second_loss_during_the_change_loses_nothing(run_of, is_large: bool) -
     run.train(1, 2)
     run.lose("b")
     run.start("acd", step=2, old=4)
-    for worker in run.workers[:2]:  # with other logs under the old ranks' numbers
-        worker.log[:16] = bytes(16)
+    for worker in run.workers[:2]:  # other snapshots under the old ranks' numbers
         run.capture(worker, 3)
     until(lambda: any(copy["step"] == 3 for node in run.nodes.values() for copy in node.status()["replicas"]), "a copy")
     run.until_held_twice(2, 4)
@@ -252,7 +248,7 @@ def test_a_vault_that_dies_before_its_worker_has_the_donor_is_replaced(run_of, t
     node.vault.prepare(replace(preparation(orders, local_world_size=1), on_demand=True))
     node.vault.assign(replace(assignment(orders, "c", local_world_size=1, replicas=2), late=True))
     run.restored = [run.workers[2].await_restore(BOUND_S)]
-    check_whole(run.restored[0], 0, run.workers[2].log)
+    check_whole(run.restored[0], 0)
     run.read_old_ranks(1, 2)
 
 

@@ -48,14 +48,15 @@ def test_a_message_between_the_end_of_a_connection_and_its_notice_only_costs_the
     may_notice.set()
 
 
-def test_a_worker_continues_with_the_next_vault_and_a_complete_log(node: Node) -> None:
+def test_a_worker_continues_with_the_next_vault_and_keeps_its_step_hashes(node: Node) -> None:
     node.assign(1, 0)
     worker = node.reserving(0, 1, SIZE)
     for step in (1, 2, 3):
         capture(worker, step, size=SIZE)
     kept = open_segments(node.vault.pid, SIZE)
     assert kept and all(os.fstat(fd).st_blocks for fd in kept)
-    log = worker.log
+    hashes = worker.step_hashes
+    hashes[:4] = b"kept"
     kill(node)
     until(lambda: not any(os.fstat(fd).st_blocks for fd in kept), "the memory of the dead vault is freed")
     for fd in kept:
@@ -64,12 +65,13 @@ def test_a_worker_continues_with_the_next_vault_and_a_complete_log(node: Node) -
     node.assign(1, 0, late=True)
     capture_again(worker, 7, size=SIZE)
     until(lambda: node.safe_step() == 7, "step 7 is safe")
-    assert worker.log is log
+    assert worker.step_hashes is hashes
     worker.close()
     copies = node.vault.freeze(1)
     restore(node, 2, copies, (7, 1), (0,))
     with contextlib.closing(node.connect(0, 2)) as again:
         restored_whole(again)
+        assert again.step_hashes[:4] == b"kept"
 
 
 @pytest.fixture
@@ -145,7 +147,7 @@ def test_a_vault_killed_while_a_worker_waits_for_its_state(group: Group) -> None
     victim.assign(2, 0, safe=(1, 1), late=True)
     waiting.join(BOUND_S)
     assert found and found[0] is not None
-    check_whole(found[0], 0, worker.log)
+    check_whole(found[0], 0)
     worker.reserve(shared_bytes=SIZE, own_bytes=4096)
     capture_again(worker, 2, size=SIZE)
     until(lambda: victim.status()["safe"] == [2, 2], "the next step is safe")
@@ -159,7 +161,7 @@ def test_a_vault_killed_while_a_worker_waits_for_its_state(group: Group) -> None
         b"\xff\x00nonsense\n",
         pack(GrantSlot(slot=99, number=1)),
         pack(SlotMemory(slot=0, shared_bytes=9, own_bytes=9)),
-        pack(WorkerWelcome(pid=1, log_bytes=4096), 1),
+        pack(WorkerWelcome(pid=1), 1),
     ],
 )
 def test_invalid_messages_of_a_vault_cost_only_a_capture(node: Node, words: bytes) -> None:

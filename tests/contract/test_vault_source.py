@@ -17,7 +17,7 @@ from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.reading import FilesSource
 from lmres.system.auth import Secret, make_secret, read_secret
-from tests.contract.vault_kit import RUN, Group, group_of, log_bytes, own_bytes, shared_bytes, wait_grant
+from tests.contract.vault_kit import RUN, Group, group_of, own_bytes, shared_bytes, wait_grant
 from tests.waiting import until
 
 SIZE = 9 << 20  # more than one chunk
@@ -61,7 +61,6 @@ def test_ranges_come_from_the_next_holder_and_at_last_from_files(
 
     assert read(source, 1, "shared", 3, SIZE - 5) == wanted[3:-2]
     assert read(source, 1, "own", 9, 100) == own_bytes(1, 1, 4096)[9:109]
-    assert read(source, 1, "log", 0, source.copy(1).log.length) == log_bytes(1, 1)
     assert asked == ["n1"]
     with pytest.raises(StateError, match=str(SIZE)):
         read(source, 1, "shared", SIZE - 1, 2)

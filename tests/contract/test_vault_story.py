@@ -62,7 +62,7 @@ class Story:
             else:
                 assert found is not None
                 assert Key(found.step, found.origin) == self.key
-                check_whole(found, rank, worker.log, alike=self.alike)
+                check_whole(found, rank, alike=self.alike)
             worker.reserve(shared_bytes=SIZE, own_bytes=4096)
 
     def assign(self) -> None:

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
 
 import tests
 from lmres.errors import VaultAway
@@ -145,16 +144,8 @@ def own_bytes(step: int, rank: int, size: int) -> bytes:
     return word * (size // 8)
 
 
-def log_bytes(step: int, rank: int) -> bytes:
-    """Return the log after this step: one line for each step from 1."""
-    return b"".join(f"{rank:4d} {n:10d}\n".encode() for n in range(1, step + 1))
-
-
 def wait_grant(worker: WorkerVault, step: int | None = None) -> Grant:
     return until(lambda: worker.poll_grant(step), f"a grant for rank {worker.rank}")  # type: ignore[no-any-return]
-
-
-_written: WeakKeyDictionary[WorkerVault, int] = WeakKeyDictionary()
 
 
 def capture(
@@ -166,34 +157,25 @@ def capture(
     alike: bool = False,
     grant: Grant | None = None,
 ) -> None:
-    """Write and seal the snapshot of a step. ``alike``: the shared part is the same for all ranks.
-
-    Only new bytes of the log are written.
-    """
+    """Write and seal the snapshot of a step. ``alike``: the shared part is the same for all ranks."""
     grant = grant or wait_grant(worker)
     rank = worker.rank
     grant.shared[:size] = shared_bytes(step, size, 0 if alike else rank)
     grant.own[:own] = own_bytes(step, rank, own)
-    log = log_bytes(step, rank)
-    restored = worker._restored.log_length if worker._restored is not None else 0
-    there = _written.get(worker, restored)
-    worker.log[there : len(log)] = log[there:]
-    _written[worker] = len(log)
-    worker.seal(grant, step=step, shared_length=size, own_length=own, log_length=len(log), topology="t")
+    worker.seal(grant, step=step, shared_length=size, own_length=own, topology="t")
 
 
-def check_whole(copy: Restored, rank: int, log: memoryview, *, alike: bool = False) -> None:
+def check_whole(copy: Restored, rank: int, *, alike: bool = False) -> None:
     step = copy.step
     assert bytes(copy.shared) == shared_bytes(step, len(copy.shared), 0 if alike else rank), f"torn at {step}"
     assert bytes(copy.own) == own_bytes(step, rank, len(copy.own)), f"torn at {step}"
-    assert bytes(log[: copy.log_length]) == log_bytes(step, rank)
 
 
 def restored_whole(worker: WorkerVault, *, alike: bool = False) -> Restored:
     """Wait for the snapshot that the worker restores, and check each of its bytes."""
     found = worker.await_restore(BOUND_S)
     assert found is not None
-    check_whole(found, worker.rank, worker.log, alike=alike)
+    check_whole(found, worker.rank, alike=alike)
     return found
 
 

@@ -88,7 +88,7 @@ def test_a_bucket_is_listed_verified_and_exported(tmp_path: Path) -> None:
         assert lmres("list", url)["steps"] == []
         for step in (1, 2):
             folder = kit.save(url, state, ranks=2, step=step)
-            kit.save(url, state, rank=1, ranks=2, step=step, has=("own", "log"))
+            kit.save(url, state, rank=1, ranks=2, step=step, has=("own",))
         assert [step["step"] for step in lmres("verify", url)["steps"]] == [2, 1]
         for at, place in enumerate((url, folder.parent, folder)):
             assert lmres("export", place, "--to", tmp_path / str(at), "--format", "dcp")["step"] == 2

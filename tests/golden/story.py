@@ -438,12 +438,12 @@ def _copy(text: str, place: Any, topology: str, *, ddp: bool, finite: bool) -> C
     name, _, only = text.partition("+")
     rank, _, key = name.partition("@")
     step, _, origin = key.partition("/")
-    parts = {p: f"{p} {key}{'' if ddp and p == 'shared' else f' {rank}'}" for p in ("shared", "own", "log")}
+    parts = {p: f"{p} {key}{'' if ddp and p == 'shared' else f' {rank}'}" for p in ("shared", "own")}
     return copy_of(
         int(rank),
         int(step),
         origin=int(origin),
-        has=tuple(only.split("+")) if only else ("shared", "own", "log"),
+        has=tuple(only.split("+")) if only else ("shared", "own"),
         place=place,
         finite=finite,
         trust="unverified",

@@ -99,7 +99,7 @@ class Capturing:
         copied = self.pending.finish()
         assert not copied.torn, copied.torn
         assert copied.finite and copied.all_finite
-        lengths = {"shared_length": self.layout.shared_bytes, "own_length": self.layout.own_bytes, "log_length": 0}
+        lengths = {"shared_length": self.layout.shared_bytes, "own_length": self.layout.own_bytes}
         self.worker.seal(self.grant, step=step, topology="t", **lengths)
         return copied
 

@@ -21,7 +21,6 @@ def needs(draw: st.DrawFn) -> MemoryNeeds:
         copies=tuple(draw(st.lists(SIZES, max_size=3))),
         peers=draw(st.integers(0, 3)),
         expected_copies=draw(st.none() | SIZES),
-        logs=draw(st.integers(0, GB)),
         replay=draw(st.booleans()),
     )
 
@@ -31,16 +30,16 @@ def test_what_is_given_fits(needs: MemoryNeeds, limit: int) -> None:
     found = budget(needs, limit)
     parts = {(rank.content if found.stores_once else at): rank.shared for at, rank in enumerate(needs.ranks)}
     one = sum(parts.values()) + sum(rank.own for rank in needs.ranks) + sum(needs.copies[: found.hosts])
-    assert found.total_bytes == found.buffers * one + needs.logs
+    assert found.total_bytes == found.buffers * one
     assert found.total_bytes <= limit or not found.buffers
 
 
 @given(needs())
 def test_twice_the_distinct_state_and_twice_the_copies_are_enough(needs: MemoryNeeds) -> None:
     state = sum({rank.content: rank.shared for rank in needs.ranks}.values()) + sum(rank.own for rank in needs.ranks)
-    found = budget(needs, 2 * state + 2 * sum(needs.copies) + needs.logs)
+    found = budget(needs, 2 * state + 2 * sum(needs.copies))
     assert found.buffers >= 2 and found.hosts == len(needs.copies)
-    assert budget(needs, 2 * state + needs.logs).buffers >= 2
+    assert budget(needs, 2 * state).buffers >= 2
 
 
 @given(needs(), LIMITS, st.data())

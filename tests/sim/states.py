@@ -174,7 +174,7 @@ class Vault:
                 del self.waiting[rank, key]
                 continue
             twin = self.states.ddp and self.rank is not None and self.find(self.rank, key) is not None
-            if self.find(rank, key) or self._put(rank, Image(key, has=("own", "log") if twin else PART_NAMES)):
+            if self.find(rank, key) or self._put(rank, Image(key, has=("own",) if twin else PART_NAMES)):
                 del self.waiting[rank, key]
                 self.send(owner, lambda o=owner, k=key: o.confirmed(self.name, k))  # type: ignore[misc]
 

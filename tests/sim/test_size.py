@@ -33,15 +33,14 @@ def domain(number: int) -> str:
 
 
 def copy_of(rank: int) -> Copy:
-    shared, own, log = (StatePart(digest=f"{part}{rank:031d}", length=100) for part in range(3))
+    shared, own = (StatePart(digest=f"{part}{rank:031d}", length=100) for part in range(2))
     return Copy(
         rank=rank,
         step=STEP,
         origin=1,
         shared=shared,
         own=own,
-        log=log,
-        has=("shared", "own", "log"),
+        has=("shared", "own"),
         place="memory",
         finite=True,
         trust="unverified",

@@ -110,7 +110,7 @@ def build(
     tensorboard.install(engine)
     Trackers(engine)
     contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
-    saves, hashes = OwnCheckpoints(engine, report, settings.job_began_s), StepHashes(vault.log)
+    saves, hashes = OwnCheckpoints(engine, report, settings.job_began_s), StepHashes(vault.step_hashes)
     proof = ResumeProof(engine, hashes, settings, report, on_failure)
     checkpointer = Checkpointer(engine, settings, vault, report, contents, saves, hashes, proof)
     engine.protect_with(checkpointer)

@@ -515,15 +515,14 @@ class StateFiles:
         self.write_s, self._problem = min(before_s, self._took_s), ""
 
     def _write_files(self, step: int) -> None:
-        segments = {name: self._memory.get(name, self._memory["own"]) for name in PART_NAMES}  # the log is empty
-        parts = {name: _part(segment, self._lengths.get(name, 0)) for name, segment in segments.items()}
+        segments = self._memory
+        parts = {name: _part(segment, self._lengths[name]) for name, segment in segments.items()}
         copy = Copy(
             rank=self.ranks.rank,
             step=step,
             origin=self.starts + 1,
             shared=parts["shared"],
             own=parts["own"],
-            log=parts["log"],
             has=PART_NAMES,
             place="durable",
             finite=True,

@@ -2,7 +2,7 @@
 
 For ``STEPS`` steps after a capture, the arguments of the step's first forward are hashed, and a sample of the
 parameters and buffers after it. On a device the loss is kept too, and which of these tensors have changed, and which
-of the variables that the loop updates in place. All that lies at the end of the rank's log in its vault, which outlives
+of the variables that the loop updates in place. All that lies in memory of the rank's vault, which outlives
 the worker. It is no part of a state, and does not leave the host. No step waits for a device: its samples are hashed
 when they have arrived.
 """
@@ -125,14 +125,14 @@ def _new_process() -> int:
 
 
 class StepHashes:
-    """``log``: the memory of the rank's log. ``process`` tells this process's entries from those of earlier ones."""
+    """``memory``: ``WorkerVault.step_hashes``. ``process`` tells this process's entries from those of earlier ones."""
 
-    def __init__(self, log: memoryview) -> None:
+    def __init__(self, memory: memoryview) -> None:
         self.process = _new_process()
         self.until = -1
         """The last step that is hashed."""
-        self._memory = log[len(log) - len(_SUBJECTS) * _ENTRIES * _ENTRY.size :]
-        self.lessons = Lessons(log[: len(log) - len(self._memory)][-LESSONS_BYTES:])
+        self._memory = memory[len(memory) - len(_SUBJECTS) * _ENTRIES * _ENTRY.size :]
+        self.lessons = Lessons(memory[: len(memory) - len(self._memory)][-LESSONS_BYTES:])
         self._late: deque[tuple[Any, Subject, int]] = deque()
 
     def begin_anew(self) -> None:

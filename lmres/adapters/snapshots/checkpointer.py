@@ -623,7 +623,6 @@ class Checkpointer(ReleasedCheckpointer):
             step=pending.step,
             shared_length=pending.layout.shared_bytes,
             own_length=pending.layout.own_bytes,
-            log_length=0,
             finite=copied.finite,
             all_finite=copied.all_finite,
             layout=pending.equals,

@@ -42,10 +42,10 @@ class Grant:
 class Restored:
     """The snapshot to continue from. Its views are read-only and stay valid until this worker seals its first grant.
 
-    ``log_length``: how much of ``WorkerVault.log`` belongs to it. ``source``: local, peer, replica or durable.
-    ``bytes``: its size. ``fetch_ms``: the time the vault took to load and check it.
+    ``source``: local, peer, replica or durable. ``bytes``: its size. ``fetch_ms``: the time the vault took to load and
+    check it.
 
-    ``other``: set if another number of ranks has captured this step. This snapshot and the log are then those of the
+    ``other``: set if another number of ranks has captured this step. This snapshot is then that of the
     rank's donor (``inventory.donor_of``), and ``other`` reads the snapshots of all old ranks, until the same moment. It
     raises StateError if a part is lost, and another VaultError if a later attempt may work.
     """
@@ -55,7 +55,6 @@ class Restored:
     source: str
     shared: memoryview
     own: memoryview
-    log_length: int
     bytes: int
     fetch_ms: float
     other: StepSource | None = None

@@ -9,7 +9,7 @@ Rules:
 3. If the vault dies, hangs or sends invalid data, only the current capture is lost (``VaultAway``). The thread connects
    to the next vault, which the agent starts at the same path. Any other ``VaultError`` is final: this worker is no
    longer protected, and training continues.
-4. The log outlives the vault, since the worker maps the same memory and hands it to the next vault. All other memory of
+4. The step hashes outlive the vault, since the worker hands their memory to the next vault. All other memory of
    a dead vault is returned to the system, because the next vault needs it.
 5. A forked child (such as a data loader's worker) has no vault.
 """
@@ -43,7 +43,7 @@ from lmres.gemini.client.mapped import (
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Replayed
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.limits import round_limit_s
+from lmres.gemini.protocol.limits import STEP_HASHES_BYTES, round_limit_s
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import MessageReader, pack
 
@@ -52,7 +52,6 @@ _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 1.0
 _CALM_S = 5.0
 _LEFT_S = 30.0
-_NO_VAULT_LOG_BYTES = 1 << 20
 _NO_MEMORY = memoryview(bytearray())
 
 
@@ -88,8 +87,8 @@ class WorkerVault:
         self._wanted: messages.Reserve | None = None
         self._replays: bool | None = None
         self._slots: dict[tuple[int, str], MappedPart] = {}  # replaced as a whole, since two threads read it
-        self._log: memoryview | None = None
-        self._log_file: Descriptor | None = None
+        self._step_hashes: memoryview | None = None
+        self._hashes_file: Descriptor | None = None
         self._restored: Restored | None = None
         self._found: messages.Found | None = None
         self._sources = contextlib.ExitStack()
@@ -170,7 +169,6 @@ class WorkerVault:
         step: int,
         shared_length: int,
         own_length: int,
-        log_length: int,
         finite: bool = True,
         all_finite: bool = True,
         layout: str = "",
@@ -194,7 +192,6 @@ class WorkerVault:
                 step=step,
                 shared_length=shared_length,
                 own_length=own_length,
-                log_length=log_length,
                 finite=finite,
                 all_finite=all_finite,
                 layout=layout,
@@ -273,11 +270,11 @@ class WorkerVault:
         self._send_or_skip(messages.Withdraw(step))
 
     @property
-    def log(self) -> memoryview:
-        """The rank's log: writable, sparse, 1 GiB long. Sealed bytes must not change."""
-        if self._log is None:
+    def step_hashes(self) -> memoryview:
+        """Writable memory that outlives this worker and its vault. It does not leave the host."""
+        if self._step_hashes is None:
             raise VaultError(self._off or self._disconnected)
-        return self._log
+        return self._step_hashes
 
     def await_restore(
         self, timeout_s: float = 600.0, on_progress: Callable[[], None] = lambda: None
@@ -331,8 +328,8 @@ class WorkerVault:
         self._grant = None
         self._slots = {}
         self._release_restored()
-        if self._log_file is not None:
-            self._log_file.close()
+        if self._hashes_file is not None:
+            self._hashes_file.close()
 
     # -- to the vault
 
@@ -409,8 +406,8 @@ class WorkerVault:
         with self._changed:
             self._connection = connection
         try:
-            log = (self._log_file.fd,) if self._log_file is not None and self._log_file.is_ours else ()
-            connection.send(messages.WorkerHello(rank=self.rank, generation=self.generation, run_id=self._run_id), log)
+            fds = [self._hashes_file.fd] if self._hashes_file is not None and self._hashes_file.is_ours else []
+            connection.send(messages.WorkerHello(rank=self.rank, generation=self.generation, run_id=self._run_id), fds)
             while not self._off and (found := connection.read()) is not None:
                 message, fds = found
                 try:
@@ -447,7 +444,7 @@ class WorkerVault:
         match message:
             case messages.WorkerWelcome():
                 self._pid = message.pid
-                self._take_log(fds[0], message.log_bytes)
+                self._take_step_hashes(fds[0])
             case messages.SlotMemory():
                 self._map_slot(message, fds)
             case messages.RoundLimit():
@@ -484,7 +481,6 @@ class WorkerVault:
                     source=message.source,
                     shared=map_readonly(fds[0], message.shared_length),
                     own=map_readonly(fds[1], message.own_length),
-                    log_length=message.log_length,
                     bytes=message.bytes,
                     fetch_ms=message.fetch_ms,
                 )
@@ -507,13 +503,13 @@ class WorkerVault:
             self._restore_answer = answer
             self._changed.notify_all()
 
-    def _take_log(self, fd: int, length: int) -> None:
-        """Take the log, which completes the handshake, and repeat the requests that the vault may not know."""
-        if self._log_file is None:
-            self._log = map_writable(fd, length, touch=False)
-            self._log_file = Descriptor(os.dup(fd))
-        elif not self._log_file.is_same(fd):
-            self._end("the new vault could not take over the log of this rank")
+    def _take_step_hashes(self, fd: int) -> None:
+        """Map the step hashes, which completes the handshake, and repeat the requests that the vault may not know."""
+        if self._hashes_file is None:
+            self._step_hashes = map_writable(fd, STEP_HASHES_BYTES, touch=False)
+            self._hashes_file = Descriptor(os.dup(fd))
+        elif not self._hashes_file.is_same(fd):
+            self._end("the new vault could not take over the step hashes of this rank")
             return
         with self._changed:
             self._disconnected = ""
@@ -530,8 +526,8 @@ class WorkerVault:
         self._off = "a forked process has no vault"
         self._changed = threading.Condition()
         self._close_connection()
-        if self._log_file is not None:
-            self._log_file.close()
+        if self._hashes_file is not None:
+            self._hashes_file.close()
 
 
 class NoVault(WorkerVault):
@@ -539,7 +535,7 @@ class NoVault(WorkerVault):
 
     def __init__(self) -> None:
         super().__init__(Path(), rank=0, generation=0, run_id="")
-        self._log = memoryview(mmap.mmap(-1, _NO_VAULT_LOG_BYTES))
+        self._step_hashes = memoryview(mmap.mmap(-1, STEP_HASHES_BYTES))
         self._pid = os.getpid()
 
     def poll_grant(self, step: int | None = None) -> Grant | None:

@@ -3,8 +3,7 @@
 ::
 
     DIRECTORY/RUN/step-000000000200-g000003/rank-000001.safetensors    the own and the shared part
-                                            rank-000001.log            the log
-                                            rank-000001.json           the manifest: what they contain
+                                            rank-000001.json           the manifest: what that contains
 
 DIRECTORY is a folder or a URL (``storage``). The files are the same in both.
 
@@ -33,7 +32,8 @@ Versions of the manifest:
 3. ``has`` names the parts in the files of the rank, and ``history`` the history. The history of a step of an older
    version is not known. So only a run that continues from a step of the same origin removes it.
 4. ``shared_by`` names the rank that writes the shared part. It is only a hint: a reader searches if that rank does not
-   have the part. This version is written only if that rank is none of the first (``inventory.FIRST_RANKS``).
+   have the part. It is left out if that rank is one of the first (``inventory.FIRST_RANKS``).
+5. There is no third part ``log``. Older versions name one, with a file ``rank-000001.log``, and neither is read.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ BANNED = "banned"
 FINISHED = "finished"
 _MARKS = (SET_ASIDE, BANNED, FINISHED)
 DRAFT = ".draft-"
-_VERSIONS = (1, 2, 3, 4)
+_VERSIONS = (1, 2, 3, 4, 5)
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 """Errors which prove that there is no such file."""
 _MAX_MANIFEST_BYTES = 64 << 10
@@ -125,8 +125,7 @@ def manifest_name(rank: int) -> str:
 def data_files(image: Copy) -> dict[str, tuple[str, ...]]:
     """Return the names of the files beside the manifest, each with the parts in it."""
     rank = f"rank-{image.rank:06d}"
-    data = {f"{rank}.safetensors": ("own", "shared")} if "shared" in image.has else {f"{rank}.own": ("own",)}
-    return {**data, f"{rank}.log": ("log",)}
+    return {f"{rank}.safetensors": ("own", "shared")} if "shared" in image.has else {f"{rank}.own": ("own",)}
 
 
 def file_of(folder: Place, image: Copy, part: str) -> Place:
@@ -149,7 +148,7 @@ class _Part(msgspec.Struct):
     length: int
 
 
-class _Manifest(msgspec.Struct):
+class _Manifest(msgspec.Struct, omit_defaults=True):
     format: Literal["lmres-image"]
     version: int
     run_id: str
@@ -160,22 +159,17 @@ class _Manifest(msgspec.Struct):
     finite: bool
     trust: Trust
     parts: dict[str, _Part]
-
-
-class _Manifest3(_Manifest):
-    history: int
-    has: tuple[str, ...]
-
-
-class _Manifest4(_Manifest3):
-    shared_by: Annotated[int, msgspec.Meta(ge=0)]
+    history: int = 0
+    has: tuple[str, ...] | None = None
+    shared_by: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
 def encode_manifest(run_id: str, image: Copy, shared_by: int | None = None) -> bytes:
-    """Return the manifest, in the lowest version that will do. ``shared_by``: the rank that writes the shared part."""
+    """Return the manifest of a snapshot. ``shared_by``: the rank that writes the shared part."""
+    is_named = shared_by is not None and shared_by >= FIRST_RANKS and "shared" not in image.has
     manifest = _Manifest(
         format="lmres-image",
-        version=1 if "shared" in image.has else 2,
+        version=_VERSIONS[-1],
         run_id=run_id,
         rank=image.rank,
         step=image.step,
@@ -184,12 +178,11 @@ def encode_manifest(run_id: str, image: Copy, shared_by: int | None = None) -> b
         finite=image.finite,
         trust=image.trust,
         parts={name: _Part(xxh3_128=part.digest, length=part.length) for name, part in image.parts()},
+        history=image.history,
+        has=image.has,
+        shared_by=shared_by if is_named else None,
     )
     fields = msgspec.to_builtins(manifest)
-    if image.history:
-        fields |= {"version": 3, "history": image.history, "has": image.has}
-    if shared_by is not None and shared_by >= FIRST_RANKS and "shared" not in image.has:
-        fields |= {"version": 4, "history": image.history, "has": image.has, "shared_by": shared_by}
     return json.dumps({**fields, "check": _check(fields)}, indent=1).encode() + b"\n"
 
 
@@ -207,11 +200,8 @@ def _decode_manifest(data: bytes) -> tuple[str, Copy, int | None]:
     try:
         if fields.pop("check", None) != _check(fields):
             raise ValueError("its check sum is wrong")
-        manifest = msgspec.convert(fields, _Manifest4 if version == 4 else _Manifest3 if version == 3 else _Manifest)
-        has: tuple[str, ...] = PART_NAMES if version == 1 else ("own", "log")
-        history = 0
-        if isinstance(manifest, _Manifest3):
-            history, has = manifest.history, manifest.has
+        manifest = msgspec.convert(fields, _Manifest)
+        has = manifest.has or (PART_NAMES if version == 1 else ("own",))
         parts = {name: StatePart(digest=part.xxh3_128, length=part.length) for name, part in manifest.parts.items()}
         image = Copy(
             rank=manifest.rank,
@@ -219,17 +209,16 @@ def _decode_manifest(data: bytes) -> tuple[str, Copy, int | None]:
             origin=manifest.origin,
             shared=parts["shared"],
             own=parts["own"],
-            log=parts["log"],
-            has=has,
+            has=tuple(name for name in has if name != "log"),
             place="durable",
             finite=manifest.finite,
             trust=manifest.trust,
             topology=manifest.topology,
-            history=history,
+            history=manifest.history,
         )
     except (KeyError, ValueError, RecursionError) as error:
         raise RecordError(f"the manifest of version {version} is not valid: {error!s:.200}") from None
-    return manifest.run_id, image, manifest.shared_by if isinstance(manifest, _Manifest4) else None
+    return manifest.run_id, image, manifest.shared_by
 
 
 def _check(fields: dict[str, object]) -> str:

@@ -65,7 +65,7 @@ def write_image(
     ``fds``: for each part in ``image.has`` a descriptor of the memory that begins with its bytes. Another
     thread may replace it by that of a copy, and then reuse the first memory, which must stay open. Raises
     ``DurableError``. Then, and if it was cancelled, nothing counts of it and all other snapshots are untouched.
-    ``moved`` is told after every few megabytes how many bytes have been read from the memory, the log last.
+    ``moved`` is told after every few megabytes how many bytes have been read from the memory.
     ``shared_by``: the rank that writes the shared part, if that is another one.
     """
     folder = step_folder(run_folder(directory, run_id), image.key)

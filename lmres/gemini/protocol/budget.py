@@ -49,14 +49,12 @@ class MemoryNeeds:
     - ``copies``: for each host that has announced copies, the bytes of one buffer, without the parts that are here.
     - ``peers``: how many hosts will probably announce copies.
     - ``expected_copies``: the sum that ``copies`` will probably reach, None if there is no experience.
-    - ``logs``: the bytes of all logs, which are kept once.
     """
 
     ranks: tuple[RankNeed, ...]
     copies: tuple[int, ...] = ()
     peers: int = 0
     expected_copies: int | None = None
-    logs: int = 0
     replay: bool = False
 
 
@@ -97,9 +95,6 @@ def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
     expected = needs.peers * state if needs.expected_copies is None else needs.expected_copies
     most = SLOTS_WITH_ANCHORS if needs.replay else SLOTS_PER_RANK
 
-    def cost(buffers: int, size: int) -> int:
-        return buffers * size + needs.logs
-
     def given(buffers: int, hosts: int, lacks: Lack = "", needed: int = 0, *, once: bool = True) -> MemoryBudget:
         return MemoryBudget(
             buffers=buffers,
@@ -107,22 +102,22 @@ def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
             stores_once=once,
             state_bytes=state,
             copies_bytes=copies,
-            total_bytes=cost(buffers, (state if once else separate) + sum(needs.copies[:hosts])),
+            total_bytes=buffers * ((state if once else separate) + sum(needs.copies[:hosts])),
             lacks=lacks,
             needed_bytes=needed,
         )
 
     hosts = len(needs.copies)
-    if cost(SLOTS_PER_RANK, state) > limit:
-        return given(0, 0, "state", cost(SLOTS_PER_RANK, state))
-    if cost(SLOTS_PER_RANK, state + copies) > limit:
-        held = max(count for count in range(hosts) if cost(SLOTS_PER_RANK, state + sum(needs.copies[:count])) <= limit)
-        return given(SLOTS_PER_RANK, held, "copies", cost(SLOTS_PER_RANK, state + copies))
-    if cost(most, state + copies) > limit:
-        return given(SLOTS_PER_RANK, hosts, "replay", cost(most, state + copies))
-    if cost(most, state + expected) > limit:
+    if SLOTS_PER_RANK * state > limit:
+        return given(0, 0, "state", SLOTS_PER_RANK * state)
+    if SLOTS_PER_RANK * (state + copies) > limit:
+        held = max(count for count in range(hosts) if SLOTS_PER_RANK * (state + sum(needs.copies[:count])) <= limit)
+        return given(SLOTS_PER_RANK, held, "copies", SLOTS_PER_RANK * (state + copies))
+    if most * (state + copies) > limit:
+        return given(SLOTS_PER_RANK, hosts, "replay", most * (state + copies))
+    if most * (state + expected) > limit:
         return given(SLOTS_PER_RANK, hosts)
-    is_tight = cost(most, separate + max(copies, expected, needs.peers * separate)) > limit
+    is_tight = most * (separate + max(copies, expected, needs.peers * separate)) > limit
     return given(most, hosts, once=is_tight or most * (separate - state) > SEPARATE_BYTES)
 
 

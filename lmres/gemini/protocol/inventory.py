@@ -1,11 +1,10 @@
 """Records about saved training state, shared by vaults, agents and the choice of the step to restore.
 
-A *snapshot* is the training state of one rank at one step. It has three parts:
+A *snapshot* is the training state of one rank at one step. It has two parts:
 
 - ``shared``: the tensors that replicas have bit for bit (parameters, optimizer state);
 - ``own``: a safetensors header over all tensors, then the tensors of this rank only. So own + shared is a valid
-  safetensors file;
-- ``log``: the rank's journal up to this step.
+  safetensors file.
 
 A part is identified by its content, that is, by digest and length. So the ``shared`` part of one rank can restore every
 replica of that rank.
@@ -26,7 +25,7 @@ from typing import Literal, NamedTuple
 
 from lmres.system.words import counted
 
-PART_NAMES = ("shared", "own", "log")
+PART_NAMES = ("shared", "own")
 Place = Literal["memory", "durable"]
 Trust = Literal["unverified", "verified"]
 
@@ -108,7 +107,6 @@ class Copy:
     origin: int
     shared: StatePart
     own: StatePart
-    log: StatePart
     has: tuple[str, ...]
     place: Place
     finite: bool
@@ -156,7 +154,7 @@ class Copy:
 
     def for_files(self, sharing: Collection[int]) -> Copy:
         """Return the snapshot with the parts that its files get. ``sharing``: see ``sharing_ranks``."""
-        return replace(self, has=("own", "log") if self.rank in sharing else PART_NAMES)
+        return replace(self, has=("own",) if self.rank in sharing else PART_NAMES)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,7 +230,7 @@ def group_shape(topology: str) -> GroupShape | None:
 
 
 def donor_of(rank: int, old_world_size: int) -> int:
-    """Return the rank of a group of another size whose snapshot and log this rank continues from."""
+    """Return the rank of a group of another size whose snapshot this rank continues from."""
     return rank % old_world_size
 
 

@@ -13,6 +13,8 @@ _WRITE_BYTES_PER_S = 10 << 20
 _SLOW_BYTES_PER_S = 1e9
 _ROUND_MARGIN = 2
 MAX_ROUND_S = 1800.0
+STEP_HASHES_BYTES = 1 << 18
+"""The memory in which a worker keeps the hashes of its last steps. Its vault holds it, so it outlives the worker."""
 
 
 def round_limit_s(size: int, measured_s: float | None = None) -> float:

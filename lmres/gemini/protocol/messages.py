@@ -146,7 +146,7 @@ class ClientRefused(_Message):
 
 
 class WorkerHello(_Message):
-    """Sent with the descriptor of the rank's log, if an earlier vault has created one."""
+    """Sent with the descriptor of the rank's step hashes, if an earlier vault has sent it."""
 
     rank: Count
     generation: Count
@@ -170,7 +170,6 @@ class Seal(_Message):
     step: Count
     shared_length: Count
     own_length: Count
-    log_length: Count
     finite: bool
     all_finite: bool
     layout: str
@@ -253,10 +252,9 @@ class Overdue(_Message):
 
 
 class WorkerWelcome(_Message):
-    """Sent with the descriptor of the rank's log."""
+    """Sent with the descriptor of the rank's step hashes."""
 
     pid: Count
-    log_bytes: Count
 
 
 class SlotMemory(_Message):
@@ -319,7 +317,6 @@ class Found(_Message):
     source: str
     shared_length: Count
     own_length: Count
-    log_length: Count
     bytes: Count
     fetch_ms: Number
     old: OldGroup | None = None

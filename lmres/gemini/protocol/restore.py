@@ -229,7 +229,7 @@ class Stock:
             if homes is not None and of != key:
                 pairs = ((copies[i], node) for i, node in enumerate(self.nodes[of]) if node in homes)
             for c, node in pairs:
-                if c.shared.digest in digests or c.own.digest in digests or c.log.digest in digests:
+                if c.shared.digest in digests or c.own.digest in digests:
                     places.add(c, node, digests)
         return places
 
@@ -321,7 +321,7 @@ def _find(stock: Stock, step: _Step, slots: Mapping[int, str]) -> dict[int, _Ava
         if trust is None
     }
     copies = {rank: step.by_rank.get(rank, []) for rank in away}
-    digests = {part.digest for of_rank in copies.values() for c in of_rank for part in (c.shared, c.own, c.log)}
+    digests = {part.digest for of_rank in copies.values() for c in of_rank for part in (c.shared, c.own)}
     files = [] if step.for_all is None else [_Availability(source="durable", trust=step.for_all[0].trust)]
     for homes in (set(away.values()), None):  # another node seldom has a part in a copy of another key
         places = stock.places(digests, step.key, homes)
@@ -339,7 +339,7 @@ def _trust_at_home(copies: Sequence[Copy], parts: Mapping[str, int]) -> Trust | 
             best = copy
     if best is None:
         return None
-    for part in (best.shared, best.own, best.log):
+    for part in (best.shared, best.own):
         if part.length and parts.get(part.digest) != part.length:
             return None
     return best.trust

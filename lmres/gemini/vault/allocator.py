@@ -141,7 +141,6 @@ class Allocator:
             copies=copies,
             peers=self._peers,
             expected_copies=self._last_copies,
-            logs=self._receiver.log_bytes + sum(rank.journal.segment.charged for rank in self._ranks.values()),
             replay=self._services.options.anchors and all(rank.memory.replays for rank in self._ranks.values()),
         )
         return budget(needs, self._room.limit if self._ceiling is None else min(self._room.limit, self._ceiling[0]))

@@ -105,16 +105,16 @@ class VaultCore:
 
     # -- connections from this host (``reception``)
 
-    def admit(self, number: int, log: list[int]) -> LocalRank:
+    def admit(self, number: int, step_hashes: list[int]) -> LocalRank:
         """Return the rank for a new worker. The rank's last worker is disconnected.
 
-        ``log``: the descriptor of the rank's log, if the worker has brought it. Raises VaultError if it is not valid.
+        ``step_hashes``: the descriptor of their memory, if the worker has brought it. Raises VaultError if invalid.
         """
         rank = self._rank(number)
         if rank.worker is not None:
             rank.worker.close("another worker of this rank connected")
-        if log:
-            rank.adopt_log(log.pop())
+        if step_hashes:
+            rank.adopt_step_hashes(step_hashes.pop())
         return rank
 
     def worker_came(self) -> None:
@@ -600,7 +600,7 @@ class VaultCore:
                 rank.worker.send(gate)
 
     def _rank(self, number: int) -> LocalRank:
-        """Return this local rank. One that was here before gets its memory back, unless its log is a donor's now."""
+        """Return this local rank. One that was here before gets its memory back, unless the group has another size."""
         found = self.ranks.get(number)
         if found is None and not self._is_resized:
             found = self._retired.take(number, self._world_size, self._bases.get(self.generation))
@@ -621,7 +621,6 @@ class VaultCore:
                 "step": copy.step,
                 "origin": copy.origin,
                 "bytes": copy.shared.length + copy.own.length,
-                "log_bytes": copy.log.length,
                 "blocking_ms": blocking_ms,
                 "trust": copy.trust,
                 "finite": copy.finite,

@@ -54,7 +54,7 @@ class Fetched:
 
 
 class Fetch:
-    """Loads the snapshot of one rank, in a thread. Meanwhile no one else uses its slot ``index`` and its log.
+    """Loads the snapshot of one rank, in a thread. Meanwhile no one else uses its slot ``index``.
 
     ``locks``: one for each digest. One thread loads a part, and the others then find it in memory. ``loaded``: the
     shared parts that the threads of this restore have checked so far. ``on_progress`` is called after every few
@@ -120,7 +120,6 @@ class Fetch:
             try:
                 self._sources["shared"] = self._shared(manifest.shared)
                 self._sources["own"] = self._part("own", manifest.own)
-                self._sources["log"] = self._log(manifest.log)
             except _PartUnavailable as error:
                 self._tried.append(str(error))
                 continue
@@ -272,21 +271,6 @@ class Fetch:
                 continue
             return True
         return False
-
-    # -- the log
-
-    def _log(self, part: StatePart) -> str:
-        """Load the log. It must begin with exactly these bytes; later bytes are ignored."""
-        journal = self._rank.journal
-        journal.forget()
-        if journal.part(part.length) == part:
-            return "local"
-        with journal.segment.view(0, part.length) as view:
-            label = self._fill("log", part, view, journal.segment)
-        journal.forget()
-        if journal.part(part.length) != part:
-            raise _PartUnavailable(f"the log of {part.length} bytes changed while it was restored")
-        return label
 
 
 class _PartUnavailable(VaultError):

@@ -374,9 +374,8 @@ class _Job:
             rank.table.pin(index)
         self._segments = {name: rank.slots[index].segments[name] for name, (rank, index) in sources.items()}
         self._aside: list[Segment] = []
-        read = {**self._segments, "log": sources["own"][0].journal.segment}
-        self._kept = [segment for segment in read.values() if segment.acquire()]
-        self._fds = {name: segment.fd for name, segment in read.items()}
+        self._kept = [segment for segment in self._segments.values() if segment.acquire()]
+        self._fds = {name: segment.fd for name, segment in self._segments.items()}
 
     @property
     def holds_slot(self) -> bool:

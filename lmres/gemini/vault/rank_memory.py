@@ -19,11 +19,10 @@ from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import RankNeed
 from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.coordinator import GroupVerdict
-from lmres.gemini.protocol.inventory import Copy, Key, StatePart
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.slot import SLOTS_PER_RANK, SLOTS_WITH_ANCHORS, SlotState, SlotTable
 from lmres.gemini.vault.services import Services
 
-MEMORY_PARTS = ("shared", "own")
 _ROUND_ROOM = 1.25  # so that the worker is not told of every small rise
 
 
@@ -263,8 +262,8 @@ class RankMemory:
         segments = {name: segment for name, segment in slot.next.items() if self._serves(index, name, segment)}
         if self.worker is not None and segments != slot.sent and self.table.state(index) is not SlotState.GRANTED:
             slot.sent = segments
-            shared, own = (segments[name].capacity if name in segments else 0 for name in MEMORY_PARTS)
-            fds = tuple(segments[name].fd for name in MEMORY_PARTS if name in segments)
+            shared, own = (segments[name].capacity if name in segments else 0 for name in PART_NAMES)
+            fds = tuple(segments[name].fd for name in PART_NAMES if name in segments)
             self.worker.send(messages.SlotMemory(slot=index, shared_bytes=shared, own_bytes=own), fds)
         return segments.keys() == self._sizes.keys()
 

@@ -10,13 +10,13 @@ from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from lmres.gemini.memory import digest_of
+from lmres.gemini.memory import Segment, digest_of
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import RankNeed
 from lmres.gemini.protocol.certify import NOT_FINITE, Replayed, StateDigest
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.protocol.limits import STEP_HASHES_BYTES
 from lmres.gemini.protocol.slot import SlotState
-from lmres.gemini.vault.journal import VaultJournal
 from lmres.gemini.vault.rank_memory import RankMemory, Worker
 from lmres.gemini.vault.services import Services
 
@@ -35,7 +35,7 @@ class LocalRank:
         self.on_change = on_change
         self.memory = RankMemory(rank, services)
         self.table, self.slots = self.memory.table, self.memory.slots
-        self.journal = VaultJournal(services.memory)
+        self._step_hashes = Segment(STEP_HASHES_BYTES, name="lmres-hashes")
         self.generation = 0
         self.topology = ""
         self._history = 0
@@ -65,17 +65,12 @@ class LocalRank:
     def attach(self, worker: Worker, generation: int) -> None:
         self.memory.attach(worker)
         self.generation = generation
-        log = self.journal.segment
-        worker.send(messages.WorkerWelcome(pid=os.getpid(), log_bytes=log.capacity), (log.fd,))
+        worker.send(messages.WorkerWelcome(pid=os.getpid()), (self._step_hashes.fd,))
 
-    def adopt_log(self, fd: int) -> None:
-        """Use the log that a worker brings from a vault that died. This method owns the descriptor."""
-        if self.journal.segment.is_file(fd) or self.restoring or not self.journal.is_unused:
-            os.close(fd)  # the worker gets another log in return, and so notices it
-            return
-        brought = VaultJournal(self._services.memory, fd)
-        self.journal.close()
-        self.journal = brought
+    def adopt_step_hashes(self, fd: int) -> None:
+        """Keep the step hashes that a worker brings from a vault that died. Owns the descriptor. Raises VaultError."""
+        before, self._step_hashes = self._step_hashes, Segment(STEP_HASHES_BYTES, fd=fd)
+        before.close()
 
     # -- captures
 
@@ -152,7 +147,7 @@ class LocalRank:
         """Return the sealed snapshots. One whose shared part a replica has stored may have lost that part."""
         has = self._services.contents.has
         sealed = [copy for index, _ in self.table.sealed() if (copy := self.slots[index].copy) is not None]
-        return [copy if has(copy.shared) else replace(copy, has=("own", "log")) for copy in sealed]
+        return [copy if has(copy.shared) else replace(copy, has=("own",)) for copy in sealed]
 
     def stored(self, key: Key) -> tuple[StatePart, str] | None:
         """Return the shared part of this key and its checksum, if it is sealed in this rank's memory."""
@@ -233,7 +228,7 @@ class LocalRank:
                 self.drop(key)
 
     def put(self, index: int, copy: Copy) -> None:
-        """Register a complete snapshot whose parts are in the slot's memory and in the log."""
+        """Register a complete snapshot whose parts are in the slot's memory."""
         if self.table.state(index) is not SlotState.SEALED or self.table.key(index) != copy.key:
             self.memory.clear(index)
             self.table.put(index, copy.key)
@@ -250,7 +245,6 @@ class LocalRank:
         self.insisted, self.soon = -1, 0
         self.memory.forget_sizes()
         if safe is None:
-            self.journal.forget()
             self.memory.learn("")
         self.last_step = safe.step if safe is not None else -1
 
@@ -266,7 +260,7 @@ class LocalRank:
 
     def close(self) -> None:
         self.memory.close()
-        self.journal.close()
+        self._step_hashes.close()
 
     # -- inside
 
@@ -277,14 +271,13 @@ class LocalRank:
 
     def _hash(self, index: int, key: Key, message: messages.Seal) -> None:
         segments = dict(self.slots[index].segments)
-        kept = [segment for segment in (*segments.values(), self.journal.segment) if segment.acquire()]
+        kept = [segment for segment in segments.values() if segment.acquire()]
 
         def digests() -> dict[str, StatePart]:
             parts = {}
             for name, segment in segments.items():
                 with segment.view(0, getattr(message, f"{name}_length")) as view:
                     parts[name] = StatePart(digest=digest_of(view), length=len(view))
-            parts["log"] = self.journal.part(message.log_length)
             return parts
 
         def done(parts: dict[str, StatePart] | None, error: Exception | None) -> None:
@@ -320,7 +313,6 @@ class LocalRank:
             origin=key.origin,
             shared=parts["shared"],
             own=parts["own"],
-            log=parts["log"],
             has=PART_NAMES,
             place="memory",
             finite=message.finite,
@@ -336,7 +328,6 @@ class LocalRank:
         slot.copy = copy
         contents = self._services.contents
         slot.places = [contents.add(copy.part(name), segment, self.rank) for name, segment in slot.segments.items()]
-        slot.places.append(contents.add(copy.log, self.journal.segment, self.rank))
 
 
 def _print(message: messages.Seal, digest: str) -> StateDigest:

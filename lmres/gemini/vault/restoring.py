@@ -8,7 +8,7 @@ that does not help, it fails without blaming the snapshot. Waiting workers are t
 large state may take as long as it needs.
 
 If the key is of another number of ranks, the snapshots of the donors are loaded instead, each into a retired rank. A
-local rank then gets its donor's snapshot and a copy of its log. Backups are loaded last. No worker waits for them,
+local rank then gets its donor's snapshot. Backups are loaded last. No worker waits for them,
 and they do not wait for memory.
 """
 
@@ -112,7 +112,6 @@ class Restoration:
         self.ranks = ranks = list(dict.fromkeys([*donors.values(), *backups]))
         """The ranks into which snapshots are loaded."""
         self.prepare = prepare = replace(prepare, ranks=tuple(rank.rank for rank in ranks))
-        self._with_log: set[LocalRank] = set()
         self._is_held = is_held
         self._make_room = make_room
         self._done = done
@@ -195,16 +194,12 @@ class Restoration:
         if result.shared.is_closed:
             return messages.ClientRefused(f"the shared part of {self.prepare.key} is no longer in this vault"), ()
         copy, slot = result.copy, donor.slots[result.index]
-        if donor is not rank and rank not in self._with_log:  # only now: a late vault's other workers are training
-            self._with_log.add(rank)
-            rank.journal.copy_from(donor.journal, copy.log.length)
         message = messages.Found(
             step=copy.step,
             origin=copy.origin,
             source=result.source,
             shared_length=copy.shared.length,
             own_length=copy.own.length,
-            log_length=copy.log.length,
             bytes=result.bytes,
             fetch_ms=result.fetch_ms,
             old=old,
@@ -213,7 +208,7 @@ class Restoration:
         return message, (result.shared.fd, slot.segments["own"].fd)
 
     def _when_idle(self, rank: LocalRank) -> None:
-        """Start when the rank is idle: computing digests or an earlier restore still use its slots and its log.
+        """Start when the rank is idle: computing digests or an earlier restore still use its slots.
 
         A rank without memory for its shared part starts after the others, since one of them may have that part.
         """

@@ -3,7 +3,7 @@
 These are ranks that have moved to another host, and all ranks of a group of another size, also the donors that were
 loaded for the local ranks. Their snapshots are served and reported like any other, until a newer key is safe.
 
-A number alone does not name such a rank: rank 1 of four has another state and another log than rank 1 of three.
+A number alone does not name such a rank: rank 1 of four has another state than rank 1 of three.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Write a state to files because the run goes on without it.
 
 1. Training does not wait. The memory of the snapshots stays open and their slots are not written to, so the next
-   capture waits. The logs are copied at once, since new workers write to them.
+   capture waits.
 2. The directories are tried in order, until one takes all snapshots. Each has a thread and the time of the order for
    itself, since it may never answer.
 3. Only the first directory relies on other nodes for shared parts. They may not have come to the later ones.
@@ -19,7 +19,6 @@ from functools import partial
 
 from lmres.errors import DurableError, VaultError
 from lmres.gemini.files.write import mark_banned, mark_set_aside, write_image
-from lmres.gemini.memory import Segment, copy_bytes
 from lmres.gemini.protocol.inventory import Copy, sharing_ranks, writers_by_rank
 from lmres.gemini.protocol.messages import SetAside
 from lmres.gemini.vault.persisting import WRITERS
@@ -78,13 +77,7 @@ class SetAsideJob:
         place = self._open.enter_context(self._services.contents.reading(part.digest))
         if place is None:
             raise VaultError(f"its {name} part is no longer in this vault")
-        if name != "log":
-            return place.segment.fd
-        log = Segment(part.length)
-        self._open.callback(log.close)
-        with place.segment.view(0, part.length) as here, log.view(0, part.length) as there:
-            copy_bytes(here, there)
-        return log.fd
+        return place.segment.fd
 
     def _try(self) -> None:
         """Begin to write to the next directory."""

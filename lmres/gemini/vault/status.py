@@ -35,7 +35,6 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, Any]:
                 "newest": None if rank.table.newest is None else list(rank.table.newest),
                 "slots": [rank.table.state(index).value for index in range(len(rank.table))],
                 "stores_shared": rank.memory.stores_shared,
-                "log_bytes": rank.journal.segment.charged,
                 "worker": rank.worker is not None,
                 "interval": rank.pace.interval,
                 "overhead": rank.pace.overhead,

@@ -33,9 +33,7 @@ class ForNewcomer(NamedTuple):
     def as_restored(self) -> Restored:
         own, shared = map(memory_of, self.image)
         size = len(own) + len(shared)
-        return Restored(
-            step=self.step, origin=-1, source="replica", shared=shared, own=own, log_length=0, bytes=size, fetch_ms=0.0
-        )
+        return Restored(step=self.step, origin=-1, source="replica", shared=shared, own=own, bytes=size, fetch_ms=0.0)
 
 
 class Begun:

@@ -181,7 +181,7 @@ def setting_aside(
     mine = tuple(rank for rank, writer in writers.items() if (writer or (tries and homes[rank])) == node_id)
     if not mine:
         return None
-    sizes = {c.rank: c.shared.length + c.own.length + c.log.length for c in copies}
+    sizes = {c.rank: c.shared.length + c.own.length for c in copies}
     sharing = sharing_of(held, key, writers)
     return SetAside(
         key=key,

@@ -23,7 +23,7 @@ with TemporaryDirectory() as folder, tarfile.open(ARCHIVE, "w:xz") as archive:
         images = Path(folder, shape, "images")
         life = nurseries[python_of(shape)].life("record", PROGRAM, [shape], images.parent, keep=steps, images=images)
         assert life.codes == [0], life.err
-        for name in (f"{step}-{part}0" for step in steps for part in ("own", "shared", "log")):
+        for name in (f"{step}-{part}0" for step in steps for part in ("own", "shared")):
             data = (images / name).read_bytes()
             entry = tarfile.TarInfo(f"{shape}/{name}")  # without an owner and a time
             entry.size = len(data)

@@ -17,7 +17,7 @@ from lmres.gemini.protocol.messages import Assignment, Prepare
 from lmres.gemini.wire.channel import MessageReader, pack
 from tests.samples import copy_of
 
-COPY = copy_of(1, 5, origin=2, has=("own", "log"), trust="unverified")
+COPY = copy_of(1, 5, origin=2, has=("own",), trust="unverified")
 KEY = Key(5, 2)
 REPORT = VaultReport(
     node_id="b",

@@ -17,10 +17,10 @@ def part(text: str) -> StatePart:
     return StatePart(digest=text.encode().hex()[-32:].zfill(32), length=len(text))
 
 
-def copy(rank: int, step: int, origin: int = 1, *, has: str = "shared own log", ddp: bool = False, **more: Any) -> Copy:
+def copy(rank: int, step: int, origin: int = 1, *, has: str = "shared own", ddp: bool = False, **more: Any) -> Copy:
     """Make a copy. ``ddp``: the shared part is the same for all ranks."""
     name = f"{step}.{origin}"
-    parts = {"shared": f"s{name}{'' if ddp else f'.{rank}'}", "own": f"o{name}.{rank}", "log": f"l{name}.{rank}"}
+    parts = {"shared": f"s{name}{'' if ddp else f'.{rank}'}", "own": f"o{name}.{rank}"}
     usual = {"trust": "unverified", "topology": TOPOLOGY, **{each: part(text) for each, text in parts.items()}}
     return copy_of(rank, step, origin=origin, has=tuple(has.split()), **(usual | more))
 
@@ -37,7 +37,7 @@ def pick(*holdings: Holdings, slots: str = "ab", banned: Any = (), local: int = 
 
 
 def test_if_one_copy_is_missing_an_older_common_step_is_chosen():
-    found = pick(holds("a", copy(0, 4), copy(0, 5)), holds("b", copy(1, 4), copy(1, 5, has="shared log")))
+    found = pick(holds("a", copy(0, 4), copy(0, 5)), holds("b", copy(1, 4), copy(1, 5, has="shared")))
     assert isinstance(found, RestoreChoice) and found.step == 4
     assert mentions(found.reason, "step 5", "generation 1", "incomplete", "rank 1")
 
@@ -99,9 +99,7 @@ def test_a_choice_is_verified_only_if_all_ranks_are():
 
 def test_an_empty_part_is_available_on_every_node():
     empty = StatePart(digest="0" * 32, length=0)
-    found = pick(
-        holds("a", copy(0, 5, log=empty, has="shared own")), holds("b", copy(1, 5, log=empty, has="own shared"))
-    )
+    found = pick(holds("a", copy(0, 5, own=empty, has="shared")), holds("b", copy(1, 5, shared=empty, has="own")))
     assert isinstance(found, RestoreChoice) and found.source == {0: "local", 1: "local"}
 
 
@@ -136,7 +134,7 @@ def stocks(draw):
                     st.integers(0, count - 1),
                     st.integers(1, 3),
                     st.integers(1, 2),
-                    st.sampled_from([PART_NAMES, PART_NAMES, ("own", "log"), ("shared",)]),
+                    st.sampled_from([PART_NAMES, PART_NAMES, ("own",), ("shared",)]),
                     st.sampled_from(["memory", "memory", "durable"]),
                     st.sampled_from([True] * 9 + [False]),
                 ),

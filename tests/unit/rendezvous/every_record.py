@@ -99,7 +99,7 @@ RECORDS: tuple[Any, ...] = (
         generation=2,
         address="::1",
         port=4000,
-        copies=(copy_of(0, has=("shared", "log"), log=StatePart(digest="2" * 32, length=0), trust="unverified"),),
+        copies=(copy_of(0, has=("shared",), own=StatePart(digest="2" * 32, length=0), trust="unverified"),),
         ever=True,
     ),
 )

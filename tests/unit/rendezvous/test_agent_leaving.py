@@ -41,7 +41,7 @@ def stands(*nodes: Node, step: int = 9) -> None:
 def holds(*nodes: Node, step: int = 9) -> None:
     """Let each vault hold its own rank's state of this step."""
     for rank, node in enumerate(nodes):
-        parts = {name: StatePart(digest=f"{rank}{i}".ljust(32, "0"), length=9) for i, name in enumerate(("own", "log"))}
+        parts = {"own": StatePart(digest=f"{rank}".ljust(32, "0"), length=9)}
         copy = copy_of(
             rank,
             step,

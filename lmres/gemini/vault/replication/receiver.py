@@ -11,7 +11,7 @@ Rules:
    same key.
 4. If the budget has no memory for an owner, the owner is told the numbers and no longer waits for this vault. Copies
    that it has here already stay until their buffers are needed.
-5. Copies of a group of another size are kept apart from those of the same rank number, each with its own log.
+5. Copies of a group of another size are kept apart from those of the same rank number.
 """
 
 from __future__ import annotations
@@ -22,16 +22,14 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from lmres.errors import DigestMismatch, VaultError
-from lmres.gemini.memory import MemoryRefused, PartPlace, Segment, Wish
+from lmres.errors import VaultError
+from lmres.gemini.memory import PartPlace, Segment, Wish
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import MemoryBudget
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.protocol.slot import SLOTS_WITH_ANCHORS
-from lmres.gemini.vault.journal import VaultJournal
-from lmres.gemini.vault.rank_memory import MEMORY_PARTS
 from lmres.gemini.vault.replication.buffers import CopyBuffers
 from lmres.gemini.vault.replication.transfer import Puller
 from lmres.gemini.vault.services import Services
@@ -67,9 +65,8 @@ class _Offer:
 class _HeldRank:
     """The copies of one rank of another vault."""
 
-    def __init__(self, rank: int, journal: VaultJournal) -> None:
+    def __init__(self, rank: int) -> None:
         self.rank = rank
-        self.journal = journal
         self.records: list[_Record] = []
         self.offers: dict[Key, _Offer] = {}  # the oldest first
         self.pulling = False
@@ -116,14 +113,7 @@ class CopyReceiver:
         if message.generation < self._generation:
             self._answer_not_held(offer, f"generation {message.generation} is over", final=True)
             return
-        try:
-            held = self._held.get((copy.world_size, copy.rank))
-            if held is None:
-                held = _HeldRank(copy.rank, VaultJournal(self._services.memory))
-                self._held[copy.world_size, copy.rank] = held
-        except MemoryRefused as error:
-            self._answer_not_held(offer, str(error), full=True)
-            return
+        held = self._held.setdefault((copy.world_size, copy.rank), _HeldRank(copy.rank))
         if not copy.finite:
             self._mark_not_finite(held, copy)
         held.generation = message.generation
@@ -165,7 +155,7 @@ class CopyReceiver:
             for name, held in list(self._held.items()):
                 self._drop_reusable(held)
                 if held.generation < self._generation and not (held.records or held.offers or held.pulling):
-                    self._held.pop(name).journal.close()
+                    del self._held[name]
         self._advance_all()
 
     def on_new_part(self) -> None:
@@ -176,15 +166,8 @@ class CopyReceiver:
         for name, held in list(self._held.items()):
             for record in [record for record in held.records if not keep(record.copy.key)]:
                 self._drop(held, record)
-            if held.pulling:
-                continue
-            if held.records:
-                held.journal.rewind(max(record.copy.log.length for record in held.records))
-            elif held.offers:
-                held.journal.forget()
-            else:
-                self._held.pop(name)
-                held.journal.close()
+            if not (held.records or held.offers or held.pulling):
+                del self._held[name]
 
     # -- memory
 
@@ -203,10 +186,6 @@ class CopyReceiver:
     @property
     def is_tidy(self) -> bool:
         return self._buffers.is_tidy
-
-    @property
-    def log_bytes(self) -> int:
-        return sum(held.journal.segment.charged for held in self._held.values())
 
     def free_spare(self) -> None:
         """Free the buffers that hold no copy and that the budget does not give."""
@@ -264,7 +243,7 @@ class CopyReceiver:
         if not ready or not self._is_budgeted or len(held.records) >= self._buffers.count:
             return
         offer, copy = ready[0], ready[0].copy
-        lacking = [name for name in MEMORY_PARTS if not self._services.contents.has(copy.part(name))]
+        lacking = [name for name in PART_NAMES if not self._services.contents.has(copy.part(name))]
         digests = {copy.part(name).digest for name in lacking}
         if digests & self._in_flight:
             return
@@ -282,7 +261,7 @@ class CopyReceiver:
         self._in_flight |= digests
         record = _Record(copy, segments)
         self._services.pulling.run(
-            partial(self._pull, held, self._puller(offer), record),
+            partial(self._pull, self._puller(offer), record),
             partial(self._pulled, held, offer, record, digests),
         )
 
@@ -318,7 +297,7 @@ class CopyReceiver:
                 if record.copy.key in keys:
                     record.copy = replace(record.copy, trust="verified")
 
-    def _pull(self, held: _HeldRank, puller: Puller, record: _Record) -> int:
+    def _pull(self, puller: Puller, record: _Record) -> int:
         """Fetch the missing parts, in a thread. Return the bytes that came over the network."""
         copy = record.copy
         received = 0
@@ -331,27 +310,7 @@ class CopyReceiver:
                 if part.length >= _TIMED_BYTES:
                     self.bytes_per_s = round(part.length / (time.monotonic() - began_s))
                 received += part.length
-        return received + self._pull_log(held.journal, puller, copy)
-
-    @staticmethod
-    def _pull_log(journal: VaultJournal, puller: Puller, copy: Copy) -> int:
-        """Fetch the log. If its beginning is already here, fetch only the rest."""
-        part = copy.log
-        if part.length > journal.segment.capacity:
-            raise VaultError(f"the log has {part.length} bytes, but at most {journal.segment.capacity} can be held")
-        if journal.state_at(part) is not None or not part.length:
-            journal.part(part.length)
-            return 0
-        have, state = journal.longest(part.length)
-        with journal.segment.view(0, part.length) as view:
-            try:
-                state = puller.pull(part, view, have=have, state=state)
-            except DigestMismatch:
-                if not have:
-                    raise
-                have, state = 0, puller.pull(part, view)
-        journal.adopt(part.length, state)
-        return part.length - have
+        return received
 
     def _puller(self, offer: _Offer) -> Puller:
         where = (offer.manifest.parts_address, offer.manifest.parts_port)
@@ -380,7 +339,6 @@ class CopyReceiver:
             self.pulled_bytes += received
             contents = self._services.contents
             record.places = [contents.add(copy.part(name), seg, copy.rank) for name, seg in record.segments.items()]
-            record.places.append(contents.add(copy.log, held.journal.segment, copy.rank))
             held.records.append(record)
             # A part that was already here may have been overwritten in the meantime.
             if all(contents.has(part) for _, part in copy.parts()):
@@ -430,7 +388,7 @@ class CopyReceiver:
         """Return a copy that needs this part and has no memory of its own for it."""
         for held in self._held.values():
             for record in held.records:
-                for name in MEMORY_PARTS:
+                for name in PART_NAMES:
                     if record.copy.part(name) == part and name not in record.segments:
                         return record, name
         return None

@@ -68,7 +68,7 @@ class _Chunk:
     start: int
     end: int
     have: int
-    base: int = 0
+    base: int
 
 
 class Puller:
@@ -87,52 +87,30 @@ class Puller:
         self._idle: list[socket.socket] = []
         self._closed = threading.Event()
 
-    def pull(
-        self,
-        part: StatePart,
-        into: memoryview,
-        *,
-        have: int = 0,
-        state: xxhash.xxh3_128 | None = None,
-        on_progress: Callable[[], None] = lambda: None,
-    ) -> xxhash.xxh3_128:
-        """Read the part into ``into[:part.length]``, check its digest, and return the hash state to continue from.
+    def pull(self, part: StatePart, into: memoryview, *, on_progress: Callable[[], None] = lambda: None) -> None:
+        """Read the part into ``into[:part.length]`` and check its digest.
 
-        ``have``: the bytes that are already there; ``state``: their hash state, which is not changed. Raises
-        ``PartMissing``, ``DigestMismatch`` or ``TransferError``. Then the bytes in ``into`` must not be used.
+        Raises ``PartMissing``, ``DigestMismatch`` or ``TransferError``. Then the bytes in ``into`` must not be used.
         """
-        state = xxhash.xxh3_128() if state is None else state.copy()
-        chunks = [
-            _Chunk(start, min(start + CHUNK_BYTES, part.length), start)
-            for start in range(have, part.length, CHUNK_BYTES)
-        ]
-        fetch = partial(self._fetch, part, into)
-        pool = ThreadPoolExecutor(STREAMS, "parts-pull")
-        try:
-            for chunk in (pool.map if len(chunks) > 1 else map)(fetch, chunks):
-                with into[chunk.start : chunk.end] as view:
-                    add_to(state, view, on_progress)
-        finally:
-            pool.shutdown(cancel_futures=True)
-        if state.hexdigest() != part.digest:
+        hasher = xxhash.xxh3_128()
+
+        def arrived(chunk: _Chunk) -> None:
+            with into[chunk.start : chunk.end] as view:
+                add_to(hasher, view, on_progress)
+
+        self._fetch_range(part, 0, part.length, into, arrived)
+        if hasher.hexdigest() != part.digest:
             raise DigestMismatch(
-                f"what {self} sent as part {part.digest} ({part.length} bytes, from {have} on) has the digest "
-                f"{state.hexdigest()}: it is not used"
+                f"what {self} sent as part {part.digest} ({part.length} bytes) has the digest {hasher.hexdigest()}: "
+                "it is not used"
             )
-        return state
 
     def read(self, part: StatePart, offset: int, into: memoryview) -> None:
         """Fill ``into`` with the bytes of the part from ``offset`` on. The caller must check the digest.
 
         Raises ``PartMissing`` or ``TransferError``.
         """
-        end = offset + len(into)
-        chunks = [_Chunk(at, min(at + CHUNK_BYTES, end), at, offset) for at in range(offset, end, CHUNK_BYTES)]
-        pool = ThreadPoolExecutor(STREAMS, "parts-pull")
-        try:
-            list((pool.map if len(chunks) > 1 else map)(partial(self._fetch, part, into), chunks))
-        finally:
-            pool.shutdown(cancel_futures=True)
+        self._fetch_range(part, offset, offset + len(into), into, lambda _: None)
 
     def close(self) -> None:
         """End running pulls with ``TransferError``, and close all connections."""
@@ -153,6 +131,18 @@ class Puller:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _fetch_range(
+        self, part: StatePart, start: int, end: int, into: memoryview, arrived: Callable[[_Chunk], None]
+    ) -> None:
+        """Fetch a range of the part, several chunks at once. ``arrived`` gets the chunks in their order."""
+        chunks = [_Chunk(at, min(at + CHUNK_BYTES, end), at, start) for at in range(start, end, CHUNK_BYTES)]
+        pool = ThreadPoolExecutor(STREAMS, "parts-pull")
+        try:
+            for chunk in (pool.map if len(chunks) > 1 else map)(partial(self._fetch, part, into), chunks):
+                arrived(chunk)
+        finally:
+            pool.shutdown(cancel_futures=True)
 
     def _fetch(self, part: StatePart, into: memoryview, chunk: _Chunk) -> _Chunk:
         """Fetch a chunk, over several connections if one is lost. Raises ``TransferError``."""
