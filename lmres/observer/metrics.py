@@ -12,10 +12,11 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import Any, Literal, get_args
 
+from lmres.link.messages import Participation
 from lmres.rendezvous import phases
 from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Action, Plan
-from lmres.rendezvous.protocol.records import Participation, Recovered, Stepped, Unprotected, VaultSummary
+from lmres.rendezvous.protocol.records import Recovered, Stepped, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.rounds import Inputs, MemberProgress, Outcome
 from lmres.scout.failures import CLASSES
 

@@ -9,6 +9,7 @@ from typing import Literal
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.gemini.protocol.pace import waiting_share
+from lmres.link.messages import Participation
 from lmres.observer.history import History, history_of
 from lmres.observer.progress import current_state, current_step, last_step, unwritten, without_steps
 from lmres.observer.run import (
@@ -38,7 +39,7 @@ from lmres.rendezvous.protocol.planner import growth
 from lmres.rendezvous.protocol.planner.corruption import why_not_compared
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import differences, missing
-from lmres.rendezvous.protocol.records import Epoch, Member, Participation, Ready, Refused, Unprotected, VaultSummary
+from lmres.rendezvous.protocol.records import Epoch, Member, Ready, Refused, Unprotected, VaultSummary
 from lmres.rendezvous.protocol.view import View
 
 Health = Literal["ok", "warning", "stopped", "failed"]

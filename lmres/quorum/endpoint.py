@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import os
 import sys
 import uuid
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import timedelta
 
 import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link
 from lmres.errors import ConfigError, StoreLost
+from lmres.link.messages import Participation, ReplicasMet
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.replicas import Replicas
@@ -28,7 +28,7 @@ from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.agent.connect import StoreConnection, connect
 from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
 from lmres.rendezvous.options import parse_options, split_conf
-from lmres.rendezvous.protocol.records import Epoch, EpochMember, Keys, Participation
+from lmres.rendezvous.protocol.records import Epoch, EpochMember, Keys
 from lmres.store.address import joined
 from lmres.store.api import Store
 from lmres.system.auth import read_secret
@@ -122,7 +122,7 @@ def join_replicas(
 
 def _tell_agent(participation: Participation) -> None:
     if (session := agent_link.current()) is not None:
-        session.send(json.dumps({"kind": "participation", **asdict(participation)}).encode())
+        session.send(ReplicasMet(participation))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,7 +16,8 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves
 
-from lmres.adapters.bootstrap.protect import end_worker, open_vault
+from lmres.adapters.bootstrap.crash import end_worker
+from lmres.adapters.bootstrap.protect import open_vault
 from lmres.adapters.capture import values
 from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.copy import Copier

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from lmres.adapters.runtime.agent_link import REPLICA_VARIABLE
 from lmres.errors import ConfigError
+from lmres.link.environment import REPLICA_VARIABLE
 from lmres.policy.paths import escaped
 from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.corruption.search import SearchSettings

@@ -28,7 +28,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, P
 from torch.distributed.elastic.utils import macros
 from torch.distributed.elastic.utils.store import _NUM_MEMBERS
 
-from lmres.adapters.bootstrap import bootstrap_env
+from lmres.link.environment import bootstrap_env
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner.preemption import WARNINGS
 from lmres.rendezvous.workers.process import handled_by_torch

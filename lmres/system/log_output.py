@@ -21,17 +21,11 @@ if TYPE_CHECKING:
 
 _SLOW_READER_MS = 50
 _OURS = "lmres: "
-_MAX_CHARS = 4000
 _tell: Callable[[str, str], bool] | None = None
 
 
-def speak_through(send: Callable[[bytes], bool]) -> None:
-    """Give the lines of lmres to the agent from now on. ``send`` returns whether it has taken a report."""
-    from json import dumps
-
-    def tell(text: str, level: str) -> bool:
-        return send(dumps({"kind": "log", "level": level, "text": text[:_MAX_CHARS]}).encode())
-
+def speak_through(tell: Callable[[str, str], bool]) -> None:
+    """Give the lines of lmres to the agent from now on. ``tell(text, level)`` returns whether it has taken one."""
     global _tell
     _tell = tell
 

@@ -9,6 +9,8 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
+
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.worker_group import WorkerGroup
@@ -48,7 +50,7 @@ class Harness:
             context(guardian=self.guardian, attach=False, policy=QUICK, poke=self.changed.set),
             token=f"token-{time.monotonic_ns()}",
             forks=None,
-            on_note=lambda worker, message: self.notes.append(message),
+            on_note=lambda worker, message: self.notes.append(msgspec.to_builtins(message)),
             on_error=self.errors.append,
         )
         self.worker_group.monitor.start()

@@ -383,8 +383,8 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
 
     from lmres.adapters.bootstrap.assemble import build
     from lmres.adapters.runtime import agent_link as worker
-    from lmres.adapters.runtime.settings import ResumeSettings
     from lmres.errors import LmresError
+    from lmres.link.settings import ResumeSettings
 
     # Else this open file would count as a log of the program, whose whole folder is copied from the earlier run.
     os.environ.setdefault("LMRES_STATE_DIR", f"{job['folder']}/notes")
@@ -449,8 +449,8 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
 
 def _watch(note: Callable[..., None]) -> None:
     """Install the patches of ``adapters/watch``, before or after those of ``_attach``."""
-    from lmres.adapters.runtime.page import PAGE_BYTES
     from lmres.adapters.watch.install import build
+    from lmres.link.page import PAGE_BYTES
 
     session = SimpleNamespace(
         page=bytearray(PAGE_BYTES), events=itertools.count(1), send=lambda line: note(json.loads(line)), watch=None

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.bootstrap import ONPATH, bootstrap_env
+from lmres.link.environment import ONPATH, bootstrap_env
 from lmres.rendezvous.workers.process import WorkerProcess
 from tests.contract.workers_kit import Watched, read_when_there
 from tests.waiting import BOUND_S, until
@@ -82,8 +82,7 @@ def test_a_worker_attaches(workers: Attached, how: str) -> None:
         worker = workers.command("/bin/sh", "-c", f"exec {sys.executable} {script}")
     else:
         worker = workers.command(sys.executable, *args, env={"PYTHONPATH": str(workers.path)})
-    said = workers.report("attached")
-    assert said == {"kind": "attached", "python": ".".join(map(str, sys.version_info[:3])), "pid": worker.pid}
+    workers.report("attached")
     assert workers.output(worker) == ("ran\n", "")
 
 
@@ -212,7 +211,7 @@ def test_a_broken_sitecustomize_is_reported_as_usual(workers: Attached, text: st
 
 def test_a_crash_is_reported_held_and_released(workers: Attached) -> None:
     worker = workers.script("print('buffered')\n" + CRASH, env={"LMRES_HOLD_S": "600"})
-    said = workers.report("exception")
+    said = workers.report("crashed")
     assert said["type"] == "__main__.Broken"
     assert said["message"] == "the first cause"
     assert said["last_lines"][-1] in ("Broken: the first cause", "__main__.Broken: the first cause")
@@ -225,13 +224,13 @@ def test_a_crash_is_reported_held_and_released(workers: Attached) -> None:
     assert worker.exit_status() is None
     worker.release()
     workers.output(worker, 1)
-    assert workers.kinds() == ["attached", "exception", "holding"]
+    assert workers.kinds() == ["attached", "crashed", "holding"]
 
 
 def test_a_hold_ends_by_itself(workers: Attached) -> None:
     worker = workers.script(CRASH, env={"LMRES_HOLD_S": "0.2"})
     workers.output(worker, 1)
-    assert workers.kinds() == ["attached", "exception", "holding"]
+    assert workers.kinds() == ["attached", "crashed", "holding"]
 
 
 def test_a_held_process_obeys_sigterm(workers: Attached) -> None:
@@ -323,7 +322,7 @@ def test_the_hook_of_the_users_sitecustomize_runs(workers: Attached) -> None:
     out, err = workers.output(worker, 1)
     assert out == "mine the first cause\n"
     assert err.count("Traceback") == 1
-    assert workers.kinds() == ["attached", "exception", "holding"]
+    assert workers.kinds() == ["attached", "crashed", "holding"]
 
 
 def test_a_crash_is_reported_if_the_users_hook_calls_ours(workers: Attached) -> None:
@@ -331,7 +330,7 @@ def test_a_crash_is_reported_if_the_users_hook_calls_ours(workers: Attached) -> 
     out, err = workers.output(worker, 1)
     assert out == "mine the first cause\n"
     assert err.count("Traceback") == 1
-    assert workers.kinds() == ["attached", "exception", "holding"]
+    assert workers.kinds() == ["attached", "crashed", "holding"]
 
 
 @pytest.mark.parametrize(
@@ -374,7 +373,7 @@ def test_a_failing_hook_is_printed_and_the_process_held(
 )
 def test_any_exception_can_be_reported(workers: Attached, text: str) -> None:
     worker = workers.script(text, env={"LMRES_HOLD_S": "600"})
-    said = workers.report("exception")
+    said = workers.report("crashed")
     assert len(said["message"]) <= 4096
     assert len(said["last_lines"]) <= 20
     workers.report("holding")
@@ -417,7 +416,7 @@ def test_optimizer_steps_are_counted(workers: Attached) -> None:
     begun_ns = time.monotonic_ns()
     first = workers.report("first_step")
     assert first["step"] == 1
-    said = workers.report("exception")
+    said = workers.report("crashed")
     # The first step of the second optimizer, and that of the copy, belong to an earlier step. The user's hook replaced
     # ours, which was installed again at the next step.
     assert said["step"] == 11, (workers.path / "err").read_text()

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.runtime.compiled import MADE, RECEIVED
 from lmres.drill.cluster import wait_until
+from lmres.link.files import MADE, RECEIVED
 from lmres.rendezvous.agent import compiler_caches
 from lmres.rendezvous.agent.compiler_caches import CompilerCaches
 from lmres.rendezvous.protocol.records import Keys, RunConfig

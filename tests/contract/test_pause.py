@@ -8,7 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.runtime import page
+from lmres.link import page
+from lmres.link.messages import PauseAnswer
 from lmres.rendezvous.protocol.records import Paused
 from lmres.rendezvous.workers import progress
 from tests.contract.agent_kit import Harness
@@ -20,7 +21,7 @@ import os, sys, time
 sys.path[:0] = [{root!r}]
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.bootstrap.attach import attach
-from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT
+from lmres.link.page import COUNTERS, COUNTERS_AT
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots import pause as pausing
 from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
@@ -120,9 +121,7 @@ def test_a_worker_that_is_not_protected_says_that_it_can_not(harness: Harness) -
 
 def test_one_whose_computing_is_not_compared_can(harness: Harness) -> None:
     started(harness, 0.01, 0.01, uncovered=2)
-    eventually(
-        lambda: [note.get("parts") for note in harness.notes if note["kind"] == "protection"] == [["replay"]] * 2
-    )
+    eventually(lambda: [note["parts"] for note in harness.notes if "parts" in note] == [("replay",)] * 2)
     harness.worker_group.pause(1, generation=harness.worker_group.generation)
     harness.worker_group.pause(paused(harness).reach + 5, generation=harness.worker_group.generation)
     assert paused(harness, lambda p: p.step is not None).problem == ""
@@ -180,7 +179,7 @@ def test_a_word_that_comes_when_the_workers_were_let_go_is_forgotten(harness: Ha
     worker_group.pause(1, generation=worker_group.generation)
     worker_group._lock.acquire()
     try:
-        message = {"kind": "paused", "step": 9}
+        message = PauseAnswer(9)
         word = threading.Thread(target=lambda: worker_group._pause_coordinator.worker_answered(worker, message))
         word.start()
         time.sleep(0.1)

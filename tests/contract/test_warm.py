@@ -1,5 +1,6 @@
 """Warm workers behave the same as cold ones for a program and for torch. In doubt, the worker starts cold."""
 
+import base64
 import dataclasses
 import os
 import re
@@ -14,9 +15,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from lmres.adapters.bootstrap import bootstrap_env
-from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
-from lmres.adapters.runtime.modules import unpack
+from lmres.link.environment import WATCH_VARIABLE, bootstrap_env
+from lmres.link.modules import unpack
 from lmres.rendezvous.workers import fork_server_link
 from lmres.rendezvous.workers.fork_server_link import ForkProcess
 from lmres.rendezvous.workers.stop import stop_workers
@@ -481,13 +481,13 @@ def test_a_variable_that_the_program_sets_for_an_import(pair: Pair, monkeypatch:
         print("installed_here" in sys.modules)
         os.environ["CACHE_OF_LIBRARY"] = "/scratch"
         import installed_here
-        from lmres.adapters.runtime import agent_link as session, modules
+        from lmres.adapters.runtime import agent_link as session, reporter
         print(installed_here.WHERE)
-        modules.report(session.current())
+        reporter.report_modules(session.current())
         """,
     )
     assert pair.finish(pair.launch(script, env=env)).out == "False\n/scratch\n"
-    names = unpack(pair.watched.report("modules")["names"])
+    names = unpack(base64.b64decode(pair.watched.report("modules")["packed"]))
     assert any(name.startswith("$CACHE_OF_LIBRARY=") for name in names)
     pair.server.learn((*names, "installed_here"))
     pair.warm_up()
@@ -706,7 +706,7 @@ TRAIN = """
     import numpy as np
     import torch
     from torch.utils.data import DataLoader, Dataset
-    from lmres.adapters.runtime import agent_link as session, modules
+    from lmres.adapters.runtime import agent_link as session, reporter
 
     class Numbers(Dataset):
         def __len__(self): return 16
@@ -731,7 +731,7 @@ TRAIN = """
         print(hashlib.sha256(data).hexdigest(), hashlib.sha256(torch.get_rng_state().numpy().tobytes()).hexdigest())
         print(torch.initial_seed(), session.current().step)
         if len(sys.argv) > 1:
-            modules.report(session.current())
+            reporter.report_modules(session.current())
 """
 
 
@@ -745,7 +745,7 @@ def test_training_is_bitwise_the_same(tmp_path: Path, watched: bool) -> None:
         assert warm.out == cold.out
         assert warm == cold
         assert "first_step" in warm.reports
-        assert ("watch" in warm.reports) == watched
+        assert ("watch_status" in warm.reports) == watched
     finally:
         pair.close()
 
@@ -756,7 +756,7 @@ def test_the_modules_of_the_running_program_are_learned(tmp_path: Path) -> None:
         script = pair.write("main.py", TRAIN)
         cold = pair.finish(pair.launch(script, "report"))
         assert cold.status == 0, cold.err
-        names = unpack(pair.watched.report("modules")["names"])
+        names = unpack(base64.b64decode(pair.watched.report("modules")["packed"]))
         assert len(names) > 1500
         assert {"torch", "torch._dynamo", "numpy", "hashlib", "torch.utils.data"} <= set(names)
         assert "__main__" not in names

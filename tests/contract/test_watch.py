@@ -47,7 +47,7 @@ def group(worker: Worker, name: str = "0") -> GroupObservation:
 
 def test_the_worker_reports_that_it_is_watched(two: Two) -> None:
     for worker in two.workers:
-        said = worker.report("watch")
+        said = worker.report("watch_status")
         assert said["armed"] is True
         assert said["signal"] == signal.SIGRTMAX - 3
         view = worker.view()
@@ -127,7 +127,7 @@ def test_a_stopped_rank_has_entered_one_less(two: Two) -> None:
         assert group(two[0]).left == before
         assert group(two[1]).entered == before
         assert two[1].view().phase == "user"
-        said = two[1].report("watch")
+        said = two[1].report("watch_status")
         assert read_stacks(two[1].pid, said["signal"], said["stacks_fd"], 0.5) == ()
         assert any(line.endswith(" all_reduce") for line in stacks(two[0]))
     for worker in two.workers:
@@ -156,7 +156,7 @@ def test_a_compiled_collective_is_counted(two: Two) -> None:
 
 
 def test_the_phase_is_start_until_the_first_forward(one: Worker, tmp_path: Path) -> None:
-    one.report("watch")
+    one.report("watch_status")
     one.do("workers")
     assert one.view().phase == "start"
     one.do("ddp")
@@ -210,7 +210,7 @@ def test_progress_reported_by_the_program(two: Two) -> None:
 
 
 def stacks(worker: Worker) -> tuple[str, ...]:
-    said = worker.report("watch")
+    said = worker.report("watch_status")
     return read_stacks(worker.pid, said["signal"], said["stacks_fd"], 0.5)
 
 
@@ -231,7 +231,7 @@ def test_stacks_of_a_worker_that_holds_the_interpreter_lock(two: Two) -> None:
 
 
 def test_a_program_that_closes_all_descriptors(one: Worker, tmp_path: Path) -> None:
-    said = one.report("watch")
+    said = one.report("watch_status")
     assert said["stacks_fd"] > 256
     one.do("close_all", 256)
     assert stacks(one)
@@ -249,7 +249,7 @@ def test_a_signal_in_use_is_left_alone(tmp_path: Path) -> None:
     number = signal.SIGRTMAX - 3
     worker = Worker(tmp_path, before=f"import signal; signal.signal({number}, lambda *_: print('theirs'));")
     try:
-        said = worker.report("watch")
+        said = worker.report("watch_status")
         assert (said["armed"], said["signal"], said["stacks_fd"]) == (True, 0, -1)
         assert read_stacks(worker.pid, said["signal"], said["stacks_fd"], 0.5) == ()
     finally:
@@ -265,7 +265,7 @@ def test_no_stacks_of_other_processes() -> None:
 
 
 def test_a_forked_child_writes_nothing(one: Worker) -> None:
-    said = one.report("watch")
+    said = one.report("watch_status")
     one.do("ddp")
     file = Path(f"/proc/{one.pid}/fd/{said['stacks_fd']}")
     page = one.page()
@@ -281,7 +281,7 @@ def test_nothing_is_computed_differently(tmp_path: Path) -> None:
     for watched in (False, True):
         worker = Worker(tmp_path, watched=watched)
         answers.append((worker.do("ddp", 5), worker.do("compiled")))
-        assert worker.reports("watch") if watched else not worker.reports("watch")
+        assert worker.reports("watch_status") if watched else not worker.reports("watch_status")
         assert worker.end() == 0
         worker.close()
     assert answers[0][0] == answers[1][0]
@@ -305,7 +305,7 @@ def test_a_failed_record_stops_only_the_watch(tmp_path: Path) -> None:
         worker = Worker(tmp_path)
         found = worker.do(command)
         answers.append(found[1] if command == "ddp" else found)
-        said = worker.reports("watch")
+        said = worker.reports("watch_status")
         worker.close()
     assert answers[0] == answers[1]
     assert [r["armed"] for r in said] == [True, False]
@@ -314,7 +314,7 @@ def test_a_failed_record_stops_only_the_watch(tmp_path: Path) -> None:
 
 def test_exceptions_of_signal_handlers_reach_the_program(one: Worker) -> None:
     assert one.do("handler") == 300
-    assert [r["armed"] for r in one.reports("watch")] == [True]
+    assert [r["armed"] for r in one.reports("watch_status")] == [True]
     one.do("ddp")
     assert one.view().phase == "user"
 

@@ -113,13 +113,13 @@ def test_junk_on_the_report_channel_harms_nobody(harness: Harness) -> None:
     program = (
         "import os; fd = int(os.environ['LMRES_WORKER_FDS'].split(',')[0])\n"
         "for line in (b'{\"kind\": \"first_step\", \"step\": NaN}', b'\\xff\\x00', b'[]', b'{\"kind\": 7}',\n"
-        '             b\'{"kind": "exception", "type": 5, "message": null, "last_lines": 3}\'):\n'
+        '             b\'{"kind": "crashed", "type": 5, "message": null}\', b\'{"kind": "seeks"}\'):\n'
         "    os.write(fd, line + b'\\n')\n"
     )
     harness.worker_group.begin(1, 1, {})
     worker = harness.launch([sys.executable, "-S", "-c", program])
-    eventually(lambda: worker.exit_status() == 0 and len(harness.notes) == 2)
-    assert harness.worker_group.faults[0].cause.exception is not None
+    eventually(lambda: worker.exit_status() == 0 and harness.notes)
+    assert harness.notes == [{"kind": "seeks"}] and harness.worker_group.faults == () and harness.errors == []
 
 
 def test_many_reports_of_one_kind_leave_room_for_others(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
@@ -142,7 +142,7 @@ def test_many_reports_of_one_kind_leave_room_for_others(harness: Harness, caplog
 def test_a_watch_that_fails_in_the_worker_is_remembered(harness: Harness) -> None:
     program = (
         "import os; fd = int(os.environ['LMRES_WORKER_FDS'].split(',')[0])\n"
-        'os.write(fd, b\'{"kind": "watch", "armed": false, "reason": "no such thing"}\\n\')\n'
+        'os.write(fd, b\'{"kind": "watch_status", "armed": false, "reason": "no such thing"}\\n\')\n'
     )
     harness.worker_group.begin(1, 1, {})
     worker = harness.launch([sys.executable, "-S", "-c", program])

@@ -13,13 +13,14 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.runtime.page import COUNTERS, HEAD, PAGE_MAGIC, PAGE_VERSION
 from lmres.errors import ConfigError
+from lmres.link.environment import FDS_VARIABLE
+from lmres.link.messages import LINE_BYTES, FirstStep, MessageReader
+from lmres.link.page import COUNTERS, HEAD, PAGE_MAGIC, PAGE_VERSION
 from lmres.rendezvous.workers import patch, proctree
 from lmres.rendezvous.workers.guardian import RESTARTS, Guardian
-from lmres.rendezvous.workers.process import FDS_VARIABLE, STATUS_LOST
+from lmres.rendezvous.workers.process import STATUS_LOST
 from lmres.rendezvous.workers.progress import ProgressPage
-from lmres.rendezvous.workers.reports import LINE_BYTES, ReportReader
 from lmres.rendezvous.workers.stop import stop_workers
 from tests.contract.workers_kit import PYTHON, SLEEPER, Watched, read_line, read_when_there, wait_gone
 from tests.open_files import descriptors
@@ -162,19 +163,24 @@ os._exit(7)
 
 
 def test_reports_come_before_the_exit_and_invalid_ones_are_skipped(watched: Watched) -> None:
-    lines = [b'{"kind": "a"}\nnot json\n[1]\n', b"x" * (LINE_BYTES + 10) + b'\n{"kind": "b"}\n{"kind": "torn']
+    lines = [
+        b'{"kind": "attached"}\nnot json\n[1]\n',
+        b"x" * (LINE_BYTES + 10) + b'\n{"kind": "seeks"}\n{"kind": "torn',
+    ]
     worker = watched.python(REPORTER, repr(lines))
     assert watched.exit()[:2] == (worker, 7)
-    assert watched.order == ["a", "b", "exit"]
+    assert watched.order == ["attached", "seeks", "exit"]
     assert watched.errors.empty()
 
 
 @pytest.mark.parametrize("size", [61, 1000, 10**6])
 def test_a_report_reader_does_not_depend_on_how_the_bytes_are_split(size: int) -> None:
-    data = b'{"n": 1}\n' + b"y" * (3 * LINE_BYTES) + b'\n{"n": 2}\n' + b"[" * 50_000 + b'\n{"n": 3}\n'
-    reader = ReportReader()
+    sent = [FirstStep(1), FirstStep(2), FirstStep(3)]
+    one, two, three = (message.encode() for message in sent)
+    data = one + b" " * (3 * LINE_BYTES) + one + two + b"[" * 50_000 + b"\n" + three
+    reader = MessageReader()
     found = [m for at in range(0, len(data), size) for m in reader.feed(data[at : at + size])]
-    assert found == [{"n": 1}, {"n": 2}, {"n": 3}]
+    assert found == sent
     assert reader.junk
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
 from lmres.adapters.bootstrap.helpers import cannot_train
@@ -74,7 +75,7 @@ class Script:
             context(guardian=guardian, policy=QUICK, events=events),
             token=os.urandom(8).hex(),
             forks=None,
-            on_note=lambda worker, message: self.notes.append(message),
+            on_note=lambda worker, message: self.notes.append(msgspec.to_builtins(message)),
             on_error=self.errors.append,
         )
         self.group.monitor.start()
@@ -97,7 +98,7 @@ class Script:
         return until(lambda: self.group.faults, "a fault")[0].cause
 
     def reasons(self) -> list[str]:
-        return [note["reason"] for note in self.notes if note["kind"] == "protection"]
+        return [note["reason"] for note in self.notes if note["kind"] == "protection_lost"]
 
     def stop(self) -> None:
         self.group.stop()

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.bootstrap import bootstrap_env
+from lmres.link.environment import bootstrap_env
 from lmres.rendezvous.workers.fork_server_link import ForkedChild
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.warm_start import ForkServer
@@ -58,7 +58,7 @@ class Pair:
             return self.watched.launch(sys.executable, "-u", *args, env=full, stdout=out, stderr=err)
 
     def finish(self, worker: WorkerProcess) -> Ran:
-        if "exception" in self.reports(worker):
+        if "crashed" in self.reports(worker):
             worker.release()
         status = worker.wait(BOUND_S)
         until(lambda: "exit" in self.watched.order, "the exit is seen")

@@ -11,12 +11,13 @@ import time
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.bootstrap import bootstrap_env
-from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
+import msgspec
+
 from lmres.drill.cluster import free_port
-from lmres.rendezvous.workers.process import FDS_VARIABLE, WorkerPipe, start_tied
+from lmres.link.environment import FDS_VARIABLE, WATCH_VARIABLE, bootstrap_env
+from lmres.link.messages import MessageReader
+from lmres.rendezvous.workers.process import WorkerPipe, start_tied
 from lmres.rendezvous.workers.progress import PageView
-from lmres.rendezvous.workers.reports import ReportReader
 from tests.repository import ROOT
 from tests.waiting import BOUND_S, until
 
@@ -40,7 +41,7 @@ class Worker:
         self.folder = folder
         self.rank = rank
         self._link = WorkerPipe()
-        self._reader = ReportReader()
+        self._reader = MessageReader()
         self._reports: list[dict[str, Any]] = []
         variables = {
             **os.environ, "PYTHONPATH": str(ROOT), "RANK": str(rank), "LOCAL_RANK": str(rank),
@@ -111,7 +112,7 @@ class Worker:
             data = self._link.channel.recv(65536)
             if not data:
                 break
-            self._reports += self._reader.feed(data)
+            self._reports += msgspec.to_builtins(self._reader.feed(data))
         return [r for r in self._reports if r.get("kind") == kind]
 
     def report(self, kind: str) -> dict[str, Any]:

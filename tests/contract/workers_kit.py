@@ -12,6 +12,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from lmres.link.messages import LinkMessage
 from lmres.rendezvous.workers.monitor import WorkerMonitor
 from lmres.rendezvous.workers.process import WorkerProcess
 from tests.processes import gone
@@ -70,7 +73,8 @@ class Watched:
         self.order.append("exit")
         self.exits.put((worker, status, monotonic_ms))
 
-    def _report(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+    def _report(self, worker: WorkerProcess, sent: LinkMessage) -> None:
+        message = msgspec.to_builtins(sent)
         self.order.append(str(message.get("kind")))
         self.reports.put((worker, message))
 

@@ -7,6 +7,8 @@ import sys
 import venv
 from pathlib import Path
 
+import msgspec
+
 from tests.repository import ROOT
 
 PTH = ROOT / "lmres/adapters/bootstrap/lmres.pth"
@@ -25,6 +27,7 @@ def make_python(folder: Path, *, has_lmres: bool = True, has_packages: bool = Fa
             "".join(f"import site; site.addsitedir({p!r})\n" for p in site.getsitepackages())
         )
     else:
+        (packages / "msgspec").symlink_to(Path(msgspec.__file__).parent)
         for name, text in SMALL_TORCH.items():
             (packages / "torch" / name).parent.mkdir(parents=True, exist_ok=True)
             (packages / "torch" / name).write_text(text)
@@ -38,7 +41,7 @@ SMALL_TORCH = {
     "distributed/__init__.py": "def is_available(): return False\n",
     "nn/modules/module.py": "def register_module_parameter_registration_hook(hook): pass\n",
     "optim/optimizer.py": (
-        "hooks = []\nregister_optimizer_step_post_hook = hooks.append\n"
+        "class Optimizer: pass\nhooks = []\nregister_optimizer_step_post_hook = hooks.append\n"
         "def step():\n    for hook in hooks: hook(None, (), {})\n"
     ),
 }

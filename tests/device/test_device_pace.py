@@ -6,7 +6,8 @@ from tests.device import kit
 
 WATCHED = """
     import itertools, time, types
-    from lmres.adapters.runtime import gloo_threads, page
+    from lmres.adapters.runtime import gloo_threads
+    from lmres.link import page
     from lmres.adapters.watch import install
     from lmres.rendezvous.workers.progress import decode
 

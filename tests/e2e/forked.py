@@ -31,8 +31,7 @@ from tempfile import TemporaryFile
 from types import CodeType
 from typing import Any
 
-from lmres.adapters.bootstrap import ONPATH
-from lmres.adapters.bootstrap.fork_server import MARK_VARIABLE
+from lmres.link.environment import MARK_VARIABLE, ONPATH
 from lmres.rendezvous.workers.fork_server_link import adopting
 from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES
 from tests.e2e.forked_workers import DEVICE_PACKAGES, TOKEN_LENGTH, begin, end_with_parent, split_off

@@ -26,8 +26,7 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-from lmres.adapters.bootstrap import ONPATH
-from lmres.adapters.bootstrap.fork_server import FD_VARIABLE, MARK_VARIABLE
+from lmres.link.environment import FD_VARIABLE, MARK_VARIABLE, ONPATH
 from lmres.system.oom_score import FORK_SERVER, set_score
 
 TOKEN_LENGTH = 32

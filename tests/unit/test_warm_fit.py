@@ -2,7 +2,7 @@
 
 import pytest
 
-from lmres.adapters.runtime.agent_link import CHECKPOINT_VARIABLE, WATCH_VARIABLE
+from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 from lmres.rendezvous.workers import warm_fit
 from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES, Launch
 

@@ -22,7 +22,6 @@ from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.resume.resumer import Failure, Resumer
 from lmres.adapters.runtime import agent_link, graphs
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.adapters.snapshots.checkpointer import Checkpointer
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
@@ -30,6 +29,7 @@ from lmres.adapters.snapshots.pause import PAUSE_ROUNDS
 from lmres.adapters.snapshots.training_end import TrainingEnd
 from lmres.gemini.client.mapped import Restored
 from lmres.gemini.client.worker import WorkerVault
+from lmres.link.settings import ResumeSettings
 
 LIMIT_S = 30.0
 """The longest that one internal call may block the program. A large state gets more, as in a pause."""

@@ -13,24 +13,22 @@ from __future__ import annotations
 import os
 import sys
 
-from lmres.adapters.bootstrap import LINK_VARIABLE, ONPATH, PTH_VARIABLE, crash, exit_note, protect
-from lmres.adapters.interpose import patches
+from lmres.adapters.bootstrap import crash, exit_note
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.runtime import steps
-from lmres.adapters.runtime.agent_link import (
+from lmres.adapters.runtime.agent_link import WorkerSession, ask_agent, connect
+from lmres.link.environment import (
     CHECKPOINT_VARIABLE,
+    LINK_VARIABLE,
+    ONPATH,
+    PTH_VARIABLE,
     REPLICA_VARIABLE,
     WATCH_VARIABLE,
-    WorkerSession,
-    ask_agent,
-    connect,
-    report_unwatched,
 )
-from lmres.system.log_output import say, speak_through
+from lmres.system.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
-    from collections.abc import Callable, MutableMapping
+    from collections.abc import MutableMapping
     from types import ModuleType
 
 ATTACH_VARIABLE = "LMRES_ATTACH"
@@ -69,7 +67,9 @@ def attach(numbers: str | None) -> None:
             _hide(os.environ)
             if connected is not None:
                 _hide(connected[0].environment)
-                _install(*connected, state, watch, replica)
+                from lmres.adapters.bootstrap.install import install
+
+                install(*connected, state, watch, replica)
         except Exception as error:
             _report_failure(error, connected[0] if connected is not None else None, is_replica=replica is not None)
 
@@ -81,7 +81,7 @@ def _connect(numbers: str) -> tuple[WorkerSession, crash.CrashHook] | None:
     if session is None:
         return None
     hook = crash.install(session)
-    session.send(b'{"kind": "attached", "python": "%d.%d.%d", "pid": %d}' % (*sys.version_info[:3], os.getpid()))
+    session.send_line(b'{"kind": "attached"}\n')  # ``messages.Attached``, whose module would be slow to import
     return session, hook
 
 
@@ -124,21 +124,7 @@ def _claim(
     connected = _connect(f"{channel},{page}")
     if connected is not None and note:
         connected[0].may_be_helper = True
-        _report_model(connected[0])
     return connected
-
-
-def _report_model(session: WorkerSession) -> None:
-    """Report the first parameter of a model. From then on the agent names this process as the one that trains."""
-    from torch.nn.modules.module import register_module_parameter_registration_hook
-
-    unsent = [b'{"kind": "model"}']
-
-    def registered(*_: object) -> None:
-        if unsent:
-            session.send(unsent.pop())
-
-    register_module_parameter_registration_hook(registered)
 
 
 def _hide(env: MutableMapping[str, str]) -> None:
@@ -152,69 +138,6 @@ def _hide(env: MutableMapping[str, str]) -> None:
         env["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != ONPATH)
 
 
-def _install(
-    session: WorkerSession, hook: crash.CrashHook, state: str | None, watch: str | None, replica: str | None
-) -> None:
-    from lmres.adapters.runtime import build_locks, compiled, gloo_threads, signals, start_parts
-
-    if "LMRES_NODE_ID" in session.environment:  # the agent of a node has a log
-        speak_through(session.send)
-    after_steps: list[Callable[[], None]] = []
-    if session.environment.get("LMRES_GENERATION", "1") != "1":
-        after_steps.append(start_parts.StartParts(session).at_step)
-    if (folder := session.environment.get("LMRES_STATE_DIR")) and os.path.isdir(f"{folder}/{compiled.MADE}"):  # noqa: PTH112
-        after_steps.append(compiled.CompiledBundles(session, folder).at_step)
-
-    def each_step() -> None:
-        session.may_be_helper = False
-        hook.renew()
-        if session.signals is not None:
-            session.signals.at_step()
-        patches.end_set_up()
-        for call in after_steps:
-            call()
-
-    gloo_threads.install()
-    build_locks.install()
-    session.signals = signals.install(session)
-    _keep_last_words(session)
-    counter = steps.install(session, each_step)
-    if replica is not None:
-        from pkgutil import resolve_name
-
-        function, _space, settings = replica.partition(" ")
-        session.named_modules.append(function.partition(":")[0])
-        resolve_name(function)(settings, state, session, counter)
-    elif state is not None:
-        protect.attach(state, session, counter)
-    if watch is not None:
-        _watch(session)  # last, so that it records the program's calls and not ours
-
-
-def _keep_last_words(session: WorkerSession) -> None:
-    """Let the agent read why this process aborts, if torch is built for GPUs."""
-    version = sys.modules.get("torch.version")
-    if getattr(version, "cuda", None) or getattr(version, "hip", None):
-        from lmres.adapters.bootstrap import last_words
-
-        try:
-            session.send(b'{"kind": "last_words", "fd": %d}' % last_words.install())
-        except OSError as error:
-            say(f"lmres: if this worker aborts, its message is not known to the agent: {error}")
-
-
-def _watch(session: WorkerSession) -> None:
-    """Start recording the worker's progress. If it fails, training continues without it."""
-    try:
-        from lmres.adapters.watch.install import build
-
-        build(session)
-    except Exception as error:
-        from lmres.system.torch_names import lack_of_torch
-
-        report_unwatched(session, lack_of_torch(error) or str(error) or repr(error))
-
-
 def _report_failure(error: Exception, session: WorkerSession | None = None, *, is_replica: bool = False) -> None:
     """Print why attaching failed, and end the process if it was to continue from a later step, or with others."""
     from lmres.system.own_failure import as_own
@@ -226,6 +149,6 @@ def _report_failure(error: Exception, session: WorkerSession | None = None, *, i
         return
     if is_replica and session is not None:  # no level is left, so the run's exit code must say whose failure it is
         ours = as_own(error)
-        protect.end_worker(session, f"lmres.errors.{type(ours).__name__}", str(ours))
+        crash.end_worker(session, f"lmres.errors.{type(ours).__name__}", str(ours))
     say(f"lmres: the program cannot continue from step {step}, because attaching failed: {describe(error)}")
     os._exit(1)

@@ -6,14 +6,14 @@ at once and then waits for the plan. While it waits its connections stay open, a
 1. report to the agent (bounded, and before anything that may be slow);
 2. write torch's error file as ``@record`` does, unless it exists;
 3. run the exception hook that would have run without us (it prints the traceback, or does the user's own work);
-4. flush the streams, send ``{"kind": "holding"}`` and wait until the agent releases the process.
+4. flush the streams, send ``Holding`` and wait until the agent releases the process.
 
 A failure of lmres itself (``own_failure``) is reported and printed as such. Then the interpreter exits with its usual
 exit code. KeyboardInterrupt is not handled here, and SystemExit never arrives. If the user later installs a hook over
 ours, ours is put on top again at the next optimizer step (``renew``).
 
 A process below a wrapper that fails before its training has begun may be a helper, whose failure the wrapper expects.
-It reports an ``early_exception`` and does not wait.
+It reports its exception as early, and does not wait.
 """
 
 from __future__ import annotations
@@ -30,11 +30,13 @@ TYPE_CHECKING = False  # defined here because importing typing takes longer than
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import TracebackType
+    from typing import NoReturn
+
+    from lmres.link.messages import Crashed
 
     ExceptHook = Callable[[type[BaseException], BaseException, TracebackType | None], object]
 
 ERROR_FILE_VARIABLE = "TORCHELASTIC_ERROR_FILE"
-REPORT_BYTES = 60 * 1024  # the agent reads lines of 64 KiB
 MESSAGE_CHARS = 4096
 MAX_CAUSES = 8
 LAST_LINES = 20
@@ -100,7 +102,7 @@ def _crashed(
         with contextlib.suppress(Exception):
             stream.flush()
     if not is_early:
-        hold(session)
+        session.hold(hold_s())
     if leave is not None:
         raise leave
 
@@ -122,9 +124,11 @@ def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, 
     lines = _format(kind, error, error.__traceback__)
     name = f"{kind.__module__}.{kind.__qualname__}"
     text = _with_outage(_with_device_error(_text(error)), error)
-    session.send(report(session.step, monotonic_ms, name, text, lines, is_early=is_early))
-    if not is_early:
-        _write_error_file(kind, error, lines)
+    try:
+        session.send(report(session.step, monotonic_ms, name, text, lines, is_early=is_early))
+    finally:
+        if not is_early:
+            _write_error_file(kind, error, lines)
 
 
 def _with_outage(text: str, error: BaseException) -> str:
@@ -157,10 +161,17 @@ def _with_device_error(text: str) -> str:
     return text
 
 
-def hold(session: WorkerSession) -> None:
-    """Keep this process alive until the plan is made."""
-    if session.send(b'{"kind": "holding", "monotonic_ms": %d}' % (time.monotonic_ns() // 1_000_000)):
-        session.hold(hold_s())
+def end_worker(session: WorkerSession, type_name: str, message: str) -> NoReturn:
+    """End this process like a crashed worker: report the error, wait for the plan, exit with code 1."""
+    import contextlib
+
+    # Of a state that is damaged or lost, the agent knows more: the files, and the step that is used instead.
+    say(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
+    session.crashing = True
+    with contextlib.suppress(ImportError):
+        session.send(report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, ""))
+    session.hold(hold_s())
+    os._exit(1)
 
 
 def _run(
@@ -199,25 +210,16 @@ def _text(value: BaseException) -> str:
         return f"(no message: {type(error).__name__})"
 
 
-def report(step: int, monotonic_ms: int, type_name: str, text: str, trace: str, *, is_early: bool = False) -> bytes:
+def report(step: int, monotonic_ms: int, type_name: str, text: str, trace: str, *, is_early: bool = False) -> Crashed:
     """Return the message that reports to the agent the exception that ends this worker."""
-    import json
-
+    from lmres.link.messages import LINE_BYTES, Crashed
     from lmres.system.stacks import innermost
 
-    message = {
-        "kind": "early_exception" if is_early else "exception",
-        "type": type_name,
-        "message": text[:MESSAGE_CHARS],
-        "last_lines": [line[:LINE_CHARS] for line in innermost(trace.splitlines(), LAST_LINES)],
-        "step": step,
-        "monotonic_ms": monotonic_ms,
-    }
-    line = json.dumps(message, ensure_ascii=False).encode("utf-8", "backslashreplace")
-    if len(line) > REPORT_BYTES:
-        message["last_lines"] = []
-        line = json.dumps(message).encode("ascii")
-    return line
+    lines = tuple(line[:LINE_CHARS] for line in innermost(trace.splitlines(), LAST_LINES))
+    message = Crashed(type_name, text, lines, step, monotonic_ms, is_early)
+    return (
+        message if len(message.encode()) <= LINE_BYTES else Crashed(type_name, text, (), step, monotonic_ms, is_early)
+    )
 
 
 def _write_error_file(kind: type[BaseException], value: BaseException, trace: str) -> None:

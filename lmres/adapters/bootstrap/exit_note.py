@@ -5,33 +5,23 @@ process below a wrapper notes its exit code itself. If it ends without a note, a
 
 Python never sees the code of a ``SystemExit`` that ends it, but the C library passes it to the functions that were
 registered with ``on_exit``, as ``function(code, argument)``. The interpreter is gone by then, so the function must be
-one of C that stores its first argument at the address in the second. ``srand48_r`` does that, in the layout ``NOTE``.
+one of C that stores its first argument at the address in the second. ``srand48_r`` does that, as ``EXIT_NOTE``.
 """
 
 from __future__ import annotations
 
 import mmap
 import os
-import struct
 
 from lmres.adapters.interpose import patches, table
+from lmres.link.files import EXIT_NOTE, EXIT_NOTE_BYTES
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-NOTE = struct.Struct("=HHH")
-"""``_WRITTEN``, then the low and the high half of the exit code."""
-NOTE_BYTES = 4096
-_WRITTEN = 0x330E
 _MAP_FIXED = 0x10
-
-
-def read_note(data: bytes) -> int | None:
-    """Return the exit code in a note; None if nothing was noted."""
-    mark, low, _high = NOTE.unpack_from(data.ljust(NOTE.size, b"\0"))
-    return low & 0xFF if mark == _WRITTEN else None
 
 
 def install(descriptor: int) -> None:
@@ -45,12 +35,12 @@ def install(descriptor: int) -> None:
     libc.mmap.argtypes = (pointer, ctypes.c_size_t, number, number, number, ctypes.c_long)
     access = mmap.PROT_READ | mmap.PROT_WRITE
     # Python would unmap its own ``mmap`` object before the exit.
-    address = libc.mmap(None, NOTE_BYTES, access, mmap.MAP_SHARED, descriptor, 0)
+    address = libc.mmap(None, EXIT_NOTE_BYTES, access, mmap.MAP_SHARED, descriptor, 0)
     os.close(descriptor)
     if address == pointer(-1).value or libc.on_exit(libc.srand48_r, pointer(address)) != 0:
         raise OSError(ctypes.get_errno(), "the exit code cannot be noted")
     private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
-    os.register_at_fork(after_in_child=lambda: libc.mmap(address, NOTE_BYTES, access, private, -1, 0))
+    os.register_at_fork(after_in_child=lambda: libc.mmap(address, EXIT_NOTE_BYTES, access, private, -1, 0))
 
     def noting(original: Callable[..., Any], *, takes_code: bool) -> Callable[..., Any]:
         @functools.wraps(original)
@@ -60,7 +50,7 @@ def install(descriptor: int) -> None:
             try:
                 return original(*args, **kwargs)
             finally:  # reached only if the call has failed
-                ctypes.memset(address, 0, NOTE.size)
+                ctypes.memset(address, 0, EXIT_NOTE.size)
 
         return call
 

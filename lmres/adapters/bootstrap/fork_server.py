@@ -32,7 +32,8 @@ import sys
 import time
 
 from lmres.adapters.bootstrap.preimport import CannotStartWarm, Warmed, refuse_customization
-from lmres.adapters.runtime.modules import Places
+from lmres.link.environment import FD_VARIABLE, FDS_VARIABLE, MARK_VARIABLE, TOKEN_VARIABLE
+from lmres.link.modules import MAX_MESSAGE_BYTES, Places
 from lmres.system import linux
 from lmres.system.log_output import say
 
@@ -41,18 +42,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import Any, NoReturn
 
-FD_VARIABLE = "LMRES_WARM_FD"
-MARK_VARIABLE = "LMRES_FORKED_TOKEN"
-"""Reserves the space for the worker's token in the memory block that /proc/PID/environ shows. It is as long as
-``TOKEN_VARIABLE``, which replaces it."""
-
-TOKEN_VARIABLE = "LMRES_WORKER_TOKEN"
-FDS_VARIABLE = "LMRES_WORKER_FDS"
 LENGTH = struct.Struct("!I")
 """Of a frame. ``lmres.system.framing`` is not imported, because a warm worker must have the modules of a cold one."""
 ADOPTION_S = 10.0
 """How long a worker waits until it is a child of the agent. Normally that takes less than a millisecond."""
-MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 MAX_OUTPUT_BYTES = 64 * 1024
 _PR_SET_PDEATHSIG = 1
 
@@ -220,8 +213,9 @@ def _become(
     try:
         block.mark(env[TOKEN_VARIABLE])
         output.connect(streams)
-        for name in ("bootstrap.fork_server", "bootstrap.preimport", "bootstrap.accelerator", "runtime.modules"):
-            sys.modules.pop(f"lmres.adapters.{name}", None)
+        for name in ("fork_server", "preimport", "accelerator"):
+            sys.modules.pop(f"lmres.adapters.bootstrap.{name}", None)
+        sys.modules.pop("lmres.link.modules", None)
         worker = dict(env)
         for name, value in warmed.changed.items():
             worker.pop(name, None)
@@ -254,7 +248,7 @@ def _start_cold(error: BaseException, env: dict[str, str], descriptors: list[int
 # -- messages ----------------------------------------------------------------------------------------------------------
 
 
-def _send(channel: socket.socket, message: dict[str, Any]) -> None:
+def _send(channel: socket.socket, message: dict[str, object]) -> None:
     data = json.dumps(message).encode("ascii")
     channel.sendall(LENGTH.pack(len(data)) + data)
 

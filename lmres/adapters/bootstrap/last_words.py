@@ -14,10 +14,9 @@ import ctypes
 import mmap
 import os
 
+from lmres.link.files import ABORT_BUFFER, ABORT_BUFFER_BYTES
 from lmres.system import linux
 
-NAME = "lmres-last-words"
-BUFFER_BYTES = 64 * 1024
 _LINE_BUFFERED = 1  # _IOLBF
 _MAP_FIXED = 0x10
 
@@ -29,22 +28,22 @@ def install() -> int:
     libc.mmap.restype = pointer
     libc.mmap.argtypes = (pointer, ctypes.c_size_t, number, number, number, ctypes.c_long)
     libc.setvbuf.argtypes = (pointer, pointer, number, ctypes.c_size_t)
-    descriptor = linux.memfd_create(NAME)
-    os.ftruncate(descriptor, BUFFER_BYTES)
+    descriptor = linux.memfd_create(ABORT_BUFFER)
+    os.ftruncate(descriptor, ABORT_BUFFER_BYTES)
     access = mmap.PROT_READ | mmap.PROT_WRITE
     # Python would unmap its own ``mmap`` object before the exit.
-    address = libc.mmap(None, BUFFER_BYTES, access, mmap.MAP_SHARED, descriptor, 0)
+    address = libc.mmap(None, ABORT_BUFFER_BYTES, access, mmap.MAP_SHARED, descriptor, 0)
     stream = pointer.in_dll(libc, "stderr")
-    if address == pointer(-1).value or libc.setvbuf(stream, address, _LINE_BUFFERED, BUFFER_BYTES) != 0:
+    if address == pointer(-1).value or libc.setvbuf(stream, address, _LINE_BUFFERED, ABORT_BUFFER_BYTES) != 0:
         os.close(descriptor)
         raise OSError(ctypes.get_errno(), "the standard error of compiled code cannot be given a buffer")
     private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
 
     def in_child() -> None:
         """Give a forked child, such as a data loader's, its own buffer, with the line that may be unfinished."""
-        unfinished = ctypes.string_at(address, BUFFER_BYTES)
-        libc.mmap(address, BUFFER_BYTES, access, private, -1, 0)
-        ctypes.memmove(address, unfinished, BUFFER_BYTES)
+        unfinished = ctypes.string_at(address, ABORT_BUFFER_BYTES)
+        libc.mmap(address, ABORT_BUFFER_BYTES, access, private, -1, 0)
+        ctypes.memmove(address, unfinished, ABORT_BUFFER_BYTES)
 
     os.register_at_fork(after_in_child=in_child)
     return descriptor

@@ -19,16 +19,13 @@ import threading
 from importlib.machinery import PathFinder
 
 from lmres.adapters.bootstrap.accelerator import DeviceCounts, driver_in_use, torch_refuses_forks
-from lmres.adapters.runtime.modules import OWN, Places, imported, variables_set
+from lmres.link.modules import ALL_NAMES, OWN, Places, file_stamp, imported, variables_set
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from importlib.machinery import ModuleSpec
     from typing import Any
-
-ALL_NAMES = "(all names)"
-"""Reported when an import lists the variables instead of reading one by name."""
 
 BY_PREFIX = {"tqdm.utils": "TQDM_", "networkx.utils.backends": "NETWORKX_", "fsspec.config": "FSSPEC"}
 """Modules that list all variables but use only those with this prefix. (tqdm is imported with torch wherever it is
@@ -40,6 +37,7 @@ OURS = (
     "lmres.adapters.capture.restore",
     "lmres.adapters.capture.copy",
     "lmres.adapters.capture.fingerprint",
+    "lmres.adapters.bootstrap.install",
     "lmres.adapters.bootstrap.assemble",
     "lmres.adapters.watch.install",
 )
@@ -108,7 +106,7 @@ class Warmed:
             raise CannotStartWarm("an import uses CUDA, so torch would refuse it in a forked worker")
         self._compare()
 
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> dict[str, object]:
         """Return the facts from which the agent decides whether this process can become a given worker."""
         return {
             "read": sorted(self._environ.read),
@@ -128,8 +126,8 @@ class Warmed:
         if os.getcwd() != self._folder:  # noqa: PTH109
             raise CannotStartWarm("an import changed the working directory")
 
-    def _files(self) -> list[list[Any]]:
-        """Return path, mtime, size and inode of the interpreter, the site folders and each package's first file."""
+    def _files(self) -> dict[str, list[int]]:
+        """Return the stamps of the interpreter, the site folders and each package's first file."""
         paths = {sys.executable, *self._places.site}
         for name, module in list(sys.modules.items()):
             spec = getattr(module, "__dict__", {}).get("__spec__")
@@ -137,16 +135,7 @@ class Warmed:
                 paths.add(spec.origin)
                 if spec.submodule_search_locations:
                     paths.add(os.path.dirname(spec.origin))  # noqa: PTH120
-        return [[path, *stamp] for path in sorted(paths) if (stamp := file_stamp(path)) is not None]
-
-
-def file_stamp(path: str) -> list[int] | None:
-    """Return modification time (ns), size and inode; None if the file does not exist."""
-    try:
-        status = os.stat(path)  # noqa: PTH116
-    except OSError:
-        return None
-    return [status.st_mtime_ns, status.st_size, status.st_ino]
+        return {path: stamp for path in sorted(paths) if (stamp := file_stamp(path)) is not None}
 
 
 def _import(name: str) -> None:
@@ -173,7 +162,7 @@ class ImportBlocker:
         self.unfit: CannotStartWarm | None = None
         self._places = places
 
-    def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
         self._on_import()
         for finder in list(sys.meta_path):
             find = getattr(finder, "find_spec", None)
@@ -202,18 +191,18 @@ class EnvironWatch:
     def begin(self) -> None:
         plain = self._plain
 
-        def getitem(env: Any, key: Any) -> Any:
+        def getitem(env: object, key: object) -> object:
             name = os.fsdecode(key) if isinstance(key, (str, bytes)) else repr(key)
             if name not in self.read and not _is_read_by_prefix():
                 self.read.add(name)
                 self.first[name] = _importing()
             return plain["__getitem__"](env, key)
 
-        def iterate(env: Any) -> Any:
+        def iterate(env: object) -> object:
             self._note_listing()
             return plain["__iter__"](env)
 
-        def length(env: Any) -> Any:
+        def length(env: object) -> object:
             self._note_listing()
             return plain["__len__"](env)
 
@@ -245,10 +234,10 @@ def _importing() -> str:
     return ""
 
 
-def _random_state() -> list[Any]:
+def _random_state() -> list[object]:
     """Return the state of the random generators of NumPy and torch; None for modules that are not imported. Python's
     own generator gets a new seed after each fork."""
-    state: list[Any] = [None, None]
+    state: list[object] = [None, None]
     numpy = sys.modules.get("numpy.random.mtrand")
     if numpy is not None and hasattr(numpy, "_rand"):
         state[0] = repr(numpy._rand.get_state(legacy=False)["state"]["key"].tobytes())
@@ -258,7 +247,7 @@ def _random_state() -> list[Any]:
     return state
 
 
-def _check_random(name: str, before: list[Any]) -> list[Any]:
+def _check_random(name: str, before: list[object]) -> list[object]:
     now = _random_state()
     if any(then is not None and then != new for then, new in zip(before, now)):  # noqa: B905
         raise CannotStartWarm(f"import {name} draws random numbers", name)

@@ -9,19 +9,17 @@ from __future__ import annotations
 
 import os
 import sys
-import time
+from typing import TYPE_CHECKING
 
-from lmres.adapters.bootstrap import crash
+from lmres.adapters.bootstrap.crash import end_worker
 from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
-from lmres.system.log_output import say
+from lmres.errors import StateError
+from lmres.link.settings import ResumeSettings
+from lmres.system.torch_names import lack_of_torch
 
-TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
-if TYPE_CHECKING:
-    from typing import NoReturn
-
-    from lmres.adapters.runtime.reporter import Reporter
-    from lmres.adapters.runtime.settings import ResumeSettings
+if TYPE_CHECKING:  # imported where a failure can be reported
     from lmres.gemini.client.mapped import Restored
     from lmres.gemini.client.worker import WorkerVault
 
@@ -31,21 +29,17 @@ RESTORE_S = 600.0
 
 def attach(text: str, session: WorkerSession, counter: StepCounter) -> None:
     """Attach to the vault. ``text``: the value of ``CHECKPOINT_VARIABLE``. Does not raise."""
-    from lmres.adapters.runtime import settings as records
-    from lmres.adapters.runtime.reporter import Reporter
 
     reporter = Reporter(session)
     resume_step = 0
     try:
-        settings = records.decode(text)
+        settings = ResumeSettings.decode(text)
         resume_step = settings.resume_step
         if settings.is_managed:
             session.managed = settings, counter
         else:
             _build(settings, session, counter, reporter)
     except Exception as error:
-        from lmres.system.torch_names import lack_of_torch
-
         reason = lack_of_torch(error) or str(error) or repr(error)
         if resume_step:
             end_worker(session, f"lmres.errors.{_error_name(error)}", reason)
@@ -81,7 +75,6 @@ def _build(settings: ResumeSettings, session: WorkerSession, counter: StepCounte
 def open_vault(settings: ResumeSettings, rank: int, reporter: Reporter) -> tuple[WorkerVault, Restored | None]:
     """Return the connection to the vault, and the state that this worker start restores, None if there is none. Raises
     VaultError and StateError."""
-    from lmres.errors import StateError
     from lmres.gemini.client.worker import WorkerVault
 
     vault = WorkerVault.connect(settings.vault, rank=rank, generation=settings.generation, run_id=settings.run_id)
@@ -95,13 +88,3 @@ def open_vault(settings: ResumeSettings, rank: int, reporter: Reporter) -> tuple
 def _stop_protection(counter: StepCounter, reporter: Reporter) -> None:
     counter.count()
     reporter.off("the same failure occurred repeatedly, so the program runs without protection until its next restart")
-
-
-def end_worker(session: WorkerSession, type_name: str, message: str) -> NoReturn:
-    """End this process like a crashed worker: report the error, wait for the plan, exit with code 1."""
-    # Of a state that is damaged or lost, the agent knows more: the files, and the step that is used instead.
-    say(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
-    session.crashing = True
-    session.send(crash.report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, ""))
-    crash.hold(session)
-    os._exit(1)

@@ -44,9 +44,9 @@ from lmres.adapters.proof.step_hashes import (
     standing,
 )
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.adapters.spi.engine import Memory
 from lmres.errors import NotExact, ResumeError, Unproved
+from lmres.link.settings import ResumeSettings
 from lmres.system.log_output import say
 
 MAX_SHOWN = 6

@@ -20,7 +20,6 @@ from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.progress import Head, Progress
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import nodes
@@ -29,6 +28,7 @@ from lmres.adapters.variables.nodes import Kind
 from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.walk import Walk
 from lmres.errors import ReshardRefused
+from lmres.link.settings import ResumeSettings
 from lmres.policy.messages import listed
 from lmres.system.log_output import say
 from lmres.system.torch_names import describe

@@ -49,7 +49,6 @@ from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.unread import UnreadTensors
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.adapters.snapshots import own_checkpoint, self_stop
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import FIRST_GRAPH, GRAPH, LEFT, ProgramContents, states_of
@@ -62,6 +61,7 @@ from lmres.adapters.variables.scopes import scopes, stack
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import TooShort
 from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch, VaultError
+from lmres.link.settings import ResumeSettings
 from lmres.system.file_times import dividing_time
 from lmres.system.log_output import say
 from lmres.system.torch_names import describe

@@ -18,7 +18,7 @@ import select
 import struct
 import time
 
-from lmres.adapters.runtime.page import (
+from lmres.link.page import (
     BEYOND_AT,
     COUNTERS,
     COUNTERS_AT,
@@ -36,13 +36,9 @@ TYPE_CHECKING = False  # defined here because importing typing takes longer than
 if TYPE_CHECKING:
     from typing import Any
 
+    from lmres.link.messages import LinkMessage
+
 HOLD_VARIABLE = "LMRES_HOLD_S"
-CHECKPOINT_VARIABLE = "LMRES_CHECKPOINT"
-"""The encoded ``ResumeSettings``, if the worker's state is to be captured."""
-REPLICA_VARIABLE = "LMRES_REPLICA"
-"""For a replica of quorum mode: the function that attaches it, as ``module:name``, a space, and its settings."""
-WATCH_VARIABLE = "LMRES_WATCH"
-"""Set by the agent if the worker's progress is to be recorded."""
 DEFAULT_HOLD_S = 60.0
 
 _SEND_MS = 200
@@ -96,15 +92,19 @@ class WorkerSession:
         """False in a forked child, and in a launcher while the agent has attached its child."""
         return self.attached and HEAD.unpack_from(self.page)[2] == os.getpid()
 
-    def send(self, line: bytes) -> bool:
-        """Send one report; drop it if the agent is not ready within ``_SEND_MS``. Return whether it was sent."""
+    def send(self, message: LinkMessage) -> bool:
+        """Send a message; drop it if the agent is not ready within ``_SEND_MS``. Return whether it was sent."""
+        return self.send_line(message.encode())
+
+    def send_line(self, line: bytes) -> bool:
+        """Send an encoded message, like ``send``."""
         if not self._usable():
             return False
         sock = None
         try:
             # The object only borrows the descriptor, so Python neither closes it nor warns about it at exit.
             sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM, 0, self._channel)
-            rest = memoryview(line + b"\n")
+            rest = memoryview(line)
             while rest:
                 try:
                     rest = rest[sock.send(rest, _socket.MSG_NOSIGNAL | _socket.MSG_DONTWAIT) :]
@@ -119,9 +119,15 @@ class WorkerSession:
         return True
 
     def hold(self, bound_s: float) -> None:
-        """Block until the agent releases this process, the agent closes its end, or ``bound_s`` have passed."""
-        end = time.monotonic() + bound_s
-        received = b""
+        """Report that this failed process waits. Block until the agent releases it, the agent closes its end, or
+        ``bound_s`` have passed."""
+        try:
+            from lmres.link.messages import Holding, MessageReader, Release
+        except Exception:  # then the exception was not reported either, and the exit code must speak for it
+            return
+        if not self.send(Holding()):
+            return
+        end, reader = time.monotonic() + bound_s, MessageReader()
         while self._usable() and (left_s := end - time.monotonic()) > 0:
             # In turns: a signal that comes just before the call, or to another thread, does not end it.
             if not _poll(self._channel, select.POLLIN, min(250, int(left_s * 1000) + 1)):
@@ -132,8 +138,7 @@ class WorkerSession:
                 continue
             except OSError:
                 return
-            received = received[-4096:] + data
-            if not data or b'"release": true' in received:
+            if not data or Release() in reader.feed(data):
                 return
 
     def mark_progress(self) -> None:
@@ -215,11 +220,12 @@ def agent_pid() -> int:
     return _agent_pid or os.getppid()
 
 
-def report_unwatched(session: WorkerSession, reason: str) -> None:
-    """Report that the worker's progress is not recorded, or no longer."""
-    import json
+def report_fact(name: str, value: str) -> None:
+    """Let ``lmres status`` show this value for the worker's node. Without an agent, do nothing."""
+    from lmres.link.messages import WorkerFact
 
-    session.send(json.dumps({"kind": "watch", "armed": False, "reason": reason[:2000]}).encode())
+    if (session := current()) is not None:
+        session.send(WorkerFact(name, value))
 
 
 def hold_s() -> float:

@@ -10,45 +10,44 @@ libraries that the worker has loaded from the cache. They are built for one kind
 
 from __future__ import annotations
 
+import hashlib
 import os
 import sys
+import zipfile
+from collections.abc import Callable, Hashable
+from pathlib import Path
+from types import ModuleType
+
+import torch
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
+from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.link.files import BUNDLE_SUFFIX, MADE, RECEIVED
+from lmres.link.messages import Compiled
 from lmres.system.log_output import say
 
-TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-    from typing import Any
-
-    from lmres.adapters.runtime.agent_link import WorkerSession
-
-MADE, RECEIVED = "compiled/made", "compiled/received"
-"""Below the agent's state folder. The agent creates them if the run shares its caches."""
-SUFFIX = ".zip"
 MAX_BUNDLES = 16
 """Of one worker. A program may compile for each new shape, without an end."""
 _ARTIFACTS = "artifacts"
 
 
 class CompiledBundles:
-    """If anything here fails, one line says so, and the program compiles as always."""
+    """Packs and unpacks the bundles of one worker. If that fails, one line says so, and the program compiles."""
 
     def __init__(self, session: WorkerSession, state_dir: str) -> None:
         self._session, self._state_dir = session, state_dir
         self._has_begun = self._has_compiled = False
         self._left = MAX_BUNDLES
-        self._known: set[Any] = set()
+        self._known: set[Hashable] = set()
         """The artifacts and the libraries that are in a bundle."""
         when_imported("torch._dynamo.callback", self._register, "a standby has to compile")
 
-    def _register(self, module: Any) -> None:
+    def _register(self, module: ModuleType) -> None:
         module.callback_handler.register_start_callback(self._before_compiling)
 
-    def _before_compiling(self, _: Any) -> None:
+    def _before_compiling(self, _: object) -> None:
         self._has_compiled = True
         if not self._has_begun:
             self._has_begun = True
@@ -70,11 +69,7 @@ class CompiledBundles:
             say(f"lmres: {lost}: {error!r:.300}")
 
     def _pack(self) -> None:
-        import hashlib
-        import zipfile
-        from pathlib import Path
 
-        import torch
         from torch.compiler._cache import CacheArtifactManager as manager
 
         new = [each for each in list(manager._seen_artifacts) if each not in self._known]
@@ -85,7 +80,7 @@ class CompiledBundles:
         self._known.update(new, libraries)
         self._left -= 1
         names = [*sorted(each.key for each in new), *(f"{machine}/{each}" for each in libraries)]
-        path = Path(self._state_dir, MADE, hashlib.sha256(repr(names).encode()).hexdigest()[:32] + SUFFIX)
+        path = Path(self._state_dir, MADE, hashlib.sha256(repr(names).encode()).hexdigest()[:32] + BUNDLE_SUFFIX)
         # With torch's own list, a later call of the program would get an archive that loads only what came after ours.
         with manager.with_fresh_cache():
             for each in new:
@@ -97,16 +92,12 @@ class CompiledBundles:
             for library in libraries:
                 bundle.writestr(f"{machine}/{library}", (cache / library).read_bytes())
         unfinished.replace(path)
-        self._session.send(b'{"kind": "compiled"}')
+        self._session.send(Compiled())
 
     def _unpack(self) -> None:
-        import zipfile
-        from pathlib import Path
-
-        import torch
 
         has_kernels, here = False, _machine()
-        for path in sorted(Path(self._state_dir, RECEIVED).glob(f"*{SUFFIX}")):
+        for path in sorted(Path(self._state_dir, RECEIVED).glob(f"*{BUNDLE_SUFFIX}")):
             from torch._inductor import codecache
 
             with zipfile.ZipFile(path) as bundle:
@@ -122,7 +113,6 @@ class CompiledBundles:
 
 
 def _cache_folder() -> Path:
-    from pathlib import Path
 
     from torch._inductor.runtime.cache_dir_utils import cache_dir
 
@@ -145,7 +135,6 @@ def _libraries(cache: Path) -> set[str]:
 
 def _machine() -> str:
     """Return a name that is equal on hosts that can run each other's libraries."""
-    import hashlib
 
     with open("/proc/cpuinfo", errors="replace") as lines:
         features = next((line for line in lines if line.startswith(("flags", "Features"))), os.uname().nodename)

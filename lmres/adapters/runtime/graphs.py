@@ -10,14 +10,11 @@ While a graph is being recorded our code must not use the device, because CUDA w
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
 
 from lmres.adapters.interpose import patches, table
-
-TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import ModuleType
-    from typing import Any
 
 before: list[Callable[[], object]] = []
 after: list[Callable[[], object]] = []

@@ -23,7 +23,8 @@ from types import FrameType
 from typing import Any, Protocol
 
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.runtime.page import DELIVERY_AT, NOTE, STOPPED_AT
+from lmres.link.messages import GotSignal, SignalsSurvived
+from lmres.link.page import DELIVERY_AT, NOTE, STOPPED_AT
 from lmres.system.linux import END_SIGNALS, USER_SIGNALS
 
 HOLD_S = 150.0
@@ -118,12 +119,12 @@ class Signals:
     def forget(self) -> None:
         """Note that the signals so far have not ended the training."""
         self._got, self._unseen, self._cleared_word = set(), set(), self._word(DELIVERY_AT)
-        self._session.send(b'{"kind": "trained"}')
+        self._session.send(SignalsSurvived())
 
     def report_interruption(self) -> None:
         """Say that the loop has ended early. The program may have heard of another rank's signal."""
         if not self._got:
-            self._session.send(b'{"kind": "signal", "name": "a signal"}')
+            self._session.send(GotSignal("a signal"))
 
     # -- the main thread -----------------------------------------------------------------------------------------------
 
@@ -217,8 +218,7 @@ class Signals:
 
     def _report(self, number: int, *, is_held: bool = False) -> None:
         self._got, self._got_at = self._got if is_held else self._got | {number}, self._session.step
-        name, held = signal.Signals(number).name.encode(), b"true" if is_held else b"false"
-        self._session.send(b'{"kind": "signal", "name": "%s", "is_held": %s}' % (name, held))
+        self._session.send(GotSignal(signal.Signals(number).name, is_held))
 
     def _report_unseen(self, number: int) -> None:
         self._unseen = self._unseen | {number}

@@ -7,17 +7,13 @@ the stack shows. That needs no patch, and also sees imports and libraries. ``ren
 from __future__ import annotations
 
 import _thread
-import json
 import signal
 import time
+from types import FrameType
 
+from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.link.messages import StartTimes
 from lmres.system.thread_frames import current_frames
-
-TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
-if TYPE_CHECKING:
-    from types import FrameType
-
-    from lmres.adapters.runtime.agent_link import WorkerSession
 
 MIN_PAUSE_S = 0.01
 PAUSE_SHARE = 0.005
@@ -111,5 +107,4 @@ class StartParts:
         """Report the parts, after the first step."""
         if not self._is_over:
             self._is_over = True
-            message = {"kind": "start_parts", "began_ms": int(self._began_s * 1000), "parts": self._spent.copy()}
-            self._session.send(json.dumps(message).encode())
+            self._session.send(StartTimes(int(self._began_s * 1000), self._spent.copy()))

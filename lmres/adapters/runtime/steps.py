@@ -8,27 +8,32 @@ counted. A compiled ``step`` is counted, because the hook runs outside the graph
 
 from __future__ import annotations
 
+import os
 import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch.cuda.graphs
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.runtime.open_files import LastingFiles
-from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, FIRST, FIRST_AT
+from lmres.adapters.runtime.reporter import report_modules
+from lmres.link.files import checksum, written_files
+from lmres.link.messages import FirstStep, KeptOpen
+from lmres.link.page import COUNTERS, COUNTERS_AT, FIRST, FIRST_AT, NOTE, SAVES_AT
 from lmres.system.classes import subclasses
 
-TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import Any
+MAX_KEPT_OPEN = 2000
+_LEAST_PAUSE_S = 0.2
+_PAUSE_FACTOR = 5000
+"""The pause between two looks at the open files, as a multiple of the time that a look takes."""
 
 
 def install(session: WorkerSession, each_step: Callable[[], None]) -> StepCounter:
     """Start counting, once torch is imported. ``each_step`` is called after every new step; it must be cheap and must
     not raise."""
-    import torch.cuda.graphs
-    from torch.optim.optimizer import register_optimizer_step_post_hook
-
     counter = StepCounter(session, each_step)
     register_optimizer_step_post_hook(counter.hook())
     torch.cuda._lazy_call(lambda: graphs.install(torch.cuda.graphs))
@@ -37,8 +42,6 @@ def install(session: WorkerSession, each_step: Callable[[], None]) -> StepCounte
 
 def around_steps(make: Callable[[Any], Any]) -> None:
     """Put ``make(step)`` in the place of each optimizer's ``step``, inside the hooks that torch adds to it."""
-    from torch.optim import Optimizer
-
     hooked = Optimizer.profile_hook_step
     with_ours = patches.layer(hooked, lambda step: hooked(patches.layer(step, make(step))))
     patches.put(table.OPTIMIZERS, Optimizer, "profile_hook_step", staticmethod(with_ours))
@@ -82,7 +85,7 @@ class StepCounter:
         self._made = 0
         self._rounds = Rounds()
         self._is_led = False
-        self._lasting = LastingFiles(session)
+        self._open_files = _OpenFiles(session)
 
     def follow(self, step: int) -> None:
         """From now on only ``reached`` sets the count. ``step`` steps are complete already."""
@@ -101,11 +104,11 @@ class StepCounter:
         self._rise(step, moment)
         COUNTERS.pack_into(self._session.page, COUNTERS_AT, step, moment)
 
-    def hook(self) -> Callable[[Any, Any, Any], None]:
+    def hook(self) -> Callable[[object, object, object], None]:
         pack, at, now_ns = COUNTERS.pack_into, COUNTERS_AT, time.monotonic_ns
         session = self._session
 
-        def count_step(optimizer: Any, args: Any, kwargs: Any) -> None:
+        def count_step(optimizer: object, args: object, kwargs: object) -> None:
             if graphs.with_replays(lambda: count_step(optimizer, args, kwargs)) or self._is_led:
                 return
             moment = now_ns()
@@ -122,13 +125,30 @@ class StepCounter:
         self._made += 1
         self._each_step()
         session = self._session
-        if session.attached:
-            self._lasting.at_step()
-        if self._made == 1 and session.attached:
+        if not session.attached:
+            return
+        self._open_files.at_step()
+        if self._made == 1:
             FIRST.pack_into(session.page, FIRST_AT, moment)
-            session.send(b'{"kind": "first_step", "step": %d, "monotonic_ms": %d}' % (step, moment // 1_000_000))
-        if self._made == 2 and session.attached:
-            # The first step has imported the lazy modules, so the list of what the program needs is complete now.
-            from lmres.adapters.runtime import modules
+            session.send(FirstStep(step))
+        elif self._made == 2:  # the first step has imported the lazy modules, so the list is complete now
+            report_modules(session)
 
-            modules.report(session)
+
+class _OpenFiles:
+    """Reports the files that the program keeps open, at its first step and when they have changed."""
+
+    def __init__(self, session: WorkerSession) -> None:
+        self._session = session
+        self._next_s = 0.0
+        self._reported: KeptOpen | None = None
+
+    def at_step(self) -> None:
+        began_s, session = time.monotonic(), self._session
+        if began_s < self._next_s or NOTE.unpack_from(session.page, SAVES_AT)[0]:  # another thread may be saving
+            return
+        work_s = time.thread_time()
+        found = KeptOpen(frozenset(map(checksum, written_files(os.getpid())[:MAX_KEPT_OPEN])))
+        self._next_s = began_s + max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.thread_time() - work_s))
+        if found != self._reported and session.send(found):
+            self._reported = found

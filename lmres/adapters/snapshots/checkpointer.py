@@ -34,7 +34,6 @@ from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.adapters.snapshots.background import Background
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.snapshots.gradients import Gradients
@@ -47,6 +46,7 @@ from lmres.errors import LmresError, VaultAway, VaultError
 from lmres.gemini.client.mapped import Grant, Restored
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.pace import OVERDUE_S, CapturePace
+from lmres.link.settings import ResumeSettings
 from lmres.system.torch_names import describe
 
 RESERVE_ROOM = 1.25

@@ -17,15 +17,6 @@ from typing import Any
 import torch
 
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.runtime.page import (
-    COUNTERS,
-    COUNTERS_AT,
-    OP_BYTES,
-    PARTNERS,
-    PARTNERS_AT,
-    PARTNERS_WITHIN_STEPS,
-    SHAPE_BYTES,
-)
 from lmres.adapters.watch.marks import (
     BACKWARD,
     COLLECTIVE,
@@ -35,6 +26,15 @@ from lmres.adapters.watch.marks import (
     ranks_text,
 )
 from lmres.adapters.watch.timeline import WAIT, DeviceTimeline
+from lmres.link.page import (
+    COUNTERS,
+    COUNTERS_AT,
+    OP_BYTES,
+    PARTNERS,
+    PARTNERS_AT,
+    PARTNERS_WITHIN_STEPS,
+    SHAPE_BYTES,
+)
 
 NOT_COUNTED = ("send", "recv", "recv_any_source")
 """These are not counted, because their number legitimately differs between the ranks of a group."""

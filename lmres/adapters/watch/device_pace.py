@@ -15,9 +15,9 @@ from torch.compiler import is_compiling
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, PACE, PACE_AT
 from lmres.adapters.watch.stream_times import WAITING, StreamTimes
 from lmres.adapters.watch.timeline import MARK, DeviceSpan, DeviceTimeline
+from lmres.link.page import COUNTERS, COUNTERS_AT, PACE, PACE_AT
 from lmres.scout.hangs.report import PHASES, WORK_PHASES
 
 _WORK = tuple(WORK_PHASES.index(phase) if phase in WORK_PHASES else WAITING for phase in PHASES)

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import atexit
 import importlib
-import json
 import os
 import threading
 
 import torch
 
-from lmres.adapters.runtime.agent_link import WorkerSession, report_unwatched
+from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.watch import phases
 from lmres.adapters.watch.collectives import Collectives
 from lmres.adapters.watch.marks import WorkerWatch
 from lmres.adapters.watch.stacks import SIGNAL, Stacks
+from lmres.link.messages import WatchStatus
 
 
 def build(session: WorkerSession, *, stacks_signal: int = SIGNAL) -> WorkerWatch:
     """Wrap torch's functions and start recording. If this raises, the wrappers only pass calls on."""
     folder = os.path.join(os.path.dirname(os.path.abspath(torch.__file__)), "")  # noqa: PTH100, PTH118, PTH120
-    watch = WorkerWatch(session, folder, lambda reason: report_unwatched(session, reason))
+    watch = WorkerWatch(session, folder, lambda reason: _report_unwatched(session, reason))
     session.watch = watch
     phases.install(watch)
     if torch.distributed.is_available():
@@ -31,9 +31,12 @@ def build(session: WorkerSession, *, stacks_signal: int = SIGNAL) -> WorkerWatch
     watch.on_detach.append(stacks.detach)
     watch.begin()
     _watch_exit(watch)
-    message = {"kind": "watch", "armed": True, "signal": stacks.signal, "stacks_fd": stacks.fd}
-    session.send(json.dumps(message).encode())
+    session.send(WatchStatus(armed=True, signal=stacks.signal, stacks_fd=stacks.fd))
     return watch
+
+
+def _report_unwatched(session: WorkerSession, reason: str) -> None:
+    session.send(WatchStatus(armed=False, reason=reason))
 
 
 def _watch_exit(watch: WorkerWatch) -> None:

@@ -26,7 +26,10 @@ from typing import Any
 import torch
 
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.runtime.page import (
+from lmres.adapters.watch.collectives import Partners
+from lmres.adapters.watch.device_pace import DevicePacer
+from lmres.adapters.watch.timeline import DeviceTimeline
+from lmres.link.page import (
     ARMED,
     ARMED_AT,
     COUNTERS,
@@ -58,9 +61,6 @@ from lmres.adapters.runtime.page import (
     TIMES,
     TIMES_AT,
 )
-from lmres.adapters.watch.collectives import Partners
-from lmres.adapters.watch.device_pace import DevicePacer
-from lmres.adapters.watch.timeline import DeviceTimeline
 from lmres.scout.hangs.report import PHASES
 
 START, USER, FORWARD, BACKWARD, OPTIMIZER, COLLECTIVE, LOADER, CHECKPOINT_IO, END = range(9)

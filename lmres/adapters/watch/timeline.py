@@ -31,7 +31,7 @@ import torch
 
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.runtime.page import DEVICE, DEVICE_AT, NOTE, QUEUED_AT
+from lmres.link.page import DEVICE, DEVICE_AT, NOTE, QUEUED_AT
 from lmres.system.log_output import say
 
 LAUNCH, WAIT, MARK = range(3)

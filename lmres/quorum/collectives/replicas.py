@@ -23,6 +23,7 @@ import torch
 
 from lmres.adapters.variables.scopes import is_program, module_of
 from lmres.errors import ProgramError
+from lmres.link.messages import Participation
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import CONNECT_S, NOT_FIT, POLL_S, Connector
 from lmres.quorum.collectives.device_group import DeviceGroup
@@ -50,7 +51,7 @@ from lmres.quorum.epoch import (
 )
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
-from lmres.rendezvous.protocol.records import Epoch, EpochMember, Participation
+from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.system.auth import Secret
 from lmres.system.time_limit import TimeLimit
 

@@ -31,6 +31,7 @@ from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.checkpointer import Checkpointer
 from lmres.gemini.protocol.certify import Replayed, part_name
 from lmres.gemini.protocol.pace import FADES, RECENT
+from lmres.link.messages import Difference
 from lmres.policy.schema import Corruption, Policy
 from lmres.quorum.collectives.gloo import as_wait
 from lmres.quorum.collectives.replicas import Replicas
@@ -346,7 +347,9 @@ class CorruptionSearch:
     def _tell(self, name: str, check: _Check, groups: tuple[tuple[int, ...], ...], *, leaves: bool) -> None:
         ranks = [[self._rank(slot) for slot in group] for group in groups]
         rank = self._rank(self._replicas.slot)
-        self._report.differs(check=name, step=check.step, what=check.what, groups=ranks, rank=rank, leaves=leaves)
+        self._report.differs(
+            Difference(check=name, step=check.step, what=check.what, groups=ranks, rank=rank, leaves=leaves)
+        )
 
 
 def _number(value: object) -> int:

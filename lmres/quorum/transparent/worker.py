@@ -14,11 +14,11 @@ import msgspec
 
 from lmres.adapters.bootstrap import crash
 from lmres.adapters.bootstrap.assemble import Attachment, build
-from lmres.adapters.bootstrap.protect import end_worker, open_vault
+from lmres.adapters.bootstrap.crash import end_worker
+from lmres.adapters.bootstrap.protect import open_vault
 from lmres.adapters.resume.resumer import Failure, Resumer
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.runtime.settings import ResumeSettings, decode
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.own_checkpoint import step_of_optimizers
@@ -26,6 +26,7 @@ from lmres.errors import LmresError, StateError
 from lmres.gemini.client.mapped import Restored
 from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.pace import FIRST_OF_REPLICA
+from lmres.link.settings import ResumeSettings
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.desync import DesyncWatch
@@ -260,7 +261,7 @@ def _open_vault(
     """Return the settings for this program, the memory for its states, and the newest state there.
     ``rank``: the place of this process within its replica. Ends this process if that state is damaged."""
     if state is not None:
-        settings = decode(state)
+        settings = ResumeSettings.decode(state)
         try:
             vault, stored = open_vault(settings, rank, reporter)
             settings = replace(

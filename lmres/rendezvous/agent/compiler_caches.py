@@ -18,8 +18,8 @@ from pathlib import Path
 
 import msgspec
 
-from lmres.adapters.runtime.compiled import MADE, RECEIVED, SUFFIX
 from lmres.errors import StoreError, StoreUnavailable
+from lmres.link.files import BUNDLE_SUFFIX, MADE, RECEIVED
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.protocol.records import RunConfig
 from lmres.store.api import Compare, Get, Put, StoreEntry, Txn
@@ -80,7 +80,7 @@ class CompilerCaches:
         while self._wake.wait() and not self._closing.is_set():
             self._wake.clear()
             try:
-                for path in sorted(self._made.glob(f"*{SUFFIX}")):
+                for path in sorted(self._made.glob(f"*{BUNDLE_SUFFIX}")):
                     self._publish(path)
                 if self._wanted_in:
                     self._fetch()
@@ -142,6 +142,6 @@ class CompilerCaches:
             text = "".join(found.value for found in map(self._get, keys) if found is not None)
             unfinished = self._received / name
             size = unfinished.write_bytes(zlib.decompress(base64.b64decode(text, validate=True)))
-            unfinished.replace(unfinished.with_suffix(SUFFIX))
+            unfinished.replace(unfinished.with_suffix(BUNDLE_SUFFIX))
             self._shared.add(name)
             self._context.events.emit("compiled_received", self._wanted_in, from_node=entry.writer, bytes=size)

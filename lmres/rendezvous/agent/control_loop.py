@@ -13,6 +13,7 @@ If one of these threads fails, the workers are stopped and torch's main thread e
 from __future__ import annotations
 
 import atexit
+import base64
 import contextlib
 import functools
 import logging
@@ -25,9 +26,10 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from lmres.adapters.runtime.agent_link import CHECKPOINT_VARIABLE
-from lmres.adapters.runtime.modules import pack, unpack
 from lmres.errors import ExitCode, LmresError, StoreError, StoreLost
+from lmres.link.environment import CHECKPOINT_VARIABLE
+from lmres.link.messages import Compiled, LinkMessage
+from lmres.link.modules import pack, unpack
 from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.compiler_caches import CompilerCaches
@@ -281,9 +283,9 @@ class ControlLoop:
         for thread in (self._control, watch):
             thread.start()
 
-    def _on_worker_note(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+    def _on_worker_note(self, worker: WorkerProcess, message: LinkMessage) -> None:
         self._reporter.worker_note(worker, message)
-        if self._caches is not None and message.get("kind") == "compiled":
+        if self._caches is not None and isinstance(message, Compiled):
             self._caches.publish()
 
     def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
@@ -555,7 +557,7 @@ class ControlLoop:
         known = self._agent.view.under(ProgramImports) if is_parked else ()
         news = [(stored.revision, imports.names) for stored, imports in known if stored.revision > self._imports_read]
         for revision, packed in news:
-            names = unpack(packed)
+            names = _unpacked(packed)
             log.debug("the running program imports %d modules", len(names))
             is_behind = forks.learn(names) or is_behind
             self._imports_read = max(self._imports_read, revision)
@@ -686,7 +688,14 @@ def run_each(*steps: Callable[[], object]) -> None:
 
 @functools.lru_cache(maxsize=1)  # the list hardly ever changes
 def _packed(names: tuple[str, ...]) -> str:
-    return (pack(names) or b"").decode("ascii") if names else ""
+    return base64.b64encode(pack(names)).decode("ascii") if names else ""
+
+
+def _unpacked(text: str) -> tuple[str, ...]:
+    try:
+        return unpack(base64.b64decode(text))
+    except ValueError:
+        return ()
 
 
 def _is_first(outcome: Outcome) -> bool:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
-from typing import Any
 
+from lmres.link.messages import FirstStep, LinkMessage, ProgramLoads, ProgramSaves, Seeks
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.protocol.records import OwnCheckpoint
 from lmres.rendezvous.workers.process import WorkerProcess
@@ -29,18 +29,19 @@ class OwnCheckpoints:
         """Note that workers start."""
         self._began_s = time.time()
 
-    def reported(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
-        match message.get("kind"), message.get("path"):
-            case "saves", str(path):
-                worker.reported.saves.append(path)
-                self.facts |= {OwnCheckpoint(use="saved")} if self._first_step_s else set()
-            case "loads", str(path):
-                worker.reported.loads = path
-                if isinstance(written_s := message.get("written_s"), float) and written_s > self._first_step_s:
+    def reported(self, worker: WorkerProcess, message: LinkMessage) -> None:
+        match message:
+            case ProgramSaves():
+                worker.reported.saves.append(message.path)
+                if self._first_step_s:
+                    self.facts |= {OwnCheckpoint(use="saved")}
+            case ProgramLoads():
+                worker.reported.loads = message.path
+                if message.written_s > self._first_step_s:
                     self.facts |= {OwnCheckpoint(use="loaded")}
-            case "first_step" | "seeks" as kind, _:
+            case FirstStep() | Seeks():
                 worker.reported.loads, self._has_moved_load = "", False
-                if kind == "first_step":
+                if isinstance(message, FirstStep):
                     self._first_step_s = self._first_step_s or time.time()
 
     def move_torn(self, stopped: Sequence[WorkerProcess]) -> None:

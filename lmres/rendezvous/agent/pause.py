@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import threading
 from dataclasses import replace
-from typing import Any
 
+from lmres.link.messages import PauseAnswer, PauseLeft
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.protocol.records import Paused
 from lmres.rendezvous.workers.monitor import WorkerMonitor
@@ -75,11 +75,9 @@ class PauseCoordinator:
         me = self._context.me
         return Paused(generation=self._generation, node_id=me.node_id, incarnation=me.incarnation, reach=reach)
 
-    def worker_answered(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+    def worker_answered(self, worker: WorkerProcess, message: PauseAnswer | PauseLeft) -> None:
         """Handle a worker's report that it has stopped and saved its state, that it can not, or that it continues."""
-        step, not_before, problem = message.get("step"), message.get("not_before"), message.get("problem")
-        if not isinstance(step, int):
-            return
+        step = message.step
         with self._lock:
             if worker.place.generation != self._generation:
                 return
@@ -87,22 +85,19 @@ class PauseCoordinator:
                 if self._appointed is None or step < self._appointed:
                     return  # the request was withdrawn in the meantime
                 self.paused = self._record(self._appointed)
-            if message.get("kind") == "goes_on":
+            if isinstance(message, PauseLeft):
                 worker.reported.paused_at = None
-            elif problem:
-                self.paused = replace(self.paused, problem=f"rank {worker.place.rank}: {str(problem)[:200]}")
-            elif isinstance(not_before, int) and not_before > 0:
-                self.paused = replace(self.paused, reach=max(self.paused.reach, not_before))
+            elif message.problem:
+                self.paused = replace(self.paused, problem=f"rank {worker.place.rank}: {message.problem[:200]}")
+            elif message.not_before:
+                self.paused = replace(self.paused, reach=max(self.paused.reach, message.not_before))
             else:
                 worker.reported.paused_at = step
         self._update()
 
-    def protection_changed(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
-        """Handle a worker's report that its protection is on or off. A worker without it can not save its state."""
-        parts = message.get("parts")
-        concerns_state = not isinstance(parts, list) or "checkpoint" in parts
-        if message.get("armed") is not True and concerns_state:
-            worker.reported.unprotected = True
+    def protection_lost(self, worker: WorkerProcess) -> None:
+        """Handle a worker's report that it takes no snapshots, so that it can not save its state."""
+        worker.reported.unprotected = True
         self._update()
 
     def _update(self) -> None:

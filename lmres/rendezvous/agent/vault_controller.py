@@ -18,7 +18,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.errors import LmresError, VaultError
 from lmres.gemini.client.agent import END_S, SOCKET_NAME, Vault
 from lmres.gemini.files.layout import run_folder, step_folder
@@ -26,6 +25,7 @@ from lmres.gemini.protocol.inventory import Copy, Holdings, Key, topology_text
 from lmres.gemini.protocol.limits import write_limit_s
 from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.protocol.pace import waiting_share
+from lmres.link.settings import ResumeSettings
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.vault_supervisor import (
     VaultSupervisor,

@@ -22,20 +22,19 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-import msgspec
-
-from lmres.adapters.bootstrap import bootstrap_env
-from lmres.adapters.runtime.modules import unpack
 from lmres.errors import ExitCode
+from lmres.link import messages
+from lmres.link.environment import bootstrap_env
+from lmres.link.modules import unpack
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.own_checkpoints import OwnCheckpoints
 from lmres.rendezvous.agent.pause import PauseCoordinator
 from lmres.rendezvous.agent.rank_lines import of_rank
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
-from lmres.rendezvous.protocol.planner.corruption import Difference, charge_of_replica
+from lmres.rendezvous.protocol.planner.corruption import charge_of_replica
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput, Paused, Signalled
 from lmres.rendezvous.workers import patch
-from lmres.rendezvous.workers.admission import WHO_ATTACHES, not_attached
+from lmres.rendezvous.workers.admission import WHO_ATTACHES, AttachedBelow, Settled, not_attached
 from lmres.rendezvous.workers.device_memory import DeviceMemory
 from lmres.rendezvous.workers.memory_watch import MemoryWatch
 from lmres.rendezvous.workers.monitor import WorkerMonitor
@@ -82,7 +81,7 @@ class WorkerGroup:
         *,
         token: str,
         forks: ForkServer | None,
-        on_note: Callable[[WorkerProcess, dict[str, Any]], None],
+        on_note: Callable[[WorkerProcess, messages.LinkMessage], None],
         on_error: Callable[[BaseException], None],
         on_out_of_memory: Callable[[], None] = lambda: None,
     ) -> None:
@@ -407,64 +406,66 @@ class WorkerGroup:
             self.started_ms = now_ms()
             self._context.poke()
 
-    def _reported(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+    def _reported(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
         reported = worker.reported
-        match message.get("kind"):
-            case "attached":
+        match message:
+            case messages.Attached():
                 reported.attached = True
-            case "settled":
+            case Settled():
                 self._note_started(worker)
-            case "wrapped" if worker.attached is not None:
-                fields = {"pid": worker.training_pid, "wrapper_pid": worker.pid, "command": message.get("command")}
+            case AttachedBelow():
+                fields = {"pid": worker.training_pid, "wrapper_pid": worker.pid, "command": message.command}
                 self._context.events.emit("worker_attached", worker.place.generation, rank=worker.place.rank, **fields)
-            case "modules" if not self.is_wrapped:  # a wrapper must not start with torch, and may use another Python
-                names = unpack(message.get("names"))
+            case messages.Modules() if not self.is_wrapped:  # a wrapper may use another Python
+                names = unpack(message.packed)
                 self.modules = self.modules.union(names)
                 if self._forks is not None and self._forks.learn(names):
                     self._forks.refill()
-            case "first_step":
+            case messages.FirstStep():
                 reported.stepped = True
                 self._note_cold_start()
                 self.is_wrapped |= worker.attached is not None
                 if self._forks is not None and not self.is_wrapped:  # the processor is free for imports now
                     self._forks.refill()
-            case "lasting" if isinstance(files := message.get("files"), list):
-                reported.lasting = frozenset(number for number in files if isinstance(number, int))
-            case "last_words" if isinstance(fd := message.get("fd"), int):
-                _open_last_words(worker, fd)
-            case "watch":
-                _note_watch(worker, message)
-            case "seeks":
+            case messages.KeptOpen():
+                reported.kept_open = message.checksums
+            case messages.AbortBuffer():
+                _open_last_words(worker, message.fd)
+            case messages.WatchStatus():
+                reported.unwatched = "" if message.armed else message.reason[:500] or "unknown"
+                if message.signal and message.stacks_fd >= 0:
+                    reported.stacks = message.signal, message.stacks_fd
+            case messages.Seeks():
                 reported.seeks = True
-            case "loaded" if isinstance(size := message.get("bytes"), int) and 0 <= size < 1 << 63:
-                reported.restore_bytes = size
-            case "holding":
+            case messages.StateLoaded():
+                reported.restore_bytes = message.bytes
+            case messages.Holding():
                 reported.holding = True
                 self._keep_output(worker)
-            case "paused" | "goes_on":
+            case messages.PauseAnswer() | messages.PauseLeft():
                 self._pause_coordinator.worker_answered(worker, message)
-            case "protection":
-                self._pause_coordinator.protection_changed(worker, message)
-            case "exception":
+            case messages.ProtectionLost():
+                self._pause_coordinator.protection_lost(worker)
+            case messages.Crashed(is_early=False):
                 self._ban_unreadable(message)
                 self._exception(worker, message)
-            case "nonfinite":
-                self._ban_nonfinite(worker, message)
-            case "differs":
+            case messages.NotFinite():
+                self._ban_nonfinite(worker, message.step)
+            case messages.Difference():
                 self._differs(worker, message)
         self._note_ending(worker, message)
         self._own_checkpoints.reported(worker, message)
         self._on_note(worker, message)
 
-    def _note_ending(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
-        match message.get("kind"):
-            case "signal":
-                self._signalled(worker, str(message.get("name"))[:20], is_held=message.get("is_held") is True)
-            case "trained":
-                worker.reported.signal = ""
-            case "loop_ended" if isinstance(step := message.get("step"), int):
-                worker.reported.loop_ended_at = step
-                worker.reported.has_stopped_itself = message.get("is_stopped") is True
+    def _note_ending(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
+        reported = worker.reported
+        match message:
+            case messages.GotSignal():
+                self._signalled(worker, message.name, is_held=message.is_held)
+            case messages.SignalsSurvived():
+                reported.signal = ""
+            case messages.LoopEnded():
+                reported.loop_ended_at, reported.has_stopped_itself = message.step, message.is_stopped
 
     def _signalled(self, worker: WorkerProcess, name: str, *, is_held: bool) -> None:
         if self._stopping or worker.place.generation != self.generation:
@@ -480,16 +481,15 @@ class WorkerGroup:
             )
             self._context.poke()
 
-    def _differs(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+    def _differs(self, worker: WorkerProcess, found: messages.Difference) -> None:
         place = worker.place
         if self._stopping or place.generation != self.generation:
             return
         try:
-            found = msgspec.convert(message, Difference)
             charge = charge_of_replica(
                 found, self._context.me, rank=place.rank, local_rank=place.local_rank, pid=worker.training_pid
             )
-        except (ValueError, msgspec.ValidationError) as error:
+        except ValueError as error:
             log.warning("rank %d has reported a difference that cannot be read: %s", place.rank, error)
             return
         worker.reported.failed |= found.leaves  # its exit is no second fault
@@ -498,16 +498,16 @@ class WorkerGroup:
         more = {"reaction": charge.reaction, "evict": charge.evict, "attributed": charge.attributed}
         self.add_evidence(charge.cause, "primary", now_ms(), generation=place.generation, **more)
 
-    def _ban_unreadable(self, message: dict[str, Any]) -> None:
+    def _ban_unreadable(self, message: messages.Crashed) -> None:
         restored = self._restored
-        if restored is not None and not self._stopping and message.get("type") == "lmres.errors.StateError":
-            reason = f"it could not be restored completely: {str(message.get('message', ''))[:500]}"
+        if restored is not None and not self._stopping and message.type == "lmres.errors.StateError":
+            reason = f"it could not be restored completely: {message.message[:500]}"
             self._ban([restored], reason, logging.DEBUG)  # the fault and the next plan say so
 
-    def _ban_nonfinite(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+    def _ban_nonfinite(self, worker: WorkerProcess, step: int) -> None:
         """Ban the restored state, which is the likely cause, and the states captured since, which derive from it."""
-        step, restored = message.get("step"), self._restored
-        if isinstance(step, int) and restored is not None and 0 < step - restored[0] <= SUSPECT_STEPS:
+        restored = self._restored
+        if restored is not None and 0 < step - restored[0] <= SUSPECT_STEPS:
             since = [(s, self._origin) for s in range(restored[0] + 1, step + 1)]
             reason = f"parameters of rank {worker.place.rank} were not finite at step {step}, soon after a restore"
             self._ban([restored, *since], reason)
@@ -526,18 +526,15 @@ class WorkerGroup:
             )
             self._context.poke()
 
-    def _exception(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
-        type_name = str(message.get("type", "unknown")).removeprefix("builtins.")[:300]
-        text = str(message.get("message", ""))[:4000]
-        lines = message.get("last_lines")
-        last = tuple(str(line)[:MAX_CHARS] for line in lines[-MAX_LINES:]) if isinstance(lines, list) else ()
+    def _exception(self, worker: WorkerProcess, message: messages.Crashed) -> None:
+        type_name, text = message.type.removeprefix("builtins.")[:300], message.message[:4000]
+        last = tuple(line[:MAX_CHARS] for line in message.last_lines[-MAX_LINES:])
         info = ExceptionInfo(type_name=type_name, message=text, last_lines=last)
-        at_ms = message.get("monotonic_ms")
         worker.reported.failed = True
         loader = killed_loader(text)
         why = self.why_killed(loader) if loader is not None else ""
         finding = classify_exception(type_name=type_name, message=text, out_of_memory=why)
-        self._add_fault(worker, finding, 1, at_ms if isinstance(at_ms, int) else now_ms(), info)
+        self._add_fault(worker, finding, 1, message.monotonic_ms, info)
 
     def _exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
         if worker.place.generation != self.generation:
@@ -692,16 +689,6 @@ def _open_last_words(worker: WorkerProcess, fd: int) -> None:
     except OSError as error:
         text = "if rank %d aborts, its message will not be known: %s"
         log.info(text, worker.place.rank, error, extra=of_rank(worker.place.generation, worker.place.rank))
-
-
-def _note_watch(worker: WorkerProcess, message: dict[str, Any]) -> None:
-    if message.get("armed") is not True:
-        worker.reported.unwatched = str(message.get("reason", ""))[:500] or "unknown"
-        return
-    worker.reported.unwatched = ""
-    number, fd = message.get("signal"), message.get("stacks_fd")
-    if isinstance(number, int) and isinstance(fd, int) and number > 0 <= fd:
-        worker.reported.stacks = (number, fd)
 
 
 def _wait_until(condition: Callable[[], bool], timeout_s: float) -> None:

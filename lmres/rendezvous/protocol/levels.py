@@ -14,10 +14,11 @@ Steps are lost once, in the generation in which training goes on. Attempts that 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
+from lmres.link.messages import FirstStep, LevelReached, ProgramBegan, ProofEnded
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 
 
@@ -41,6 +42,7 @@ RESTORED = tuple(name for name, level in LEVELS.items() if level.is_restored)
 VERIFIED = ("weights", "batches", "none")
 """What the workers have compared with the run before the failure. The strongest evidence comes first."""
 MAX_REASON = 2000
+ResumeMessage = FirstStep | LevelReached | ProofEnded | ProgramBegan
 NOT_REPORTED = "the workers have not reported where they went on"
 
 
@@ -107,22 +109,19 @@ class Attempt:
         self._verified = "none"
         self._proved_by: str | None = None
 
-    def hear(self, rank: int, message: Mapping[str, Any]) -> None:
-        """Take in a message of a worker. The program can write to the same channel, so it may hold anything."""
-        kind, step, level = message.get("kind"), message.get("step"), message.get("level")
-        if type(step) is not int or step < 0:
-            return
-        reason = plain_text(str(message.get("reason") or "")[:MAX_REASON])
-        if kind == "first_step":
-            self.stepped.add(rank)
-        elif kind == "returned" and type(level) is str and level in LEVELS:
-            self._lower(level, step, reason)
-            if message.get("verified") in VERIFIED:  # the ranks have agreed on it, so the newest message counts
-                self._verified = message["verified"]
-        elif kind == "proved":
-            self._proved_by = plain_text(str(message.get("way") or "")[:MAX_REASON])
-        elif kind == "began" and (self.made or self._begins_again):
-            self._lower("own_checkpoint" if message.get("loaded") is True else "start", step, reason or self._why)
+    def hear(self, rank: int, message: ResumeMessage) -> None:
+        """Take in a message of a worker."""
+        match message:
+            case FirstStep():
+                self.stepped.add(rank)
+            case LevelReached() if message.level in LEVELS:
+                self._lower(message.level, message.step, plain_text(message.reason[:MAX_REASON]))
+                if message.verified in VERIFIED:  # the ranks have agreed on it, so the newest message counts
+                    self._verified = message.verified
+            case ProofEnded():
+                self._proved_by = plain_text(message.way[:MAX_REASON])
+            case ProgramBegan() if self.made or self._begins_again:
+                self._lower("own_checkpoint" if message.loaded else "start", message.step, self._why)
 
     def ended_without_step(self) -> None:
         """Note that the restored workers have only run the part after the loop."""

@@ -22,6 +22,7 @@ from functools import lru_cache
 from typing import Literal, NamedTuple, TypeVar
 
 from lmres.gemini.protocol.inventory import Holdings
+from lmres.link.messages import Participation
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.rendezvous.protocol.trail import Point
 from lmres.scout.hangs.report import HangReport, RankPace
@@ -436,28 +437,6 @@ class VaultSummary:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Participation:
-    """What the workers of a replica have learned when they last met the others, after ``step``.
-
-    Each later step has a batch for each of the ``replicas``, and ``absent`` of these are not trained. Until then there
-    were so many ``batches``, and ``missed`` were not trained. ``sender``: the replica that gives this one its state, or
-    gave it.
-    """
-
-    step: int = 0
-    replicas: int = 0
-    absent: int = 0
-    batches: int = 0
-    missed: int = 0
-    sender: int | None = None
-
-    def counts(self, step: int) -> tuple[int, int]:
-        """Return ``batches`` and ``missed`` after a later step."""
-        steps = max(0, step - self.step)
-        return self.batches + steps * self.replicas, self.missed + steps * self.absent
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
     """A counter that an agent increases with each heartbeat, and data that may be slightly old.
 
@@ -659,7 +638,7 @@ class Unsought:
 class ProgramImports:
     """What the program imports, so that fork servers of standbys can import it in advance. Slot 0 writes it.
 
-    ``names``: as packed by ``lmres.adapters.runtime.modules``; empty without warm workers. ``packages``: the installed
+    ``names``: as packed by ``lmres.link.modules``; empty without warm workers. ``packages``: the installed
     packages that these modules belong to.
     """
 

@@ -1,10 +1,7 @@
 """Attach the processes below one worker by the rules of ``wrapped``, and follow the attached one to its end.
 
-All of this runs in the thread of the monitor. It adds three reports to those that the worker sends itself:
-
-- ``protection``, with the reason why the training is not attached;
-- ``wrapped``, when a process below the worker is attached;
-- ``settled``, once: it is known which process trains, or the wait for that is over.
+All of this runs in the thread of the monitor. It adds three messages to those that the worker sends itself:
+``AttachedBelow``, ``Settled``, and ``ProtectionLost`` with the reason why the training is not attached.
 """
 
 from __future__ import annotations
@@ -16,8 +13,10 @@ import os
 import socket
 import time
 from collections.abc import Callable
-from typing import Any
 
+from msgspec.structs import replace
+
+from lmres.link.messages import Crashed, FirstStep, LinkMessage, ModelBuilt, ProtectionLost, StateRestored
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import Family, read_process
 from lmres.rendezvous.workers.wrapped import AttachedProcess, Entrance, command_of, why_not_attachable
@@ -40,6 +39,16 @@ _POLL_S = 0.02
 _MARK = "If it does not train, start it with LMRES_ATTACH=0"
 
 
+class AttachedBelow(LinkMessage, frozen=True):
+    """A process below the worker is attached, and runs this command."""
+
+    command: str
+
+
+class Settled(LinkMessage, frozen=True):
+    """It is known which process trains, or the wait for that is over. It comes once."""
+
+
 class Admission:
     """Serves the entrance of one worker."""
 
@@ -51,7 +60,7 @@ class Admission:
         *,
         is_replica: bool,
         read_reports: Callable[[], None],
-        report: Callable[[dict[str, Any]], None],
+        report: Callable[[LinkMessage], None],
         on_failure: Callable[[], None],
     ) -> None:
         """``read_reports`` delivers what the worker has sent so far. ``on_failure`` is called when the attached process
@@ -71,16 +80,16 @@ class Admission:
         loop.add_reader(entrance.socket, self._accept)
         loop.call_later(LOOK_S, self._look)
 
-    def heard(self, message: dict[str, Any]) -> None:
-        """Note a report of the worker."""
-        attached, kind = self._worker.attached, message.get("kind")
+    def heard(self, message: LinkMessage) -> None:
+        """Note a message of the worker."""
+        attached = self._worker.attached
         if attached is None:
             return
-        if kind == "early_exception":
-            attached.exception = {**message, "kind": "exception"}
-        elif kind in ("first_step", "restored", "exception"):
+        if isinstance(message, Crashed) and message.is_early:
+            attached.exception = replace(message, is_early=False)
+        elif isinstance(message, FirstStep | StateRestored | Crashed):
             attached.has_trained = True
-        if kind == "model" or attached.has_trained:
+        if isinstance(message, ModelBuilt) or attached.has_trained:
             self._settle()
 
     def close(self) -> None:
@@ -93,7 +102,7 @@ class Admission:
             self._drop(connection)
         self._unfollow()
 
-    def exception(self) -> dict[str, Any] | None:
+    def exception(self) -> Crashed | None:
         """After the worker's end, return the early exception of a process that has turned out to be no helper."""
         failed = self._worker.failed_process()
         return failed.exception if failed is not None else None
@@ -151,7 +160,7 @@ class Admission:
             self._loop.add_reader(self._pidfd, self._check_end)
         except OSError:
             self._loop.call_soon(self._poll, attached)
-        self._report({"kind": "wrapped", "pid": pid, "command": self._command})
+        self._report(AttachedBelow(self._command))
         return [*worker.worker_fds, attached.note]
 
     def _refusal(self, request: str, pid: int) -> str:
@@ -233,10 +242,10 @@ class Admission:
     def _settle(self) -> None:
         if not self._is_settled:
             self._is_settled = True
-            self._report({"kind": "settled"})
+            self._report(Settled())
 
 
-def not_attached(worker: WorkerProcess, cause: str) -> dict[str, Any]:
+def not_attached(worker: WorkerProcess, cause: str) -> ProtectionLost:
     """Return the report that the training of this worker is not protected."""
     reason = f"no training process of rank {worker.place.rank} is protected: {cause}"
-    return {"kind": "protection", "armed": False, "adapter": "agent", "reason": reason[:2000]}
+    return ProtectionLost(reason[:2000], adapter="agent")

@@ -16,13 +16,15 @@ import struct
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
-from lmres.adapters.bootstrap.fork_server import FD_VARIABLE, MARK_VARIABLE, MAX_MESSAGE_BYTES
+import msgspec
+
 from lmres.errors import RecordError
+from lmres.link.environment import FD_VARIABLE, MARK_VARIABLE
+from lmres.link.modules import MAX_MESSAGE_BYTES
 from lmres.rendezvous.workers.process import start_tied
 from lmres.rendezvous.workers.proctree import read_process
-from lmres.rendezvous.workers.warm_fit import Imports, Launch
+from lmres.rendezvous.workers.warm_fit import Imports, Launch, UnfitImport
 from lmres.system.framing import FrameReader, frame
 from lmres.system.oom_score import FORK_SERVER, set_score, take_back
 
@@ -69,14 +71,17 @@ class ForkProcess:
         with contextlib.suppress(OSError):
             self.channel.shutdown(socket.SHUT_RDWR)
 
-    def import_modules(self, names: Sequence[str]) -> dict[str, Any]:
+    def import_modules(self, names: Sequence[str]) -> Imports | UnfitImport:
         """Return the answer, which may take minutes. Raises OSError if the process has ended or was abandoned."""
         self.names += names
         self._send({"modules": names})
         frames = FrameReader(MAX_MESSAGE_BYTES)
         while True:
             try:
-                return dict(json.loads(frames.read(self.channel.recv)))
+                answer: Imports | UnfitImport = msgspec.convert(
+                    json.loads(frames.read(self.channel.recv)), Imports | UnfitImport
+                )
+                return answer
             except TimeoutError:
                 continue
             except RecordError as error:
@@ -109,7 +114,7 @@ class ForkProcess:
                 raise
         return child
 
-    def _send(self, message: Mapping[str, Any], descriptors: Sequence[int] = ()) -> None:
+    def _send(self, message: Mapping[str, object], descriptors: Sequence[int] = ()) -> None:
         data = frame(json.dumps(message).encode("ascii"))
         sent = socket.send_fds(self.channel, [data], list(descriptors), socket.MSG_NOSIGNAL)
         self.channel.sendall(data[sent:], socket.MSG_NOSIGNAL)

@@ -16,8 +16,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from lmres.rendezvous.workers.process import FDS_VARIABLE
-from lmres.rendezvous.workers.proctree import TOKEN_VARIABLE, read_process
+from lmres.link.environment import FDS_VARIABLE, TOKEN_VARIABLE
+from lmres.rendezvous.workers.proctree import read_process
 from lmres.system.daemon import signals_blocked
 from lmres.system.oom_score import VITAL, set_score
 

@@ -12,7 +12,7 @@ It holds one end of a socket pair; only the agent has the other end. The agent s
    overloaded, the measurement starts again. So it may kill the workers late, but never wrongly.
 4. On ``bye``, the guardian ends and kills nothing.
 
-It is started by path with ``python -I -S`` and imports only ``proctree`` and ``linux``, without torch or any other
+It is started by path with ``python -I -S`` and imports only ``proctree`` and what that needs, without any other
 package. So it needs only about 10 MB. It ignores the terminal's and the job's signals to stop.
 """
 

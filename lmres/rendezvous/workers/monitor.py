@@ -21,17 +21,17 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
 
-from lmres.adapters.runtime.agent_link import REPLICA_VARIABLE
+from lmres.link.environment import REPLICA_VARIABLE
+from lmres.link.messages import LinkMessage, MessageReader
 from lmres.rendezvous.workers.admission import Admission
 from lmres.rendezvous.workers.process import Gate, WorkerPlace, WorkerProcess
-from lmres.rendezvous.workers.reports import ReportReader
 from lmres.rendezvous.workers.warm_start import ForkServer
 
 log = logging.getLogger(__name__)
 
 OnExit = Callable[[WorkerProcess, int, int], None]
 """``on_exit(worker, status, monotonic_ms)``, with ``status`` as in ``Popen.returncode``."""
-OnReport = Callable[[WorkerProcess, dict[str, Any]], None]
+OnReport = Callable[[WorkerProcess, LinkMessage], None]
 PrepareEnv = Callable[[dict[str, str]], dict[str, str]]
 
 _POLL_S = 0.02
@@ -74,7 +74,7 @@ class WorkerMonitor:
         self._generation = 0
         self._extra_env: dict[str, str] = {}
         self._workers: list[WorkerProcess] = []
-        self._watched: dict[WorkerProcess, ReportReader] = {}
+        self._watched: dict[WorkerProcess, MessageReader] = {}
         self._admissions: dict[WorkerProcess, Admission] = {}
         self._exited: set[WorkerProcess] = set()
         self._closing = False
@@ -173,7 +173,7 @@ class WorkerMonitor:
         self._on_error(error)
 
     def _watch(self, worker: WorkerProcess) -> None:
-        self._watched[worker] = ReportReader()
+        self._watched[worker] = MessageReader()
         self._loop.add_reader(worker.channel, self._read_reports, worker)
         if worker.entrance is not None:
             self._admissions[worker] = Admission(
@@ -238,7 +238,7 @@ class WorkerMonitor:
             invalid_before = reader.junk
             messages = reader.feed(data)
             if invalid_before == 0 and reader.junk:
-                log.warning("rank %s (pid %s) sent a report that is not a JSON object; all such reports are ignored",
+                log.warning("rank %s (pid %s) sent a line that is not a valid message; all such lines are ignored",
                             worker.place.rank, worker.pid)  # fmt: skip
             for message in messages:
                 if worker in self._admissions:

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Sequence
 from pathlib import Path
 
-from lmres.adapters.bootstrap import last_words
+from lmres.link.files import ABORT_BUFFER, ABORT_BUFFER_BYTES
 from lmres.rendezvous.protocol.plan import plain_text
 
 MAX_LINES = 20
@@ -41,18 +41,18 @@ class LastWords:
 
     def __init__(self, pid: int, fd: int) -> None:
         path = Path(f"/proc/{pid}/fd/{fd}")
-        if not str(path.readlink()).startswith(f"/memfd:{last_words.NAME}"):
+        if not str(path.readlink()).startswith(f"/memfd:{ABORT_BUFFER}"):
             raise OSError(f"descriptor {fd} of process {pid} is another file")
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self._fd)
 
     def read(self) -> str:
-        return os.pread(self._fd, last_words.BUFFER_BYTES, 0).partition(b"\0")[0].decode(errors="replace")
+        return os.pread(self._fd, ABORT_BUFFER_BYTES, 0).partition(b"\0")[0].decode(errors="replace")
 
 
 def last_text(logs: Sequence[Path]) -> str:
     """Return the end of the first log. It is long enough for a C++ exception with its stack."""
-    return "\n".join(_tail(logs[0], last_words.BUFFER_BYTES)) if logs else ""
+    return "\n".join(_tail(logs[0], ABORT_BUFFER_BYTES)) if logs else ""
 
 
 def _tail(path: Path, count: int = MAX_LINES * MAX_CHARS) -> list[str]:

@@ -30,14 +30,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Protocol
 
-from lmres.adapters.bootstrap import ONPATH
-from lmres.rendezvous.workers.proctree import TOKEN_VARIABLE, read_process
+from lmres.link.environment import FDS_VARIABLE, TOKEN_VARIABLE, has_bootstrap
+from lmres.link.messages import Release
+from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import ProgressPage
 from lmres.rendezvous.workers.reports import Reported
 from lmres.rendezvous.workers.wrapped import AttachedProcess, Entrance
 from lmres.system import linux
 
-FDS_VARIABLE = "LMRES_WORKER_FDS"
 STATUS_LOST = 255
 """Exit status of a worker whose real status was taken by other code (for example because SIGCHLD is ignored). It
 counts as a failure."""
@@ -47,7 +47,6 @@ Gate = Callable[["WorkerProcess", int], bool]
 
 _PR_SET_PDEATHSIG = 1
 _POLL_S = 0.02
-_RELEASE = b'{"release": true}\n'
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,7 +154,7 @@ class WorkerProcess:
         """Start a new process. Raises what ``Popen`` raises."""
         pipe, entrance = WorkerPipe(), None
         try:
-            if env.get("PYTHONPATH", "").split(os.pathsep)[0] == ONPATH:
+            if has_bootstrap(env.get("PYTHONPATH", "")):
                 entrance = Entrance()
                 env = {**env, **entrance.env}
             numbers = pipe.worker_fds
@@ -272,7 +271,7 @@ class WorkerProcess:
         """Allow a worker to exit that waits after an exception, or holds a signal back."""
         self.progress.stop()
         with contextlib.suppress(OSError):  # the worker is gone or never used the channel, so it does not wait
-            self.channel.send(_RELEASE, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+            self.channel.send(Release().encode(), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
     def close(self) -> None:
         """Close the descriptors. The exit status and the progress remain readable."""

@@ -23,9 +23,8 @@ import select
 import signal
 import time
 
+from lmres.link.environment import TOKEN_VARIABLE
 from lmres.system import linux
-
-TOKEN_VARIABLE = "LMRES_WORKER_TOKEN"
 
 _POLL_S = 0.02
 _ROUND_S = 0.5

@@ -3,7 +3,7 @@
 The agent creates the page as an anonymous ``memfd``, so nothing remains on a disk. It can read the page at any time,
 also while the worker is stopped and after its death, when the last step is evidence. The worker writes with plain
 stores, without system calls. There is one writer, values are whole machine words, and times are from CLOCK_MONOTONIC.
-The byte order is native, because the page never leaves the host. ``lmres.adapters.runtime.page`` declares the
+The byte order is native, because the page never leaves the host. ``lmres.link.page`` declares the
 layout.
 
 The page belongs to the user's process, so it may contain anything. The agent reads it with ``pread`` and does not map
@@ -21,7 +21,7 @@ import threading
 import time
 from dataclasses import dataclass
 
-from lmres.adapters.runtime import page
+from lmres.link import page
 from lmres.scout.hangs.report import MAX_RECENT, PHASES, DeviceObservation, GroupObservation, OpMark, Phase
 from lmres.system import linux
 

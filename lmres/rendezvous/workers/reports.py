@@ -1,19 +1,12 @@
-"""Read the reports of a worker: one JSON object on each line of its channel, of limited length.
-
-The user's process writes to the channel, so it may contain anything. A line that is too long, is not JSON or is not an
-object is skipped and counted. The caller logs only the first such line of a worker.
-"""
+"""What the agent remembers of the messages of one worker."""
 
 from __future__ import annotations
 
-import json
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Any
 
 from lmres.rendezvous.workers.output import LastWords
 
-LINE_BYTES = 64 * 1024
 MAX_SAVES = 8
 
 
@@ -27,7 +20,7 @@ class Reported:
       program has imported torch.
     - ``stacks``: the signal that makes it write its stacks, and the file descriptor that it writes them to.
     - ``paused_at``: the step at whose boundary it waits with its state saved. ``unprotected``: it can not save it.
-    - ``lasting``: checksums of the files that it keeps open for writing. None before its first step.
+    - ``kept_open``: checksums of the files that it keeps open for writing. None before its first step.
     - ``last_words``: what its compiled code has printed last. ``restore_bytes``: the size of the state it restores.
     - ``seeks``: it restores a state, and its set-up has ended.
     - ``has_exited``: its exit was noticed, so all of its reports are read.
@@ -47,7 +40,7 @@ class Reported:
     stacks: tuple[int, int] | None = None
     paused_at: int | None = None
     unprotected: bool = False
-    lasting: frozenset[int] | None = None
+    kept_open: frozenset[int] | None = None
     last_words: LastWords | None = None
     restore_bytes: int = 0
     seeks: bool = False
@@ -57,47 +50,3 @@ class Reported:
     has_stopped_itself: bool = False
     saves: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_SAVES))
     loads: str = ""
-
-
-class ReportReader:
-    """Splits the bytes of one channel into messages. ``junk`` is the number of invalid lines."""
-
-    def __init__(self) -> None:
-        self._rest = b""
-        self._skipping = False
-        self.junk = 0
-
-    def feed(self, data: bytes) -> list[dict[str, Any]]:
-        """Return the messages that ``data`` completes, in order."""
-        *lines, self._rest = (self._rest + data).split(b"\n")
-        messages = []
-        for line in lines:
-            if self._skipping:
-                self._skipping = False
-                continue
-            message = self._decode(line)
-            if message is not None:
-                messages.append(message)
-        if len(self._rest) > LINE_BYTES:
-            if not self._skipping:
-                self.junk += 1
-            self._skipping = True
-            self._rest = b""
-        return messages
-
-    def _decode(self, line: bytes) -> dict[str, Any] | None:
-        try:
-            if len(line) > LINE_BYTES:
-                raise ValueError("too long")
-            message = json.loads(line, parse_constant=_refuse)
-            if not isinstance(message, dict):
-                raise ValueError("not an object")
-        except (ValueError, RecursionError):
-            self.junk += 1
-            return None
-        return message
-
-
-def _refuse(name: str) -> None:
-    """Reject NaN and infinities, which are not JSON."""
-    raise ValueError(name)

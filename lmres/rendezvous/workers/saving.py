@@ -4,7 +4,7 @@ The agent decides from outside, by the worker's progress page and its open files
 
 - its main thread is in a function that saves (``torch.save``, safetensors, DCP, ``save_pretrained``) and does not wait
   for other ranks there;
-- or it has a file open for writing that is not lasting (``bootstrap.open_files``), while its main thread runs the
+- or it has a file open for writing that it does not keep open (``lmres.link.files``), while its main thread runs the
   program's own code or another thread is in a function that saves.
 
 A checkpoint may have several files, and a rename after them. So a worker that has written goes on until it computes,
@@ -17,7 +17,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 
-from lmres.adapters.runtime.open_files import checksum, written_files
+from lmres.link.files import checksum, written_files
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
@@ -31,7 +31,7 @@ _OWN_CODE = frozenset({"start", "user", "checkpoint_io", "end"})
 
 def await_saves(workers: Sequence[WorkerProcess], end_s: Callable[[], float]) -> None:
     """Wait until no worker is saving, or until the monotonic clock reaches ``end_s()``."""
-    saves, told = [Save(worker) for worker in workers], set[Save]()
+    saves, told = [_Saving(worker) for worker in workers], set[_Saving]()
     while busy := [save for save in saves if save.poll()]:
         left_s = end_s() - time.monotonic()
         if left_s <= 0:
@@ -45,7 +45,7 @@ def await_saves(workers: Sequence[WorkerProcess], end_s: Callable[[], float]) ->
         time.sleep(_POLL_S)
 
 
-class Save:
+class _Saving:
     """Follows what one worker saves."""
 
     def __init__(self, worker: WorkerProcess) -> None:
@@ -77,9 +77,9 @@ class Save:
         return not has_moved_on and now_ns - wrote_ns < BETWEEN_FILES_NS
 
     def _find_writes(self, view: PageView, *, in_own_code: bool) -> bool:
-        lasting = self._worker.reported.lasting
+        kept_open = self._worker.reported.kept_open
         files = []
-        if lasting is not None and (in_own_code or view.saves):  # before the first step, any file may be a log
-            files = [path for path in written_files(self._worker.training_pid) if checksum(path) not in lasting]
+        if kept_open is not None and (in_own_code or view.saves):  # before the first step, any file may be a log
+            files = [path for path in written_files(self._worker.training_pid) if checksum(path) not in kept_open]
         self._files = files or self._files
         return bool(files) or (view.saves > 0 and view.phase == "checkpoint_io")

@@ -16,10 +16,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import Any
 
-from lmres.adapters.bootstrap.preimport import ALL_NAMES, file_stamp
-from lmres.adapters.runtime.modules import SET
+import msgspec
+
+from lmres.link.modules import ALL_NAMES, SET, file_stamp
 
 LAUNCH_VARIABLES = frozenset(
     {
@@ -91,29 +91,31 @@ class Launch:
     inherited: tuple[str, ...] = field(default_factory=_inherited)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Imports:
-    """What a fork server reports about its imports: the variables that they read (``read``), whether one listed all
-    variables (``listed``), the import that read each variable first (``by``), the variables that they set, with
-    checksums (``set``), the top-level modules (``tops``), and the files with their stamps (``files``)."""
+class Imports(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="ready"):
+    """What the fork server with this ``pid`` reports after its imports."""
 
+    pid: int
+    modules: int
+    """How many it has."""
     read: frozenset[str]
+    """The variables that the imports have read."""
     listed: bool
-    by: Mapping[str, str]
-    set: Mapping[str, str]
+    """Whether an import has listed all variables."""
+    by: dict[str, str]
+    """For each variable, the import that read it first."""
+    set: tuple[str, ...]
+    """The variables that the imports have set, as ``$NAME=CHECKSUM``."""
     tops: frozenset[str]
-    files: tuple[tuple[str, list[int]], ...]
+    """The top-level modules."""
+    files: dict[str, list[int]]
+    """The stamp of each imported file."""
 
-    @classmethod
-    def from_message(cls, message: Mapping[str, Any]) -> Imports:
-        return cls(
-            read=frozenset(message["read"]),
-            listed=bool(message["listed"]),
-            by=message["by"],
-            set=variables(message["set"]),
-            tops=frozenset(message["tops"]),
-            files=tuple((path, stamp) for path, *stamp in message["files"]),
-        )
+
+class UnfitImport(msgspec.Struct, frozen=True, tag_field="kind", tag="unfit"):
+    """The last answer of a fork server whose import had a side effect. ``name``: the module to skip, if that helps."""
+
+    name: str | None
+    reason: str
 
 
 def unfit(started: Launch, imports: Imports, launch: Launch) -> str | None:
@@ -124,10 +126,10 @@ def unfit(started: Launch, imports: Imports, launch: Launch) -> str | None:
     reason = difference(started, launch)
     if reason is not None:
         return reason
-    for path, stamp in imports.files:
+    for path, stamp in imports.files.items():
         if file_stamp(path) != stamp:
             return f"{path} has changed since it was imported"
-    return _hidden(launch, imports.tops, {path for path, _ in imports.files})
+    return _hidden(launch, imports.tops, imports.files)
 
 
 def is_from_torchrun(args: Sequence[str]) -> bool:
@@ -159,7 +161,8 @@ def read_too_early(imports: Imports, set_by_program: Mapping[str, str]) -> str |
 
     Its value belongs to one worker, or the program sets it before it imports the module.
     """
-    own = {name for name, checksum in set_by_program.items() if imports.set.get(name) != checksum}
+    set_by_imports = variables(imports.set)
+    own = {name for name, checksum in set_by_program.items() if set_by_imports.get(name) != checksum}
     early = sorted(imports.read & (LAUNCH_VARIABLES | own))
     early += sorted(name for name in own if name.startswith(_READ_BY_LIBRARIES))
     if imports.listed:

@@ -18,20 +18,19 @@ milliseconds, for all ranks of the node and for any number of restarts. Memory t
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import IO, Any
 
-from lmres.adapters.bootstrap import ONPATH
-from lmres.adapters.runtime.modules import MAX_NAMES, OWN, SET
 from lmres.gemini.memory import host_room
+from lmres.link.environment import TOKEN_VARIABLE, has_bootstrap
+from lmres.link.modules import MAX_NAMES, OWN, SET
 from lmres.rendezvous.workers.fork_server_link import ForkProcess, start_server
 from lmres.rendezvous.workers.process import Gate, WorkerPipe, WorkerPlace, WorkerProcess
-from lmres.rendezvous.workers.proctree import TOKEN_VARIABLE
 from lmres.rendezvous.workers.warm_fit import (
     Imports,
     Launch,
+    UnfitImport,
     difference,
     is_from_torchrun,
     read_too_early,
@@ -115,7 +114,7 @@ class ForkServer:
             self._launch = self._launch or launch
 
     def learn(self, names: Iterable[str]) -> bool:
-        """Add what a worker of the running program, here or on another node, has reported (``modules.report``). Return
+        """Add what a worker of the running program, here or on another node, has reported (``Modules``). Return
         whether some is new; the next ``refill`` makes the server import it."""
         names = tuple(names)
         if not names:
@@ -307,27 +306,27 @@ class ForkServer:
             return
         launch = self._launch
         assert launch is not None
-        if answer["kind"] != "ready":
+        if isinstance(answer, UnfitImport):
             self._drop(server)
-            self._skip(answer["name"], answer["reason"])
-        elif answer["pid"] != server.child.pid:
+            self._skip(answer.name, answer.reason)
+        elif answer.pid != server.child.pid:
             self._drop(server)
             self._stop("the interpreter is started through another process")
-        elif (conflict := self._conflict(imports := Imports.from_message(answer))) is not None:
+        elif (conflict := self._conflict(answer)) is not None:
             self._drop(server)
             self._skip(*conflict)
-        elif (reason := unfit(server.launch, imports, launch)) is not None:
+        elif (reason := unfit(server.launch, answer, launch)) is not None:
             self._drop(server)
             self._give_up_for_now(reason)  # a new server would have the same problem
         else:
-            server.imports = imports
-            log.debug("fork server %s is ready, %s modules", server.child.pid, answer["modules"])
+            server.imports = answer
+            log.debug("fork server %s is ready, %s modules", server.child.pid, answer.modules)
 
     def _refusal(self, launch: Launch) -> str | None:
         """Return why no server may be started for this launch. None: it may."""
         if not is_from_torchrun(launch.args):
             return f"{' '.join(launch.args[:3])!r} is not how torchrun starts a Python program"
-        if launch.env.get("PYTHONPATH", "").split(os.pathsep)[0] != ONPATH:
+        if not has_bootstrap(launch.env.get("PYTHONPATH", "")):
             return "lmres is not attached inside the workers"
         if self._tries_left <= 0:
             return "the fork server ended too often"

@@ -19,10 +19,10 @@ import signal
 import socket
 import struct
 from pathlib import Path
-from typing import Any
 
-from lmres.adapters.bootstrap import LINK_VARIABLE, ONPATH, PTH_VARIABLE
-from lmres.adapters.bootstrap.exit_note import NOTE, NOTE_BYTES, read_note
+from lmres.link.environment import LINK_VARIABLE, ONPATH, PTH_VARIABLE
+from lmres.link.files import EXIT_NOTE_BYTES, read_exit_note
+from lmres.link.messages import Crashed
 from lmres.rendezvous.workers.proctree import Process, carries, read_process, still_alive
 from lmres.system import linux
 
@@ -75,12 +75,12 @@ class AttachedProcess:
         self.has_trained = False
         self.is_in_doubt = False
         """Whether another process has asked before this one trained. Then this one may be a helper."""
-        self.exception: dict[str, Any] | None = None
+        self.exception: Crashed | None = None
         """The exception that ended it before the training had begun."""
         self.is_signal_hidden = False
         """Whether a signal has killed it, but it is unknown which. Its status is then that of SIGKILL."""
         self.note = linux.memfd_create("lmres-exit")
-        os.ftruncate(self.note, NOTE_BYTES)
+        os.ftruncate(self.note, EXIT_NOTE_BYTES)
         self._code: int | None = None
 
     @property
@@ -91,7 +91,7 @@ class AttachedProcess:
     def exit_code(self) -> int | None:
         """The code that it has noted. None if it runs, or if a signal has killed it."""
         if self._code is None and self.note >= 0:
-            self._code = read_note(os.pread(self.note, NOTE.size, 0))
+            self._code = read_exit_note(self.note)
         return self._code
 
     def status(self, wrappers: int | None) -> int:

@@ -21,10 +21,10 @@ from torch import nn
 from train import parallel
 
 from lmres.adapters.bootstrap.assemble import build
-from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.tensors import BUNDLED_FROM, Described
+from lmres.link.settings import ResumeSettings
 
 WIDTH, SLOTS, STEPS, SETTLED, BOUND_S = 192, 4, 17, 6, 30
 AHEAD = range(8, 15)

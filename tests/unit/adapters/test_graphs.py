@@ -9,8 +9,8 @@ import pytest
 
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import graphs
-from lmres.adapters.runtime.page import COUNTERS, COUNTERS_AT, PAGE_BYTES
 from lmres.adapters.runtime.steps import StepCounter
+from lmres.link.page import COUNTERS, COUNTERS_AT, PAGE_BYTES
 
 
 class Graph:

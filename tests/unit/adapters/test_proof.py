@@ -10,8 +10,8 @@ import torch
 from lmres.adapters.proof import ranks
 from lmres.adapters.proof.proof import MAX_SHOWN, ResumeProof, sentence
 from lmres.adapters.proof.step_hashes import StepHashes, hash_of_batch
-from lmres.adapters.runtime.settings import ResumeSettings
 from lmres.errors import NotExact, Unproved
+from lmres.link.settings import ResumeSettings
 from tests.messages import mentions
 
 STEP, RESTORED, BATCH, WEIGHTS, OTHER = 10, 100, 101, 102, 999

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.runtime import page
 from lmres.adapters.watch import marks
 from lmres.adapters.watch.marks import (
     BACKWARD,
@@ -23,6 +22,7 @@ from lmres.adapters.watch.marks import (
     ranks_text,
     short_name,
 )
+from lmres.link import page
 from lmres.rendezvous.workers import progress
 from lmres.rendezvous.workers.progress import ProgressPage, parse_ranks
 from lmres.scout.hangs.report import MAX_RECENT, GroupObservation, OpMark

@@ -7,8 +7,8 @@ import mmap
 from types import SimpleNamespace
 from typing import Any
 
-from lmres.adapters.runtime import page
 from lmres.adapters.watch.marks import WorkerWatch
+from lmres.link import page
 from lmres.rendezvous.workers.progress import PageView, ProgressPage
 
 PID = 4321

@@ -7,6 +7,7 @@ import pytest
 
 from lmres.cli import incidents, top
 from lmres.fleet.history import measured
+from lmres.link.messages import Participation
 from lmres.observer.event_files import read_events
 from lmres.observer.events import choose_run, incidents_of_events
 from lmres.observer.live import live_view
@@ -16,7 +17,6 @@ from lmres.rendezvous.protocol.records import (
     Finished,
     Lease,
     LeaveRequest,
-    Participation,
     PreemptionNotice,
     Stepped,
     Unprotected,

@@ -1,6 +1,5 @@
 """What the operator sees is true: after a stop, in stacks, and in the words of an incident."""
 
-import json
 import re
 from dataclasses import replace
 
@@ -136,7 +135,7 @@ def test_a_worker_that_we_hold_after_its_exception_has_no_stack():
 def test_a_traceback_shows_the_program_below_our_frames():
     ours = '  File "/site-packages/lmres/quorum/manager.py", line 1, in wait\n    wait()\n' * 30
     trace = f'Traceback:\n  File "train.py", line 7, in main\n    step()\n{ours}TimeoutError: late'
-    lines = json.loads(crash.report(1, 1, "TimeoutError", "late", trace))["last_lines"]
+    lines = crash.report(1, 1, "TimeoutError", "late", trace).last_lines
     run = Run(*"abc")
     run.fail(replace(CRASH, exception=ExceptionInfo(type_name="TimeoutError", message="late", last_lines=lines)))
     assert 'File "train.py", line 7' in shown(run) and lines[-1] == "TimeoutError: late"

@@ -5,10 +5,11 @@ from typing import Any
 
 import pytest
 
+from lmres.link.messages import Difference
 from lmres.policy.load import parse_policy
 from lmres.quorum.corruption.search import SearchSettings
 from lmres.quorum.corruption.vote import Ballot, RankRemoval, interval_for, leaving, tally
-from lmres.rendezvous.protocol.planner.corruption import Difference, charge_of_replica, why_not_compared
+from lmres.rendezvous.protocol.planner.corruption import charge_of_replica, why_not_compared
 
 
 def ballots(digests: str, *, was_equal: bool = True, excused: int = -1) -> dict[int, Ballot]:

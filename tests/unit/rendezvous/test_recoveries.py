@@ -1,10 +1,13 @@
 """What an agent reports of a recovery, from the plans and the messages of its workers."""
 
+import itertools
+import json
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
+from lmres.link.messages import MessageReader
 from lmres.rendezvous.agent.reporting import recoveries
 from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.rendezvous.protocol.plan import Fallback, Plan
@@ -49,13 +52,14 @@ class Agent:
         return self.say()
 
     def say(self, kind="", ranks=(0, 1), **fields):
-        for rank in ranks if kind else ():
-            self.reports.worker_note(len(self.plans), rank, {"kind": kind, **fields})
+        line = json.dumps({"kind": kind, **fields}).encode() + b"\n"
+        for rank, message in itertools.product(ranks, MessageReader().feed(line)):
+            self.reports.worker_note(len(self.plans), rank, message)
         self.reports.look(self.worker_group)
         return self
 
     def returns(self, level, step, reason=""):
-        return self.say("returned", level=level, step=step, reason=reason).say("first_step", step=step + 1)
+        return self.say("level_reached", level=level, step=step, reason=reason).say("first_step", step=step + 1)
 
     def waits_long(self):
         self.worker_group.started_ms -= 2 * recoveries.FIRST_STEP_MS
@@ -74,7 +78,7 @@ class Agent:
 
 
 def test_a_recovery_is_exact_when_all_workers_have_said_so_and_made_a_step():
-    agent = Agent().plan(made=30, restores=28).say("returned", level="exact", step=28)
+    agent = Agent().plan(made=30, restores=28).say("level_reached", level="exact", step=28)
     assert agent.waits_long().say("first_step", ranks=(0,), step=29).events == []
     assert agent.say("first_step", ranks=(1,), step=29).completed == [(True, "exact", 2)]
     assert agent.degraded == [] and [(r.generation, r.level) for r in agent.reports.records] == [(2, "exact")]
@@ -97,37 +101,39 @@ def test_imports_are_part_of_the_start(is_seen, start_s, restore_s, monkeypatch)
         return agent
 
     at(0).reports.formed(2)
-    at(4).say("watch")
+    at(4).say("watch_status", armed=True)
     agent.page.in_loop = is_seen
     at(9).say()
-    at(12).say("restored", duration_ms=500.0)
+    at(12).say("state_restored", step=28, source="local", bytes=1, duration_ms=500.0)
     at(13).returns("exact", 28)
     assert agent.told("recovery_completed", "start_s", "restore_s", "first_step_s") == [(start_s, restore_s, 1.0)]
 
 
 def test_workers_that_report_no_level_are_not_called_exact():
-    agent = Agent().plan(made=30, restores=28).say("returned", level="fine", step="x").say("first_step", step=29)
+    agent = Agent().plan(made=30, restores=28).say("level_reached", level="fine", step="x").say("first_step", step=29)
     assert agent.completed == [(False, "", None)] and agent.degraded == []
 
 
 def test_a_repeated_step_lowers_the_level_later():
-    agent = Agent().plan(made=30, restores=28).returns("exact", 28).say("returned", level="state", step=29, reason="r")
+    agent = (
+        Agent().plan(made=30, restores=28).returns("exact", 28).say("level_reached", level="state", step=29, reason="r")
+    )
     assert agent.degraded == [("exact", "state", 2)] and len(agent.completed) == 1
     assert [(r.level, r.reason, r.steps_lost) for r in agent.reports.records] == [("state", "r", 2)]
 
 
 def test_failed_attempts_report_nothing_and_their_steps_are_lost_once():
-    agent = Agent().plan(made=30, restores=28).say("returned", level="exact", step=28)
-    agent.plan(made=28, restores=28).plan(made=28, fallback=BY_ITSELF).say("began", step=20, loaded=True)
+    agent = Agent().plan(made=30, restores=28).say("level_reached", level="exact", step=28)
+    agent.plan(made=28, restores=28).plan(made=28, fallback=BY_ITSELF).say("program_began", step=20, loaded=True)
     assert agent.plan(made=0, fallback=BY_ITSELF).events == [] and agent.reports.records == ()
-    agent.say("began", step=20, loaded=True).say("first_step", step=21)
+    agent.say("program_began", step=20, loaded=True).say("first_step", step=21)
     assert agent.degraded == [("exact", "own_checkpoint", 10)] and agent.completed == [(False, "own_checkpoint", 10)]
     assert agent.plan(made=23, restores=22).returns("exact", 22).completed[-1] == (True, "exact", 1)
 
 
 def test_from_is_the_last_level_if_the_run_goes_further_down():
     agent = Agent().plan(made=30, restores=30).returns("state", 30).plan(made=31, restores=31).returns("state", 31)
-    agent.plan(made=32, fallback=BY_ITSELF).say("began", step=0, loaded=False).say("first_step", step=1)
+    agent.plan(made=32, fallback=BY_ITSELF).say("program_began", step=0, loaded=False).say("first_step", step=1)
     assert agent.degraded == [("exact", "state", 0), ("exact", "state", 0), ("state", "start", 32)]
 
 
@@ -135,7 +141,7 @@ def test_a_new_job_that_continues_from_files_reports_its_level_but_no_recovery()
     agent = Agent(restores=100).returns("state", 100, "lr was changed")
     assert agent.degraded == [("exact", "state", 0)] and agent.completed == []
     assert [(r.generation, r.level) for r in agent.reports.records] == [(1, "state")]
-    fresh = Agent().waits_long().say("began", step=0, loaded=False).say("first_step", step=1)
+    fresh = Agent().waits_long().say("program_began", step=0, loaded=False).say("first_step", step=1)
     assert fresh.events == [] and fresh.reports.records == ()
 
 
@@ -153,7 +159,9 @@ def test_a_program_without_steps_is_reported_late_and_without_a_level():
 
 def test_a_replica_loses_steps_only_if_no_other_has_the_state():
     agent = Agent(is_replica=True).plan(made=30, fallback=BY_ITSELF).returns("exact", 45)
-    agent.plan(made=50, fallback=BY_ITSELF).plan(made=0).say("began", step=40, loaded=True).say("first_step", step=1)
+    agent.plan(made=50, fallback=BY_ITSELF).plan(made=0).say("program_began", step=40, loaded=True).say(
+        "first_step", step=1
+    )
     assert agent.completed == [(True, "exact", 0), (False, "own_checkpoint", 10)]
     assert agent.degraded == [("exact", "own_checkpoint", 10)]
 
@@ -175,17 +183,19 @@ def test_a_recovery_begins_with_its_own_fault_and_not_with_an_earlier_report(mon
         ("exact", {"verified": "weights"}, "weights"),
         ("state", {"verified": "batches"}, "batches"),
         ("exact", {}, "none"),
-        ("exact", {"verified": ["weights"]}, "none"),
+        ("exact", {"verified": "everything"}, "none"),
         ("own_checkpoint", {"verified": "weights"}, "none"),
     ],
 )
 def test_a_recovery_says_what_was_compared(level, said, verified):
-    agent = Agent().plan(made=30, restores=28).say("returned", level=level, step=28, **said).say("first_step", step=29)
+    agent = (
+        Agent().plan(made=30, restores=28).say("level_reached", level=level, step=28, **said).say("first_step", step=29)
+    )
     assert agent.told("recovery_completed", "verified") == [(verified,)]
     assert [record.verified for record in agent.reports.records] == [verified]
 
 
 def test_later_evidence_reaches_the_record():
     agent = Agent().plan(made=30, restores=28).returns("exact", 28)
-    agent.say("returned", level="exact", step=28, verified="batches").say("returned", level="state", step=29)
+    agent.say("level_reached", level="exact", step=28, verified="batches").say("level_reached", level="state", step=29)
     assert [(record.level, record.verified) for record in agent.reports.records] == [("state", "batches")]

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
+from lmres.link.messages import CannotSeek
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.reporting.unsought import MAX_LOGGED, UnsoughtReporter
 
@@ -15,7 +16,7 @@ def node(resume="auto"):
     reporter = UnsoughtReporter(SimpleNamespace(policy=policy, me=SimpleNamespace(node_id="a"), poke=lambda: None))
 
     def say(reason, rank=0, generation=1):
-        reporter.worker_note(generation, rank, {"kind": "unsought", "reason": reason})
+        reporter.worker_note(generation, rank, CannotSeek(reason))
         return reporter.record and (reporter.record.generation, reporter.record.warning.removeprefix(CONTINUES))
 
     return say
@@ -30,7 +31,7 @@ def test_one_line_for_all_ranks_and_generations(caplog):
 
 def test_it_ends_when_no_rank_has_a_reason():
     say = node()
-    assert say("") is say(None) is None
+    assert say("") is None
     assert say("map") == say("recursion", rank=1) == (1, "map")
     assert say("") == (1, "recursion") and say("", rank=1) == (1, "")
 

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from lmres.adapters.runtime import page
 from lmres.adapters.watch.collectives import Partners
+from lmres.link import page
 from lmres.rendezvous.workers.progress import decode
 from lmres.scout.hangs.report import RankPace
 from lmres.scout.stages import equals

@@ -16,7 +16,7 @@ import queue
 from collections.abc import Mapping
 from typing import Any
 
-from lmres.adapters.runtime.agent_link import WATCH_VARIABLE
+from lmres.link.environment import WATCH_VARIABLE
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor, in_place_of_slow
 from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from lmres.gemini.protocol.pace import FIRST_OF_REPLICA
+from lmres.link.messages import FirstStep, LinkMessage, NotFinite, ProtectionLost, SnapshotTaken
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.hang_monitor import UNARMED_MS
 from lmres.rendezvous.agent.reporting.protection import ProtectionLine
@@ -66,24 +67,24 @@ class Coverage:
             self._captured, self._seen = {}, keeping
             self._exposure = Exposure(restored_step=plan.recovery_step, interval_steps=interval, keeping=keeping)
 
-    def worker_note(self, generation: int, rank: int, message: Mapping[str, Any]) -> None:
+    def worker_note(self, generation: int, rank: int, message: LinkMessage) -> None:
         with self._lock:
-            exposure, step = self._exposure, message.get("step")
+            exposure = self._exposure
             if exposure is None or self._plan is None or self._plan.generation != generation:
                 return
-            match message.get("kind"):
-                case "first_step":
+            match message:
+                case FirstStep():
                     self._has_stepped = True
-                case "captured" if isinstance(step, int):
+                case SnapshotTaken(step=step):
                     exposure.captured(rank, step)
                     self._captured[rank] = step
-                case "nonfinite" if isinstance(step, int):
+                case NotFinite(step=step):
                     last = self._captured.get(rank, self._plan.recovery_step)
                     finite = f", where step {last} was finite" if 0 < last < step else ""
                     reason = NOT_FINITE.format(step=step, rank=rank, finite=finite)
                     self._report(exposure.end(reason, step), opening="")
-                case "protection" if message.get("armed") is not True and "parts" not in message:
-                    exposure.end(f"rank {rank}: {message.get('reason', 'unknown')}")
+                case ProtectionLost():
+                    exposure.end(f"rank {rank}: {message.reason}")
             self._publish()
 
     def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:

@@ -8,21 +8,18 @@ The control thread calls this after each round, and the monitor of the workers w
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
-from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
 
-import msgspec
-
+from lmres.link import messages
+from lmres.link.messages import Participation
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.phases import Marks, combined
-from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continuation, depth, lowest
+from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continuation, ResumeMessage, depth, lowest
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Participation, Recovered, Stepped
+from lmres.rendezvous.protocol.records import Recovered, Stepped
 from lmres.scout.failures import CLASSES, traits_of
 from lmres.system.words import counted
 
@@ -109,34 +106,31 @@ class Recoveries:
         if marks is not None and marks.generation == generation:
             marks.formed_ms = now_ms()
 
-    def worker_note(self, generation: int, rank: int, message: Mapping[str, Any]) -> None:
+    def worker_note(self, generation: int, rank: int, message: messages.LinkMessage) -> None:
         with self._lock:
-            attempt, marks, kind = self._attempt, self._marks, message.get("kind")
+            attempt, marks = self._attempt, self._marks
             if attempt is None or attempt.plan.generation != generation:
                 return
-            if marks is not None and kind == "watch":  # torch is imported
-                marks.set_up_ms = now_ms()
-            if marks is not None and kind == "restored":
-                marks.restored_ms = now_ms()
-                if not self._is_in_loop:  # the seeking was shorter than a round
-                    took_ms = message.get("duration_ms")
-                    marks.set_up_ms = marks.restored_ms - (int(took_ms) if isinstance(took_ms, int | float) else 0)
-            if marks is not None and kind == "start_parts":
-                with contextlib.suppress(msgspec.ValidationError):
-                    given = message.get("parts"), message.get("began_ms")
-                    marks.note_parts(rank, *msgspec.convert(given, tuple[dict[str, float], int]))
-            if kind == "participation":
-                with contextlib.suppress(msgspec.ValidationError):  # the program can write to the same channel
-                    self.participation = msgspec.convert(message, Participation)
-            if kind not in ("returned", "proved", "began", "first_step"):
+            match message:
+                case messages.WatchStatus() if marks is not None:  # torch is imported
+                    marks.set_up_ms = now_ms()
+                case messages.StateRestored() if marks is not None:
+                    marks.restored_ms = now_ms()
+                    if not self._is_in_loop:  # the seeking was shorter than a round
+                        marks.set_up_ms = marks.restored_ms - int(message.duration_ms)
+                case messages.StartTimes() if marks is not None:
+                    marks.note_parts(rank, message.parts, message.monotonic_ms)
+                case messages.ReplicasMet():
+                    self.participation = message.participation
+            if not isinstance(message, ResumeMessage):
                 return
             attempt.hear(rank, message)
             if not attempt.stepped:
                 return
             self._report_level(attempt)
-            have_all, step = len(attempt.stepped) == self._context.local_world_size, message.get("step")
-            if have_all and kind == "first_step" and self._context.is_replica and type(step) is int:
-                self.stepped = Stepped(generation=generation, node_id="", incarnation="", step=step)
+            have_all = len(attempt.stepped) == self._context.local_world_size
+            if have_all and isinstance(message, messages.FirstStep) and self._context.is_replica:
+                self.stepped = Stepped(generation=generation, node_id="", incarnation="", step=message.step)
             if marks is not None and have_all:
                 marks.first_step_ms = marks.first_step_ms or now_ms()
             # A repeated step may show later that the recovery was not exact.

@@ -14,6 +14,10 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from msgspec.structs import asdict
+
+from lmres.link import messages
+from lmres.link.messages import Participation
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.rank_lines import of_rank
 from lmres.rendezvous.agent.reporting.coverage import Coverage
@@ -23,7 +27,7 @@ from lmres.rendezvous.agent.reporting.unsought import UnsoughtReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
-from lmres.rendezvous.protocol.records import Participation, VaultSummary
+from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.rendezvous.protocol.rounds import End, Note, Outcome
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.consensus import ranks
@@ -198,45 +202,43 @@ class AgentReporter:
         if end.exit_code == 0 and has_news:  # which replicas were missing, and which step is in files
             log.info("the run has succeeded: %s", end.reason)
 
-    def worker_note(self, worker: WorkerProcess, message: dict[str, Any]) -> None:
+    def worker_note(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
         """Report what a worker has sent. Runs in the thread of the monitor."""
-        kind, generation = message.get("kind"), worker.place.generation
-        self._recoveries.worker_note(generation, worker.place.rank, message)
-        self._coverage.worker_note(generation, worker.place.rank, message)
-        self._unsought.worker_note(generation, worker.place.rank, message)
-        if kind == "attached":
-            self._events.emit(
-                "protection_armed",
-                generation,
-                adapter="python",
-                parts=["first_cause", "progress"],
-                reason="attached",
-                rank=worker.place.rank,
-            )
-        elif kind in ("captured", "restored", "protection"):
-            self._state_note(worker, message, generation)
-        elif kind == "first_step" and isinstance(message.get("step"), int):
-            self._events.emit("training_resumed", generation, rank=worker.place.rank, step=message["step"])
-            self._skipped.stepped()
-        elif kind == "log":
-            level, text = _LOG_LEVELS.get(str(message.get("level")), logging.ERROR), str(message.get("text"))
-            rank = worker.place.rank
-            log.log(level, "rank %d: %s", rank, plain_text(text), extra=of_rank(generation, rank))
+        generation, rank, emit = worker.place.generation, worker.place.rank, self._events.emit
+        for part in (self._recoveries, self._coverage, self._unsought):
+            part.worker_note(generation, rank, message)
+        is_current = generation == self._agent.generation  # older workers lose their vault when they are stopped
+        match message:
+            case messages.Attached():
+                parts = ["first_cause", "progress"]
+                emit("protection_armed", generation, adapter="python", parts=parts, reason="attached", rank=rank)
+            case messages.SnapshotTaken():
+                emit("checkpoint_captured", generation, **asdict(message), rank=rank, trust="unverified")
+            case messages.StateRestored():
+                emit("checkpoint_restored", generation, **asdict(message), rank=rank)
+            case messages.ProtectionStatus(armed=True, adapter=adapter, reason=reason):
+                emit("protection_armed", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
+            case messages.ProtectionStatus() if is_current:
+                self._report_off(worker, message, [*message.parts], "its results are not compared")
+            case messages.ProtectionLost() if is_current:
+                self._report_off(worker, message, ["checkpoint"], "its training state is not protected")
+            case messages.FirstStep():
+                emit("training_resumed", generation, rank=rank, step=message.step)
+                self._skipped.stepped()
+            case messages.LogLine():
+                level = _LOG_LEVELS.get(message.level, logging.ERROR)
+                log.log(level, "rank %d: %s", rank, plain_text(message.text), extra=of_rank(generation, rank))
 
-    def _state_note(self, worker: WorkerProcess, message: dict[str, Any], generation: int) -> None:
-        rank = worker.place.rank
-        fields = {k: v for k, v in message.items() if k not in ("kind", "monotonic_ms", "armed")}
-        if message["kind"] == "captured":
-            self._events.emit("checkpoint_captured", generation, **{**fields, "rank": rank, "trust": "unverified"})
-        elif message["kind"] == "restored":
-            self._events.emit("checkpoint_restored", generation, **{**fields, "rank": rank})
-        elif message.get("armed") is True:
-            self._events.emit("protection_armed", generation, **{"reason": "capturing", **fields, "rank": rank})
-        elif generation == self._agent.generation:  # older workers lose their vault because they are being stopped
-            parts = {"adapter": "pytorch", "parts": ["checkpoint"], "reason": "unknown"}
-            self._events.emit("protection_off", generation, **{**parts, **fields, "rank": rank})
-            what = "its results are not compared" if "parts" in fields else "its training state is not protected"
-            log.warning("rank %s: %s: %s", rank, what, fields.get("reason"), extra=of_rank(generation, rank))
+    def _report_off(
+        self,
+        worker: WorkerProcess,
+        message: messages.ProtectionStatus | messages.ProtectionLost,
+        parts: list[str],
+        what: str,
+    ) -> None:
+        generation, rank, reason = worker.place.generation, worker.place.rank, message.reason
+        self._events.emit("protection_off", generation, adapter=message.adapter, parts=parts, reason=reason, rank=rank)
+        log.warning("rank %s: %s: %s", rank, what, reason, extra=of_rank(generation, rank))
 
     def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Report an event of the vault. Runs in the thread of the vault."""

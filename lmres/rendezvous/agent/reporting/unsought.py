@@ -6,9 +6,8 @@ Each worker sends its sentence at its first capture, and again when it changes. 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
-from typing import Any
 
+from lmres.link.messages import CannotSeek, LinkMessage
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.protocol.levels import MAX_REASON
 from lmres.rendezvous.protocol.plan import plain_text
@@ -34,13 +33,12 @@ class UnsoughtReporter:
         self.record: Unsought | None = None
         """For the store."""
 
-    def worker_note(self, generation: int, rank: int, message: Mapping[str, Any]) -> None:
-        reason = message.get("reason")
-        if message.get("kind") != "unsought" or not isinstance(reason, str) or generation < self._generation:
+    def worker_note(self, generation: int, rank: int, message: LinkMessage) -> None:
+        if not isinstance(message, CannotSeek) or generation < self._generation:
             return
         if generation > self._generation:
             self._generation, self._reasons, self.record = generation, {}, None
-        self._reasons[rank] = plain_text(reason[:MAX_REASON])
+        self._reasons[rank] = plain_text(message.reason[:MAX_REASON])
         reason = next(filter(None, self._reasons.values()), "")
         warning = reason and f"{_ENDS if Checkpointing.of(self._context.policy).exact else _CONTINUES}: {reason}"
         if warning != (self.record.warning if self.record is not None else ""):

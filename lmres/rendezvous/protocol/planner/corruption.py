@@ -23,6 +23,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from lmres.link.messages import Difference
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
@@ -127,19 +128,6 @@ def charges(
         )
         for rank in _one_per_node(opinion.wrong, plan, local_world_size)
     )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Difference:
-    """What a worker of ``mode: quorum`` has found (``lmres.quorum.corruption``). ``rank``: its own. ``groups``: the
-    ranks that agree with each other. ``what``: the part that was replayed. ``leaves``: it has left the training."""
-
-    check: Literal["state", "replay", "once"]
-    step: int
-    what: str
-    groups: tuple[tuple[int, ...], ...]
-    rank: int
-    leaves: bool
 
 
 def charge_of_replica(found: Difference, me: Member, *, rank: int, local_rank: int, pid: int) -> Charge:

@@ -1,8 +1,8 @@
-"""List the installed modules that this worker has imported, and report them to the agent.
+"""List the installed modules that a worker has imported.
 
 After its first steps a worker has imported all that its program needs. The agent then lets its fork server import the
-same modules in the same order (``preimport``). The program's own modules are never included: these are all modules
-outside the standard library and the site folders.
+same modules in the same order (``lmres.adapters.bootstrap.preimport``). The program's own modules are never included:
+these are all modules outside the standard library and the site folders.
 
 The list also tells what belongs to the program. ``$NAME=CHECKSUM`` is an environment variable that has changed since
 the program began; a module that reads it when it is imported cannot be imported in advance. ``!NAME`` is a module of
@@ -15,22 +15,24 @@ import os
 import re
 import site
 import sys
-
-from lmres.system.log_output import say
+import zlib
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from typing import Any
-
-    from lmres.adapters.runtime.agent_link import WorkerSession
+    from importlib.machinery import ModuleSpec
 
 SET = "$"
 OWN = "!"
 """Begin the names of environment variables and modules of the program itself."""
 MAX_NAMES = 8000
 MAX_NAMES_BYTES = 1 << 20
-MAX_REPORT_BYTES = 60 * 1024  # the agent reads lines of 64 KiB
+MAX_PACKED_BYTES = 45 * 1024
+"""In base64, that fits into a message."""
+MAX_MESSAGE_BYTES = 4 << 20
+"""Between an agent and its fork server."""
+ALL_NAMES = "(all names)"
+"""In place of a variable's name, when an import lists the variables instead of reading one."""
 _NAME = re.compile(r"\$\w+=\w*|!?[^\W\d]\w*(\.[^\W\d]\w*)*")
 
 
@@ -39,7 +41,7 @@ class Places:
 
     def __init__(self) -> None:
         library = os.path.dirname(os.path.abspath(os.__file__))  # noqa: PTH100, PTH120 (no pathlib in a worker)
-        ours = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))  # noqa: PTH100, PTH120
+        ours = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))  # noqa: PTH100, PTH120
         self.site = [folder for folder in site.getsitepackages() if os.path.isdir(folder)]  # noqa: PTH112
         if site.ENABLE_USER_SITE:
             self.site.append(site.getusersitepackages())
@@ -47,8 +49,8 @@ class Places:
         self.library = _prefixes([library])
         self._known = _prefixes([library, ours, *self.site])
 
-    def has(self, spec: Any) -> bool:
-        """Return whether the module of this ``ModuleSpec`` is installed, not part of the program."""
+    def has(self, spec: ModuleSpec) -> bool:
+        """Return whether the module of this spec is installed, not part of the program."""
         origin = spec.origin
         if isinstance(origin, str) and origin not in ("built-in", "frozen", "namespace"):
             return origin.startswith(self._known)
@@ -87,40 +89,30 @@ def imported() -> list[str]:
 
 def variables_set(before: Mapping[str, str]) -> list[str]:
     """Return the environment variables that have changed since ``before``, with a checksum of each value."""
-    import zlib
-
     now = dict(os.environ)
     changed = (name for name in sorted(before.keys() | now.keys()) if before.get(name) != now.get(name))
     return [f"{SET}{name}={zlib.crc32(os.fsencode(now[name])) if name in now else ''}" for name in changed]
 
 
-def pack(names: Sequence[str]) -> bytes | None:
-    """Compress names to base64 of zlib. Return None if the result is too long to be sent."""
-    import binascii
-    import zlib
-
-    packed = binascii.b2a_base64(zlib.compress(" ".join(names).encode()), newline=False)
-    return packed if len(packed) <= MAX_REPORT_BYTES else None
+def pack(names: Sequence[str]) -> bytes:
+    """Compress names. The result is empty if it would be too long to be sent."""
+    packed = zlib.compress(" ".join(names).encode())
+    return packed if len(packed) <= MAX_PACKED_BYTES else b""
 
 
-def unpack(text: Any) -> tuple[str, ...]:
-    """Return the names that ``pack`` compressed; empty if the text is invalid."""
-    import binascii
-    import zlib
-
+def unpack(packed: bytes) -> tuple[str, ...]:
+    """Return the names that ``pack`` has compressed; empty if the bytes are invalid."""
     try:
-        packed = binascii.a2b_base64(text)
         names = zlib.decompressobj().decompress(packed, MAX_NAMES_BYTES).decode("utf-8").split(" ")
-    except (TypeError, ValueError, zlib.error):
+    except (ValueError, zlib.error):
         return ()
     return tuple(name for name in names if _NAME.fullmatch(name))
 
 
-def report(session: WorkerSession) -> None:
-    """Send the names to the agent: ``{"kind": "modules", "names": PACKED}``. About a millisecond; never raises."""
+def file_stamp(path: str) -> list[int] | None:
+    """Return modification time (ns), size and inode; None if the file does not exist."""
     try:
-        packed = pack([*variables_set(session.environment), *imported(), *session.named_modules])
-        if packed is not None:
-            session.send(b'{"kind": "modules", "names": "%s"}' % packed)
-    except Exception as error:
-        say(f"lmres: the imported modules are not reported: {error!r}")
+        status = os.stat(path)  # noqa: PTH116
+    except OSError:
+        return None
+    return [status.st_mtime_ns, status.st_size, status.st_ino]

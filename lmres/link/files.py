@@ -1,7 +1,7 @@
-"""Tell the files of a checkpoint from those that a program keeps open, such as a log.
+"""Files and buffers that a worker writes, and that its agent reads from outside.
 
 A program does not write its checkpoint in the middle of an optimizer step. So the files that it has open for writing at
-that moment are *lasting*, and the worker reports them. Any other such file may be part of a checkpoint
+that moment are *kept open*, such as a log, and the worker reports them. Any other such file may be part of a checkpoint
 (``lmres.rendezvous.workers.saving``). Only ``/proc`` is read, so a disk that does not answer delays nothing.
 """
 
@@ -9,16 +9,23 @@ from __future__ import annotations
 
 import os
 import stat
-import time
+import struct
 
-from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.runtime.page import NOTE, SAVES_AT
-
-MAX_LASTING = 2000
-_LEAST_PAUSE_S = 0.2
-_PAUSE_FACTOR = 5000
-"""The pause between two looks, as a multiple of the time that a look takes."""
+MADE, RECEIVED = "compiled/made", "compiled/received"
+"""The folders of compiled code, below the agent's state folder. The agent creates them if the run shares its caches."""
+BUNDLE_SUFFIX = ".zip"
+ABORT_BUFFER, ABORT_BUFFER_BYTES = "lmres-last-words", 64 * 1024
+"""The file in memory with what compiled code printed last (``lmres.adapters.bootstrap.last_words``)."""
+EXIT_NOTE, EXIT_NOTE_BYTES = struct.Struct("=HHH"), 4096
+"""A mark, then the low and the high half of an exit code (``lmres.adapters.bootstrap.exit_note``)."""
+_IS_NOTED = 0x330E
 _NO_FILES = ("/dev/", "/proc/", "/sys/", "/memfd:")
+
+
+def read_exit_note(descriptor: int) -> int | None:
+    """Return the exit code in this file; None if nothing was noted."""
+    mark, low, _high = EXIT_NOTE.unpack(os.pread(descriptor, EXIT_NOTE.size, 0).ljust(EXIT_NOTE.size, b"\0"))
+    return low & 0xFF if mark == _IS_NOTED else None
 
 
 def written_files(pid: int) -> list[str]:
@@ -53,22 +60,3 @@ def checksum(path: str) -> int:
     import zlib
 
     return zlib.crc32(os.fsencode(path))
-
-
-class LastingFiles:
-    """Reports the lasting files of this worker at its first step, and when they have changed."""
-
-    def __init__(self, session: WorkerSession) -> None:
-        self._session = session
-        self._next_s = 0.0
-        self._reported: list[int] | None = None
-
-    def at_step(self) -> None:
-        began_s, session = time.monotonic(), self._session
-        if began_s < self._next_s or NOTE.unpack_from(session.page, SAVES_AT)[0]:  # another thread may be saving
-            return
-        work_s = time.thread_time()
-        found = [checksum(path) for path in written_files(os.getpid())[:MAX_LASTING]]
-        self._next_s = began_s + max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.thread_time() - work_s))
-        if found != self._reported and session.send(b'{"kind": "lasting", "files": %a}' % found):
-            self._reported = found

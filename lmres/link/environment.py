@@ -1,0 +1,39 @@
+"""The environment variables by which an agent makes an unchanged worker attach (``lmres.adapters.bootstrap``)."""
+
+from __future__ import annotations
+
+import os
+
+ONPATH = os.path.abspath(f"{__file__}/../../adapters/bootstrap/onpath")  # noqa: PTH100 (pathlib is slow to import)
+"""The folder that comes first on the worker's path."""
+PTH_VARIABLE = "LMRES_BOOTSTRAP"
+"""``ONPATH``, for ``lmres.pth``."""
+FDS_VARIABLE = "LMRES_WORKER_FDS"
+"""The descriptors of the channel and the progress page, as ``CHANNEL,PAGE``."""
+LINK_VARIABLE = "LMRES_WORKER_LINK"
+"""The name of the socket at which a process asks to be attached: ``lmres-AGENT_PID-RANDOM``."""
+TOKEN_VARIABLE = "LMRES_WORKER_TOKEN"
+"""Marks the workers of one agent, and all their descendants."""
+CHECKPOINT_VARIABLE = "LMRES_CHECKPOINT"
+"""The encoded ``ResumeSettings``, if the worker takes snapshots."""
+REPLICA_VARIABLE = "LMRES_REPLICA"
+"""For a replica of quorum mode: the function that attaches it, as ``module:name``, a space, and its settings."""
+WATCH_VARIABLE = "LMRES_WATCH"
+"""Set if the worker's progress is to be recorded."""
+FD_VARIABLE = "LMRES_WARM_FD"
+"""The descriptor of a fork server's connection to its agent."""
+MARK_VARIABLE = "LMRES_FORKED_TOKEN"
+"""Reserves the space for a forked worker's token in the memory block that /proc/PID/environ shows. It is as long as
+``TOKEN_VARIABLE``, which replaces it."""
+
+
+def bootstrap_env(env: dict[str, str]) -> dict[str, str]:
+    """Return a copy of ``env`` that makes a Python worker attach. The attached process restores the user's PYTHONPATH,
+    so its children see the original value."""
+    original = env.get("PYTHONPATH", "")
+    return {**env, "PYTHONPATH": ONPATH + os.pathsep + original if original else ONPATH}
+
+
+def has_bootstrap(pythonpath: str) -> bool:
+    """Return whether a process with this PYTHONPATH attaches."""
+    return pythonpath.split(os.pathsep, maxsplit=1)[0] == ONPATH

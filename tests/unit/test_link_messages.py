@@ -1,0 +1,49 @@
+"""The messages between a worker and its agent: what arrives, and what is skipped."""
+
+import pytest
+
+from lmres.link import messages
+from lmres.link.messages import MAX_CHARS, MessageReader
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        messages.ProgramSaves("/data/\udcff/naïve\n"),
+        messages.Modules(bytes(range(256)) * 100),
+        messages.KeptOpen(frozenset({1, 2})),
+        messages.ReplicasMet(messages.Participation(step=3, sender=1)),
+        messages.Release(),
+    ],
+    ids=lambda message: type(message).__name__,
+)
+def test_a_message_arrives_as_it_was_sent(message):
+    assert MessageReader().feed(message.encode()) == [message]
+
+
+def test_a_long_text_is_cut_and_not_lost():
+    (found,) = MessageReader().feed(messages.ProtectionLost("\0" * 10**6).encode())
+    assert found == messages.ProtectionLost("\0" * MAX_CHARS)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        b"",
+        b"\xff\x00",
+        b'{"kind": "\\ud800"}',
+        b'{"kind": "settled"}',  # only the agent makes that one
+        b'{"kind": "first_step", "step": -1}',
+        b'{"kind": "first_step", "step": true}',
+        b'{"kind": "state_loaded", "bytes": 99999999999999999999}',
+        b'{"kind": "program_loads", "path": "", "written_s": NaN}',
+        b'{"kind": "program_loads", "path": "", "written_s": 1e999}',
+        b'{"kind": "program_loads", "path": "", "written_s": 1%s}' % (b"0" * 400),
+        b'{"kind": "cannot_seek", "reason": "%s"}' % (b"x" * (MAX_CHARS + 1)),
+    ],
+    ids=lambda line: repr(line[:60]),
+)
+def test_an_invalid_line_is_skipped(line):
+    reader = MessageReader()
+    assert reader.feed(line + b"\n" + messages.Seeks().encode()) == [messages.Seeks()]
+    assert reader.junk == 1
