@@ -19,6 +19,7 @@ from lmres.observer.run import OVER, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
 from lmres.observer.way_back import WayBack
 from lmres.policy.messages import listed
+from lmres.rendezvous.protocol.plan import some_names
 from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.system.words import counted
 
@@ -37,6 +38,7 @@ def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
     lines += ["", *_summary(value, width), "", *chart_lines(value.history, width)]
     lines += [*replica_lines(value, width), *_node_lines(value, width)]
     for title, texts in (
+        ("workers", _worker_facts(value)),
         ("could not join", [f"{r.node_id} on host {r.host}: {r.reason}" for r in value.refused]),
         ("reported", [f"{f.failure_class}: {f.detail}" for f in value.findings]),
         ("not covered", [text for text in value.not_covered if text not in value.warnings and value.state not in OVER]),
@@ -45,6 +47,15 @@ def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
         for text in texts:
             lines += wrap(text, width=width, indent="- ", hanging="  ")
     return "\n".join(lines + unreadable_lines(value.unreadable, width))
+
+
+def _worker_facts(value: RunStatus) -> list[str]:
+    """Return a line for each fact that workers have reported, with the nodes that have it."""
+    nodes: dict[str, list[str]] = {}
+    for node in value.nodes:
+        for name, text in node.facts.items():
+            nodes.setdefault(f"{name}: {text}", []).append(node.node_id)
+    return [f"{fact} ({some_names(names)})" for fact, names in sorted(nodes.items())]
 
 
 def state_text(value: RunStatus) -> str:

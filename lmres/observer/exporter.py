@@ -22,7 +22,7 @@ from typing import Any
 
 from lmres import __version__
 from lmres.observer.metrics import COMMON_LABELS, METRICS, Figures, Metric, Values
-from lmres.rendezvous.agent.worker_group import now_ms
+from lmres.rendezvous.agent.context import now_ms
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from lmres.store.address import joined
 from lmres.system.addresses import is_loopback

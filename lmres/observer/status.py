@@ -105,6 +105,8 @@ class NodeStatus:
     replica: int | None = None
     replica_state: ReplicaState | None = None
     differences: tuple[str, ...] = ()
+    facts: dict[str, str] = field(default_factory=dict)
+    """What its workers have reported about themselves, by name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -429,6 +431,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
         unprotected=exposed.reason if exposed is not None else "",
         replica=own.group,
         differences=differences(view).get(member.node_id, ()),
+        facts=(lease.facts or {}) if lease is not None and role.name == "active" else {},
     )
 
 

@@ -15,8 +15,9 @@ import sys
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, NoReturn
+from typing import NoReturn
 
+from torch.distributed.elastic.agent.server import ElasticAgent
 from torch.distributed.elastic.multiprocessing import SignalException
 from torch.distributed.elastic.rendezvous import (
     RendezvousHandler,
@@ -40,7 +41,7 @@ log = logging.getLogger("lmres")
 
 
 class LmresHandler(RendezvousHandler):  # type: ignore[misc]
-    """Created once per agent, and used only by torch's main thread."""
+    """The rendezvous handler of one agent. Only torch's main thread uses it."""
 
     _is_started = False
     _leave_code = int(ExitCode.TRAINING_FAILED)
@@ -50,10 +51,10 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         self._options = options
         self._policy = policy
         self._extensions = extensions
-        self._agent: Any | None = None
+        self._agent: ElasticAgent | None = None
         self._node = AgentNode(options, policy, extensions)
         when_dropped(self._lines_dropped)
-        torch_agent.install_signal_handlers(self._on_signal)
+        torch_agent.install_signal_handlers(self._node.leave_on_signal)
 
     def get_backend(self) -> str:
         return BACKEND
@@ -94,7 +95,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         if not self._is_started:
             return 0
         with self._ending_on_errors():
-            torch_agent.install_signal_handlers(self._on_signal)
+            torch_agent.install_signal_handlers(self._node.leave_on_signal)
             verdict = self._node.verdict()
         if isinstance(verdict, End):
             self._end(verdict)
@@ -124,7 +125,6 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
 
     def _start(self) -> None:
         self._agent, self._is_started = torch_agent.calling_agent(), True
-        local_world_size, role, event_handler = torch_agent.worker_settings(self._agent)
         if torch_agent.restarts_left(self._agent) == 0:
             log.warning("--max-restarts is 0, so the first crash of a worker here ends this agent; give it more")
         warn_if_off(self._policy)
@@ -132,23 +132,19 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             # Sets of texts then have the same order at every start, so the program's set-up makes the same data.
             os.environ.setdefault("PYTHONHASHSEED", str(zlib.crc32(self._options.run_id.encode()) or 1))
         try:
-            launch = torch_agent.expected_launch(self._agent)
-            self._node.start(local_world_size=local_world_size, role=role, event_handler=event_handler, launch=launch)
+            self._node.start(torch_agent.worker_spec(self._agent))
         except SignalException as error:  # it still waits for the store, so torch has nothing to stop
             self._leave_with(self._leave_code, f"{error.sigval.name} received")
 
     def _lines_dropped(self, stream: str, lines: int) -> None:
         self._node.events.emit("output_dropped", self._node.generation, stream=stream, lines=lines)
 
-    def _on_signal(self, name: str) -> bool:
-        return self._node.leave_on_signal(name)
-
     def _end(self, end: End) -> NoReturn:
         can_continue = not end.run_over or end.by_signal  # another agent can, in this job or in the next
         if end.exit_code == ExitCode.TRAINING_FAILED != self._leave_code and can_continue:
             self._leave_with(self._leave_code, end.reason)
         if end.cause is not None and end.exit_code in (ExitCode.TRAINING_FAILED, ExitCode.NO_PROGRESS):
-            error = torch_agent.child_failed(self._name(), end.cause, self._node.state_dir)
+            error = torch_agent.child_failed(torch_agent.program_name(self._agent), end.cause, self._node.state_dir)
             log.error("%s", end.reason)
             if end.exit_code == ExitCode.TRAINING_FAILED:
                 raise error
@@ -160,7 +156,3 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         level = logging.INFO if code == 0 else logging.ERROR
         log.log(level, "this agent ends with exit code %d: %s", code, reason)
         raise SystemExit(code)
-
-    def _name(self) -> str:
-        spec = getattr(getattr(self._agent, "_worker_group", None), "spec", None)
-        return spec.get_entrypoint_name() if spec is not None else "training"

@@ -14,10 +14,10 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from types import FrameType
-from typing import Any
 
 import torch.distributed as dist
 from torch.distributed.elastic.agent.server import WorkerState
@@ -42,7 +42,7 @@ _ignored: set[int] = set()
 """Signals that were ignored when torchrun started, for example by ``nohup``. torch alone would end on them."""
 
 
-def calling_agent(depth: int = 12) -> Any | None:
+def calling_agent(depth: int = 12) -> ElasticAgent | None:
     """Return the ElasticAgent that has called the handler, or None."""
     frame: FrameType | None = sys._getframe(1)
     for _ in range(depth):
@@ -55,7 +55,7 @@ def calling_agent(depth: int = 12) -> Any | None:
     return None
 
 
-def expected_launch(agent: Any) -> Launch | None:
+def expected_launch(agent: ElasticAgent) -> Launch | None:
     """Return how torch will start the first worker, so that an agent without workers can have a fork server.
 
     None if the structure of torch's agent is unknown, or if it runs a function instead of a command. A wrong answer
@@ -72,38 +72,56 @@ def expected_launch(agent: Any) -> Launch | None:
     return Launch(args=(spec.entrypoint, *args), env=bootstrap_env(env))
 
 
-def worker_settings(agent: Any | None) -> tuple[int, str, str]:
-    """Return ``--nproc-per-node``, ``--role`` and ``--event-log-handler``."""
-    spec = getattr(getattr(agent, "_worker_group", None), "spec", None)
-    return (
-        int(getattr(spec, "local_world_size", 1)),
-        str(getattr(spec, "role", "default_role")),
-        str(getattr(spec, "event_log_handler", None) or "null"),
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerSpec:
+    """What torch will start: ``--nproc-per-node``, ``--role``, ``--event-log-handler``, and ``expected_launch``."""
+
+    local_world_size: int
+    role: str
+    event_handler: str
+    launch: Launch | None
+
+
+def worker_spec(agent: ElasticAgent | None) -> WorkerSpec:
+    spec = _spec(agent)
+    return WorkerSpec(
+        local_world_size=int(getattr(spec, "local_world_size", 1)),
+        role=str(getattr(spec, "role", "default_role")),
+        event_handler=str(getattr(spec, "event_log_handler", None) or "null"),
+        launch=expected_launch(agent),
     )
 
 
-def restarts_left(agent: Any | None) -> int | None:
+def program_name(agent: ElasticAgent | None) -> str:
+    return str(getattr(_spec(agent), "get_entrypoint_name", lambda: "training")())
+
+
+def _spec(agent: ElasticAgent | None) -> object:
+    return getattr(getattr(agent, "_worker_group", None), "spec", None)
+
+
+def restarts_left(agent: ElasticAgent | None) -> int | None:
     """Return how many of ``--max-restarts`` this agent has left; None if unknown."""
     left = getattr(agent, "_remaining_restarts", None)
     return left if isinstance(left, int) else None
 
 
-def keep_logs(agent: Any | None, generation: int) -> None:
+def keep_logs(agent: ElasticAgent | None, generation: int) -> None:
     """Rename the folder with the logs of the last workers. torch would empty it, unless this agent spent a restart.
 
     ``generation``: that of the last workers.
     """
     specs = getattr(agent, "_logs_specs", None)
     folder = getattr(specs, "_run_log_dir", None)
-    if folder is None or generation == 0:
+    if agent is None or folder is None or generation == 0:
         return
-    spec = agent._worker_group.spec  # type: ignore[union-attr]
-    current = Path(folder, f"attempt_{spec.max_restarts - agent._remaining_restarts}")  # type: ignore[union-attr]
+    spec = agent._worker_group.spec
+    current = Path(folder, f"attempt_{spec.max_restarts - agent._remaining_restarts}")
     with contextlib.suppress(FileNotFoundError):
         current.rename(f"{current}.generation_{generation}")
 
 
-def group_state(agent: Any | None) -> str:
+def group_state(agent: ElasticAgent | None) -> str:
     """Return torch's state of the local workers: ``succeeded``, ``failed`` or ``other``."""
     state = getattr(getattr(agent, "_worker_group", None), "state", None)
     if state == WorkerState.SUCCEEDED:
@@ -181,7 +199,7 @@ def _handled_signals() -> frozenset[signal.Signals]:
     return handled_by_torch() | {signal.Signals[name] for name in WARNINGS} | {signal.SIGXCPU}
 
 
-def _asking_first(previous: Any) -> Callable[[int, FrameType | None], None]:
+def _asking_first(previous: object) -> Callable[[int, FrameType | None], None]:
     def handle(number: int, frame: FrameType | None) -> None:
         if number in _ignored or (_ask is not None and _ask(signal.Signals(number).name)):
             return

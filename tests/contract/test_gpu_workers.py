@@ -149,7 +149,7 @@ def test_an_uncaught_cpp_exception_is_judged_by_its_message(
     if source == "buffer":
         until(lambda: worker.reported.last_words, "the agent has the buffer")
         worker.release()
-    (fault,) = until(lambda: group.faults, "the abort is noticed")
+    (fault,) = until(lambda: group.faults.evidence, "the abort is noticed")
     assert (fault.cause.failure_class, fault.weight, fault.cause.exit_status) == (
         failure_class,
         weight,

@@ -136,14 +136,14 @@ def test_a_process_that_the_kernel_really_kills(group: Path, tmp_path: Path) -> 
 def test_the_workers_exit_becomes_evidence(group: Path, tmp_path: Path) -> None:
     harness = Harness()
     worker_group = harness.worker_group
-    worker_group._oom = OomWatch(membership=membership(group, tmp_path))
+    worker_group.faults._oom = OomWatch(membership=membership(group, tmp_path))
     worker_group.begin(1, 2, {})
     eater = harness.launch([sys.executable, "-S", "-c", EATER.format(procs=str(group / "cgroup.procs"))], 0)
-    eventually(lambda: worker_group.faults)
+    eventually(lambda: worker_group.faults.evidence)
     other = harness.launch([sys.executable, "-S", "-c", "import time; time.sleep(60)"], 1)
     other.kill()
-    eventually(lambda: len(worker_group.faults) == 2)
-    first, second = (fault.cause for fault in worker_group.faults)
+    eventually(lambda: len(worker_group.faults.evidence) == 2)
+    first, second = (fault.cause for fault in worker_group.faults.evidence)
     assert (first.pid, first.failure_class, first.exit_status) == (eater.pid, "out_of_memory", -9)
     assert "out of memory" in first.detail
     assert (second.pid, second.failure_class, second.detail) == (other.pid, "process_crash", "killed by SIGKILL")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lmres.rendezvous.agent.event_log import EventLog
-from lmres.rendezvous.agent.worker_group import MAX_ALIKE
+from lmres.rendezvous.agent.faults import MAX_ALIKE
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.records import LastOutput
 from tests.contract.agent_kit import SLEEPER, Harness
@@ -25,7 +25,7 @@ def test_workers_that_torch_starts_after_the_stop_are_stopped_too(harness: Harne
     eventually(lambda: first.exit_status() is not None and not worker_group.alive)
     late = [harness.launch(SLEEPER, rank) for rank in (1, 2)]
     eventually(lambda: all(w.exit_status() is not None for w in late) and not worker_group.alive)
-    assert worker_group.faults == ()
+    assert worker_group.faults.evidence == ()
 
 
 def test_a_worker_that_starts_while_others_are_stopped_is_stopped_too(
@@ -70,12 +70,12 @@ def test_exits_are_held_and_become_evidence(harness: Harness) -> None:
     worker_group.begin(1, 2, {})
     bad = harness.launch([sys.executable, "-S", "-c", "import sys; sys.exit(3)"], 0)
     good = harness.launch([sys.executable, "-S", "-c", "pass"], 1)
-    eventually(lambda: bad.exit_status() == 3 and good.exit_status() == 0 and worker_group.faults)
+    eventually(lambda: bad.exit_status() == 3 and good.exit_status() == 0 and worker_group.faults.evidence)
     assert bad.poll() is None and good.poll() is None
-    cause = worker_group.faults[0].cause
+    cause = worker_group.faults.evidence[0].cause
     assert (cause.rank, cause.exit_status, cause.failure_class) == (0, 3, "process_crash")
     assert worker_group.succeeded == 0
-    worker_group.open_gate()
+    worker_group.hand_back()
     assert bad.poll() == 3 and good.poll() == 0
 
 
@@ -85,7 +85,7 @@ def test_the_last_lines_of_rank_0_are_kept_when_it_is_stopped(harness: Harness, 
         tmp_path / "stdout.log",
         EventLog(tmp_path / "events", run_id="r", node_id="n"),
     )
-    worker_group._context = replace(worker_group._context, events=events)
+    worker_group.faults._context = replace(worker_group._context, events=events)
     program = "import time; print('step 7 loss 2.5', flush=True); time.sleep(120)"
     worker_group.begin(1, 1, {})
     with log.open("w") as out:
@@ -119,7 +119,7 @@ def test_junk_on_the_report_channel_harms_nobody(harness: Harness) -> None:
     harness.worker_group.begin(1, 1, {})
     worker = harness.launch([sys.executable, "-S", "-c", program])
     eventually(lambda: worker.exit_status() == 0 and harness.notes)
-    assert harness.notes == [{"kind": "seeks"}] and harness.worker_group.faults == () and harness.errors == []
+    assert harness.notes == [{"kind": "seeks"}] and harness.worker_group.faults.evidence == () and harness.errors == []
 
 
 def test_many_reports_of_one_kind_leave_room_for_others(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
@@ -127,16 +127,16 @@ def test_many_reports_of_one_kind_leave_room_for_others(harness: Harness, caplog
     worker_group.begin(1, 1, {})
     cause = Cause(failure_class="unknown", node_id="n", incarnation="i", host="h", detail="noise", rank=0, pid=1)
     for _ in range(MAX_ALIKE + 5):
-        worker_group.add_evidence(cause, "secondary", 0)
-    assert len(worker_group.faults) == MAX_ALIKE
+        worker_group.faults.add(cause, weight="secondary")
+    assert len(worker_group.faults.evidence) == MAX_ALIKE
     (dropped,) = [r.getMessage() for r in caplog.records if "dropped" in r.getMessage()]
     assert mentions(dropped, str(MAX_ALIKE), cause.headline())
-    worker_group.add_evidence(replace(cause, failure_class="process_crash"), "primary", 0)
-    worker_group.add_evidence(replace(cause, rank=1, pid=2), "secondary", 0)
-    assert len(worker_group.faults) == MAX_ALIKE + 2
+    worker_group.faults.add(replace(cause, failure_class="process_crash"), weight="primary")
+    worker_group.faults.add(replace(cause, rank=1, pid=2), weight="secondary")
+    assert len(worker_group.faults.evidence) == MAX_ALIKE + 2
     worker_group.begin(2, 1, {})
-    worker_group.add_evidence(cause, "secondary", 0)
-    assert len(worker_group.faults) == MAX_ALIKE + 3
+    worker_group.faults.add(cause, weight="secondary")
+    assert len(worker_group.faults.evidence) == MAX_ALIKE + 3
 
 
 def test_a_watch_that_fails_in_the_worker_is_remembered(harness: Harness) -> None:

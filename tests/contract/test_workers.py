@@ -1,4 +1,4 @@
-"""The control of worker processes, tested with real processes: the gate, the monitor, stopping and the guardian."""
+"""The control of worker processes, tested with real processes: hidden exits, the monitor, stopping and the guardian."""
 
 import errno
 import gc

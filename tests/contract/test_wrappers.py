@@ -18,7 +18,8 @@ import pytest
 
 from lmres.adapters.bootstrap.helpers import cannot_train
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
-from lmres.rendezvous.agent.worker_group import HIDDEN_SIGNAL, WorkerGroup
+from lmres.rendezvous.agent.faults import HIDDEN_SIGNAL
+from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.workers import admission
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.hangs.timeout import History
@@ -95,7 +96,7 @@ class Script:
         return pid
 
     def cause(self) -> Any:
-        return until(lambda: self.group.faults, "a fault")[0].cause
+        return until(lambda: self.group.faults.evidence, "a fault")[0].cause
 
     def reasons(self) -> list[str]:
         return [note["reason"] for note in self.notes if note["kind"] == "protection_lost"]
@@ -157,13 +158,13 @@ def test_the_training_is_attached_and_its_death_is_the_workers(script: Script, t
     assert page is not None and page.step == 1
     assert worker.training_pid == pid and script.group.pids() == {0: pid}
     assert pid == worker.pid or script.events[-1]["pid"] == pid
-    assert not script.group.faults and not script.reasons()
+    assert not script.group.faults.evidence and not script.reasons()
     os.kill(pid, signal.SIGKILL)
     cause = script.cause()
     assert (cause.pid, cause.exit_status, cause.step) == (pid, -signal.SIGKILL, 1)
     script.stop()
     assert worker.wait(BOUND_S) == -signal.SIGKILL, "torch sees the failure"
-    assert len(script.group.faults) == 1 and not script.group.succeeded
+    assert len(script.group.faults.evidence) == 1 and not script.group.succeeded
 
 
 @pytest.mark.parametrize(
@@ -182,7 +183,7 @@ def test_a_failure_is_seen_behind_a_pipe(script: Script, ending: str, status: in
 def test_a_good_end_is_a_success(script: Script, ending: str) -> None:
     worker = script.start(f"python train.py '{ending}' | cat")
     until(lambda: script.group.succeeded, "the success")
-    assert worker.wait(BOUND_S) == 0 and not script.group.faults and not script.reasons()
+    assert worker.wait(BOUND_S) == 0 and not script.group.faults.evidence and not script.reasons()
 
 
 def test_an_error_in_the_set_up_counts_if_no_training_follows(script: Script) -> None:
@@ -206,7 +207,7 @@ def test_the_training_can_save_and_print_after_sigterm(script: Script) -> None:
     pid = script.trainer()
     script.stop()
     assert (script.folder / "log").read_text() == "saved\n"
-    assert gone(pid) and not (script.folder / "next").exists() and not script.group.faults
+    assert gone(pid) and not (script.folder / "next").exists() and not script.group.faults.evidence
 
 
 def test_the_watch_follows_the_attached_process(script: Script) -> None:

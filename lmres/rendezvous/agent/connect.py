@@ -15,6 +15,7 @@ import logging
 import math
 import subprocess
 import time
+import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -60,16 +61,25 @@ NO_MEMBER = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreConnection:
-    """``server``: the store process, if this agent started it. ``supervisor``: replaces lost members of etcd.
+    """An agent's connection to the store.
+
+    ``server``: the store process, if this agent started it. ``supervisor``: replaces lost members of etcd.
     ``address``: this host's address for its peers. ``secret``: that of the run. ``ends_store``: that store process is
-    killed when this agent ends."""
+    killed when this agent ends.
+    """
 
     store: StoreClient
     address: str
+    client_id: str = ""
+    """The agent's first incarnation."""
     secret: Secret | None = None
     server: subprocess.Popen[bytes] | None = None
     supervisor: MemberSupervisor | None = None
     ends_store: bool = False
+
+
+def new_incarnation() -> str:
+    return uuid.uuid4().hex[:16]
 
 
 def connect(
@@ -104,7 +114,9 @@ def _connect_etcd(
     address = _own_address(options, store)
     if supervisor is not None:
         supervisor.start(address)
-    return StoreConnection(store=signed(store, secret), address=address, secret=secret, supervisor=supervisor)
+    return StoreConnection(
+        store=signed(store, secret), address=address, client_id=client_id, secret=secret, supervisor=supervisor
+    )
 
 
 def _check_unsigned(store: StoreClient, run: str) -> None:
@@ -146,7 +158,9 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
     _first_answer(store, options, left_s, prepare=prepare, hint=lambda: _not_host(options, store.addresses))
     address = _own_address(options, store, store.addresses[0])
     ends_store = server is not None and store_ends_with_agent()
-    return StoreConnection(store=store, address=address, secret=secret, server=server, ends_store=ends_store)
+    return StoreConnection(
+        store=store, address=address, client_id=client_id, secret=secret, server=server, ends_store=ends_store
+    )
 
 
 def hosting(options: AgentOptions, connection: StoreConnection) -> str:

@@ -1,16 +1,18 @@
 """What all parts of one agent share."""
 
 from __future__ import annotations
+from lmres.scout.failures import Recorded
 
+import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.protocol.agent import Agent
-from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from lmres.rendezvous.workers.guardian import Guardian
@@ -20,7 +22,7 @@ from lmres.system.listen import ANY, Ports
 class MetricsSink(Protocol):
     """Computes and offers the metrics of one agent. Any thread may call it."""
 
-    def add_event(self, event: Mapping[str, Any]) -> None: ...
+    def add_event(self, event: Mapping[str, object]) -> None: ...
 
     def add_round(self, outcome: Outcome, inputs: Inputs, slot: int | None) -> None: ...
 
@@ -35,7 +37,7 @@ class Notifier(Protocol):
     """Posts what a person must know to ``observe.webhook``, once for the whole run. Any thread may call it. No method
     raises, and only the last two wait. ``token``: that of the run's ``RunConfig``."""
 
-    def add_event(self, event: Mapping[str, Any], token: str) -> None: ...
+    def add_event(self, event: Mapping[str, object], token: str) -> None: ...
 
     def add_wait(self, reason: str, generation: int, token: str) -> None:
         """After each round: why training has stopped until a node joins, or ""."""
@@ -68,8 +70,11 @@ class Extensions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentContext:
-    """``attach``: the workers run with the bootstrap, because the user gave a policy. ``poke`` wakes the control
-    thread. ``agent`` is for that thread, except for ``me``."""
+    """What all parts of one agent share.
+
+    ``attach``: the workers run with the bootstrap, because the user gave a policy. ``poke`` wakes the control thread.
+    ``agent`` is for that thread, except for ``me``.
+    """
 
     run_id: str
     policy: Policy
@@ -82,6 +87,8 @@ class AgentContext:
     poke: Callable[[], None]
     secret_file: str | None = None
     ports: Ports = ANY
+    began_s: float = field(default_factory=time.time)
+    """When this agent began, in Unix seconds."""
 
     @property
     def is_replica(self) -> bool:
@@ -104,3 +111,15 @@ class AgentContext:
     def me(self) -> Member:
         """This agent's registration. Its incarnation changes when it registers again."""
         return self.agent.me
+
+    def cause(self, failure_class: Recorded, detail: str) -> Cause:
+        """Return the cause of a fault of this node."""
+        me = self.me
+        return Cause(
+            failure_class=failure_class, node_id=me.node_id, incarnation=me.incarnation, host=me.host, detail=detail
+        )
+
+
+def now_ms() -> int:
+    """Return the milliseconds of CLOCK_MONOTONIC."""
+    return time.monotonic_ns() // 1_000_000

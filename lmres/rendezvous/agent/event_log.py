@@ -37,19 +37,25 @@ class EventLog:
         self._path = path
         self._run_id = run_id
         self._node_id = node_id
-        self._queue: queue.Queue[dict[str, Any] | None] = queue.Queue(MAX_QUEUED)
+        self._queue: queue.Queue[dict[str, object] | None] = queue.Queue(MAX_QUEUED)
         self._failed = False
         self._full = False
-        self.destination = "null"
-        """Name of torch's event handler, from ``--event-log-handler``."""
+        self._destination = "null"
         self.listeners: list[Callable[[Mapping[str, Any]], None]] = []
         """They get each event, too. They must return at once and never raise."""
-        self.common: Mapping[str, Any] = {}
-        """More fields for each event."""
+        self._common: Mapping[str, object] = {}
         self._thread = threading.Thread(target=self._run, name="lmres-events", daemon=True)
         self._thread.start()
 
-    def emit(self, event: str, generation: int, **fields: Any) -> None:
+    def send_to(self, destination: str) -> None:
+        """Name torch's event handler, from ``--event-log-handler``."""
+        self._destination = destination
+
+    def add_to_each(self, **fields: object) -> None:
+        """Set the further fields that each event has from now on."""
+        self._common = fields
+
+    def emit(self, event: str, generation: int, **fields: object) -> None:
         """Queue one event. ``fields`` are JSON values."""
         record = {
             "time": time.time(),
@@ -57,7 +63,7 @@ class EventLog:
             "run_id": self._run_id,
             "node_id": self._node_id,
             "generation": generation,
-            **self.common,
+            **self._common,
             **fields,
         }
         for listener in self.listeners:
@@ -104,11 +110,11 @@ class EventLog:
                 log.warning("an event can not be written to %s: %s; training continues", self._path, error)
             self._failed = True
 
-    def _send_to_torch(self, record: dict[str, Any]) -> None:
+    def _send_to_torch(self, record: dict[str, object]) -> None:
         name = f"lmres.{record['event']}"
         try:
             metadata = {k: v if isinstance(v, (str, int, float, bool)) else json.dumps(v) for k, v in record.items()}
             event = torch_events.Event(name=name, source=torch_events.EventSource.AGENT, metadata=metadata)
-            torch_events.record(event, self.destination)
+            torch_events.record(event, self._destination)
         except Exception:  # the handler may belong to the site; its errors must not end the run
-            log.warning("torch's event handler %r failed for %s", self.destination, name, exc_info=True)
+            log.warning("torch's event handler %r failed for %s", self._destination, name, exc_info=True)

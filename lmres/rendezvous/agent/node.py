@@ -5,6 +5,7 @@ The other threads belong to its ``ControlLoop``, from which the main thread read
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import logging
 import os
@@ -13,17 +14,18 @@ from pathlib import Path
 
 from lmres.errors import ConfigError, ExitCode
 from lmres.policy.schema import Policy
+from lmres.rendezvous.agent.connect import connect, hosting, new_incarnation
 from lmres.rendezvous.agent.context import Extensions, MetricsSink
 from lmres.rendezvous.agent.control_loop import AT_EXIT, ControlLoop, run_each
 from lmres.rendezvous.agent.event_log import EventLog
+from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
 from lmres.rendezvous.agent.usable_agents import UsableAgents
-from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.codec import to_plain
-from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.rounds import End, Inputs, Outcome, StopWorkers
-from lmres.rendezvous.workers.warm_fit import Launch
+from lmres.rendezvous.torch_agent import WorkerSpec
 from lmres.system.addresses import default_node_id, gloo_interface, is_loopback
 from lmres.system.auth import MAKE_SECRET, NO_SECRET
 
@@ -48,6 +50,9 @@ class FormedGroup:
 class AgentNode:
     """One agent. Its public methods are called by torch's main thread."""
 
+    _loop: ControlLoop
+    """Made by ``start``: see ``Lifecycle.has_loop``."""
+
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         self.options = options
         self.policy = options.applied_to(policy)
@@ -63,45 +68,53 @@ class AgentNode:
             node_id=self.node_id,
             renew_folder=self._folder.renew,
         )
-        self.is_closed = False
-        self._extensions = extensions
+        self._given_policy, self._extensions = policy, extensions
         self._metrics: MetricsSink | None = None
         self._usable = UsableAgents()
-        self._loop = ControlLoop(
-            options,
-            self.policy,
-            attach=policy is not None,
-            node_id=self.node_id,
-            state_dir=self.state_dir,
-            events=self.events,
-            extensions=extensions,
-            on_round=self._report_round,
-        )
+        self._life = Lifecycle(self.policy.recovery.leave_within_s)
         if (notifier := extensions.notifier) is not None:
-            self.events.listeners.append(lambda event: notifier.add_event(event, self._loop.run_token))
+            self.events.listeners.append(lambda event: notifier.add_event(event, self._run_token))
 
     @property
     def generation(self) -> int:
         """The generation of the newest workers, 0 before the first."""
-        return self._loop.generation
+        return self._loop.workers.generation if self._life.has_loop else 0
 
-    def start(self, *, local_world_size: int, role: str, event_handler: str, launch: Launch | None) -> None:
-        """Connect to the store and start the threads. Raises ConfigError or StoreLost.
+    @property
+    def _run_token(self) -> str:
+        """The token of the run's records, "" until they are read."""
+        config = self._loop.context.agent.view.config if self._life.has_loop else None
+        return config.token if config is not None else ""
 
-        ``launch``: how torch will start the first worker, if that can be predicted. The fork server prepares for it.
-        """
-        self.events.destination = event_handler
-        os.environ["LMRES_RUN_ID"] = self.options.run_id  # also marks the store process and the guardian
-        self._local_world_size = local_world_size
-        address = self._loop.connect()
-        self._start_metrics(address)
-        if self.options.max_nodes > 1 and not os.environ.get(_GLOO) and (interface := gloo_interface(address)):
+    def start(self, torchs: WorkerSpec) -> None:
+        """Connect to the store and start the threads. Raises ConfigError or StoreLost."""
+        options, folder, timeout_s = self.options, self.state_dir, self.policy.heartbeat.timeout_s
+        self.events.send_to(torchs.event_handler)
+        os.environ["LMRES_RUN_ID"] = options.run_id  # also marks the store process and the guardian
+        connection = connect(options, client_id=new_incarnation(), state_dir=folder, heartbeat_timeout_s=timeout_s)
+        self._life.enter(AgentState.STARTING)
+        role = hosting(options, connection)
+        log.info(
+            "this agent is %s; its events are in %s%s", self.node_id, folder / "events.jsonl", role and f"; {role}"
+        )
+        self._start_metrics(connection.address)
+        if options.max_nodes > 1 and not os.environ.get(_GLOO) and (interface := gloo_interface(connection.address)):
             log.debug("the name of this host does not lead to its network, so workers get %s=%s", _GLOO, interface)
             os.environ[_GLOO] = interface
-            launch = launch and replace(launch, env={**launch.env, _GLOO: interface})
-        self._loop.start(
-            local_world_size=local_world_size, role=role, launch=launch, at_exit=lambda: self.close(AT_EXIT)
+            if (launch := torchs.launch) is not None:
+                torchs = replace(torchs, launch=replace(launch, env={**launch.env, _GLOO: interface}))
+        self._loop = ControlLoop(
+            options,
+            self._given_policy,
+            self._life,
+            connection,
+            node_id=self.node_id,
+            state_dir=folder,
+            events=self.events,
+            torchs=torchs,
         )
+        atexit.register(self.close, AT_EXIT)
+        self._loop.start(self._report_round)
 
     def _start_metrics(self, address: str) -> None:
         """Offer metrics, if the policy or the environment asks for them. ``address``: that of this host."""
@@ -122,13 +135,11 @@ class AgentNode:
             slot = outcome.slot if outcome.slot is None or outcome.group is None else outcome.group
             self._metrics.add_round(outcome, inputs, slot)
         if (notifier := self._extensions.notifier) is not None:
-            view = self._loop.view
-            notifier.set_peers(
-                view.derived("ports", lambda: {m.node_id: (m.address, m.pulse_port) for m in self._loop.peers})
-            )
-            notifier.add_wait(outcome.waiting_for if outcome.alert else "", view.generation, self._loop.run_token)
+            view, peers = self._loop.context.agent.view, self._loop.context.agent.cache.peers
+            notifier.set_peers(view.derived("ports", lambda: {m.node_id: (m.address, m.pulse_port) for m in peers()}))
+            notifier.add_wait(outcome.waiting_for if outcome.alert else "", view.generation, self._run_token)
             if (usable := self._usable.changed(view)) is not None:
-                notifier.add_agents(usable, self.options.min_nodes, self._loop.run_token)
+                notifier.add_agents(usable, self.options.min_nodes, self._run_token)
 
     def next_group(self, restarts_left: int | None) -> FormedGroup | End:
         """Block until this node is in a formed group, or must end."""
@@ -156,25 +167,24 @@ class AgentNode:
             self._loop.workers.stop()
             if self._loop.workers.alive:
                 return False
-            self._loop.workers.open_gate()  # the workers are gone, so torch has nothing to stop
+            self._loop.workers.hand_back()  # the workers are gone, so torch has nothing to stop
             return ended
         if outcome is None or ended is not None or not self._must_stop(outcome) or self._loop.workers.alive:
             return False
         if outcome.standing == "ended":  # the run is over, but this agent still writes its state
             return False
-        self._loop.workers.open_gate()
+        self._loop.workers.hand_back()
         # The charged node returns False: torch then sees the failure itself and uses up a restart.
         return not (outcome.charged and self._loop.workers.has_failure)
 
     def leave_on_signal(self, name: str) -> bool:
         """Return True if this agent saves its state first and then ends by itself. Safe in a signal handler."""
-        return self._loop.hear_signal(name)
+        return self._life.hear_signal(name)
 
     def close(self, torch_state: str) -> None:
         """Leave the run and end everything that this agent started. Idempotent, takes a limited time, never raises."""
-        if self.is_closed or not self._loop.is_started:
+        if self._life.state not in (AgentState.RUNNING, AgentState.WAITING):
             return
-        self.is_closed = True
         if self._extensions.notifier is not None:
             self._extensions.notifier.settle()
         self._loop.close(torch_state)
@@ -197,7 +207,7 @@ class AgentNode:
         return FormedGroup(
             generation=formed.generation,
             slot=outcome.slot,
-            rank=self._loop.context.first_rank(outcome.plan) // self._local_world_size + outcome.slot,
+            rank=self._loop.context.first_rank(outcome.plan) // self._loop.context.local_world_size + outcome.slot,
             world_size=self._loop.context.world_nodes(outcome.plan),
             master_address=formed.master_address,
             master_port=formed.master_port,
@@ -215,6 +225,8 @@ class AgentNode:
         self._write_context(outcome.plan, group)
         env = self._worker_env(outcome.plan, group)
         os.environ.update(env)
+        if outcome.plan.group is not None:
+            env |= self._extensions.replica_env(self._loop.context.me.address, outcome.plan.group)
         self._loop.begin(outcome.plan, group.slot, env)
 
     def _worker_env(self, plan: Plan, group: FormedGroup) -> dict[str, str]:
@@ -259,26 +271,15 @@ class AgentNode:
             return
         if outcome.order(StopWorkers) is not None or outcome.end is not None:
             return
-        me = self._loop.me
-        cause = Cause(
-            failure_class="process_crash",
-            node_id=me.node_id,
-            incarnation=me.incarnation,
-            host=me.host,
-            detail="torch found a failed worker and restarts the group",
-            rank=self._loop.context.first_rank(outcome.plan) + (outcome.slot or 0) * self._local_world_size,
-            local_rank=0,
-        )
-        self._loop.workers.add_evidence(cause, "primary", now_ms())
+        context = self._loop.context
+        cause = context.cause("process_crash", "torch found a failed worker and restarts the group")
+        rank = context.first_rank(outcome.plan) + (outcome.slot or 0) * context.local_world_size
+        self._loop.workers.faults.add(replace(cause, rank=rank, local_rank=0))
 
     def _unkillable_end(self) -> End:
         pids = ", ".join(map(str, self._loop.workers.unkillable))
         reason = f"worker processes on this node can not be killed (pid {pids}), so the node is unfit"
-        me = self._loop.me
-        cause = Cause(
-            failure_class="node_unhealthy", node_id=me.node_id, incarnation=me.incarnation, host=me.host, detail=reason
-        )
         plan = self._loop.outcome.plan if self._loop.outcome is not None else None  # may be newer than the workers
-        generation = plan.generation if plan is not None else None
-        self._loop.workers.add_evidence(cause, "primary", now_ms(), generation=generation, fit=False)
+        cause = self._loop.context.cause("node_unhealthy", reason)
+        self._loop.workers.faults.add(cause, generation=plan.generation if plan is not None else None, fit=False)
         return End(exit_code=int(ExitCode.QUARANTINED), reason=reason)

@@ -13,8 +13,8 @@ from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.torn import move_torn
 
 
-class OwnCheckpoints:
-    """Owned by ``WorkerGroup``."""
+class OwnCheckpointWatch:
+    """Follows the checkpoints that the program itself saves and loads. ``WorkerGroup`` owns it."""
 
     def __init__(self, context: AgentContext) -> None:
         self.facts: frozenset[OwnCheckpoint] = frozenset()
@@ -29,20 +29,16 @@ class OwnCheckpoints:
         """Note that workers start."""
         self._began_s = time.time()
 
-    def reported(self, worker: WorkerProcess, message: LinkMessage) -> None:
+    def reported(self, message: LinkMessage) -> None:
         match message:
-            case ProgramSaves():
-                worker.reported.saves.append(message.path)
-                if self._first_step_s:
-                    self.facts |= {OwnCheckpoint(use="saved")}
-            case ProgramLoads():
-                worker.reported.loads = message.path
-                if message.written_s > self._first_step_s:
-                    self.facts |= {OwnCheckpoint(use="loaded")}
-            case FirstStep() | Seeks():
-                worker.reported.loads, self._has_moved_load = "", False
-                if isinstance(message, FirstStep):
-                    self._first_step_s = self._first_step_s or time.time()
+            case ProgramSaves() if self._first_step_s:
+                self.facts |= {OwnCheckpoint(use="saved")}
+            case ProgramLoads() if message.written_s > self._first_step_s:
+                self.facts |= {OwnCheckpoint(use="loaded")}
+            case Seeks():
+                self._has_moved_load = False
+            case FirstStep():
+                self._has_moved_load, self._first_step_s = False, self._first_step_s or time.time()
 
     def move_torn(self, stopped: Sequence[WorkerProcess]) -> None:
         """A folder is complete when rank 0 is done with it. Other replicas may still write, though."""

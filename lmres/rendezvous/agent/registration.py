@@ -10,12 +10,14 @@ from pathlib import Path
 
 from lmres import __version__
 from lmres.policy.schema import Policy, shared_policy
+from lmres.rendezvous.agent.connect import StoreConnection
 from lmres.rendezvous.agent.node_rank import given_node_rank, host_index
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.planner.ordering import ORDER_MS
 from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
 from lmres.rendezvous.protocol.records import Keys, Member, RunConfig
 from lmres.rendezvous.protocol.rounds import AgentSettings
+from lmres.rendezvous.torch_agent import WorkerSpec
 from lmres.rendezvous.versions import versions
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.shutdown_timeout import given_shutdown_timeout_s
@@ -44,13 +46,7 @@ def make_config(
 
 
 def make_settings(
-    options: AgentOptions,
-    policy: Policy | None,
-    *,
-    me: Member,
-    local_world_size: int,
-    role: str,
-    ends_store: bool = False,
+    options: AgentOptions, policy: Policy | None, torchs: WorkerSpec, *, me: Member, ends_store: bool
 ) -> AgentSettings:
     """Return the agent's settings. If the user gave a policy, all agents must have the same."""
     used = options.applied_to(policy)
@@ -58,7 +54,9 @@ def make_settings(
     return AgentSettings(
         keys=Keys(run=options.run_key),
         me=me,
-        config=make_config(options, policy, node_id=me.node_id, local_world_size=local_world_size, role=role),
+        config=make_config(
+            options, policy, node_id=me.node_id, local_world_size=torchs.local_world_size, role=torchs.role
+        ),
         recovery=used.recovery,
         checkpointing=Checkpointing.of(policy),
         watched=policy is not None and policy.detection.enabled,
@@ -72,14 +70,14 @@ def make_settings(
 
 
 def make_member(
-    options: AgentOptions, *, node_id: str, incarnation: str, address: str, state_dir: Path, pulse_port: int
+    options: AgentOptions, connection: StoreConnection, *, node_id: str, state_dir: Path, pulse_port: int
 ) -> Member:
     """Return the registration of this process."""
     process = read_process(os.getpid())
     return Member(
         node_id=node_id,
-        incarnation=incarnation,
-        address=address,
+        incarnation=connection.client_id,
+        address=connection.address,
         host=socket.gethostname(),
         boot_id=boot_name(),
         pid=os.getpid(),

@@ -20,8 +20,10 @@ WATCH_MS = 10_000
 
 
 class StoreWatch:
-    """``wake`` is called after a change. ``retry_s``: the pause after an error, and how long the agent may take to read
-    a change."""
+    """Waits for changes on a connection of its own, and then calls ``wake``.
+
+    ``retry_s``: the pause after an error, and how long the agent may take to read a change.
+    """
 
     def __init__(self, store: Store, agent: Agent, *, wake: Callable[[], None], retry_s: float) -> None:
         self._store = store
@@ -44,10 +46,11 @@ class StoreWatch:
             self._read.notify_all()
 
     def stop(self) -> None:
-        """End ``run`` after its current request. The caller closes the store, which ends the request."""
+        """End ``run``, and close the store, which ends the current request."""
         with self._read:
             self._is_over = True
             self._read.notify_all()
+        self._store.close()
 
     def run(self) -> None:
         with self._read:

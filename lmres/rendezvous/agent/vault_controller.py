@@ -10,12 +10,13 @@ workers reconnect to it, and the other nodes read its port from the store (``fol
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import queue
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from lmres.errors import LmresError, VaultError
@@ -51,8 +52,20 @@ HURRY_S = 0.5
 RESCUE_POLL_S = 0.05
 
 
+@dataclass(slots=True)
+class _Frozen:
+    """The vault must not change its snapshots, because a plan may follow this generation."""
+
+    generation: int
+    lists_all: bool
+    thaw_since_s: float | None = None
+    """Since when no round has asked for that."""
+
+
 class VaultController:
-    """All public methods return at once, except ``close``. ``why_killed``: see ``VaultSupervisor``.
+    """The agent's side of its vault. It either keeps the snapshots of a plan, or is frozen.
+
+    All public methods return at once, except ``close``. ``why_killed``: see ``VaultSupervisor``.
 
     ``step``: returns the newest step that a local worker has completed.
     """
@@ -66,7 +79,6 @@ class VaultController:
         step: Callable[[], int | None] = lambda: None,
     ) -> None:
         self._step = step
-        self._began_s = time.time()
         self._context = context
         self._on_event = on_event
         self._supervisor = VaultSupervisor(
@@ -80,19 +92,15 @@ class VaultController:
         """Status for ``lmres status``, a few seconds old at most."""
         self._token = ""
         self._group: int | None = None
-        self._frozen = -1
-        self._lists_all = True
-        self._thaw_since_s: float | None = None
+        self._frozen: _Frozen | None = None
         self._newest = 0
         """The generation of the newest plan."""
         self._vault_plan: VaultPlan | None = None
         """The newest view of the plan for which the vault keeps states."""
-        self._order: Prepare | None = None
-        self._prepared: tuple[int, Vault | None] = (0, None)
+        self._plans = _PlanOrders(context, self._supervisor)
         self._save_order: Save | None = None
         self.saved: Saved | None = None
         """Result of the last order to save; None while it is not finished."""
-        self._first_vault: tuple[int, Vault | None] = (0, None)  # generation, and its first vault
         self._orders: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="lmres-vault-orders", daemon=True)
 
@@ -112,7 +120,7 @@ class VaultController:
         if (self._token, self._group) == (token, group):
             return
         if self._group != group:
-            self._frozen, self._newest, self._vault_plan, self._reported = -1, 0, None, None
+            self._frozen, self._newest, self._vault_plan, self._reported = None, 0, None, None
         self._token, self._group = token, group
         self._orders.put(lambda: self._confirm(token, group))
         self.freeze(generation, lists_all=lists_all)
@@ -126,10 +134,11 @@ class VaultController:
     def freeze(self, generation: int, *, lists_all: bool = True) -> None:
         """Stop the vault from changing its snapshots, and report them. Does nothing if this generation is frozen
         already, unless the files of all ranks (``lists_all``) are wanted only now."""
-        self._thaw_since_s = None
-        if generation != self._frozen or (lists_all and not self._lists_all):
-            self._frozen, self._lists_all = generation, lists_all
-            self._orders.put(lambda: self._freeze(generation))
+        frozen = self._frozen
+        if frozen is None or generation != frozen.generation or (lists_all and not frozen.lists_all):
+            frozen = self._frozen = _Frozen(generation, lists_all)
+            self._orders.put(functools.partial(self._freeze, frozen))
+        frozen.thaw_since_s = None
 
     def follow(self, vault_plan: VaultPlan) -> None:
         """Prepare the vault for a new plan, or update it after a change of nodes. Called after each round.
@@ -145,20 +154,20 @@ class VaultController:
             if was_there and vault_plan.plan.set_aside is not None:
                 self._orders.put(lambda: self._set_aside(vault_plan))
             if vault_plan.plan.action != "stop":
-                self._orders.put(lambda: self._prepare(vault_plan))
+                self._orders.put(lambda: self._plans.prepare(vault_plan))
                 if vault_plan.slot is None:
                     self._keep(vault_plan)
         before = self._vault_plan
         if before is None or before.plan.generation != generation:
             return  # the plan's workers are not started yet
         self._vault_plan = vault_plan
-        if self._frozen != generation and vault_plan is not before and vault_plan.places != before.places:
+        if not self._is_frozen(generation) and vault_plan is not before and vault_plan.places != before.places:
             self._orders.put(lambda: self._reassign(vault_plan))
 
     def begin(self, vault_plan: VaultPlan) -> None:
         """Keep what the workers of this plan capture. Called just before they start."""
         self.follow(vault_plan)
-        self._frozen, self._reported = -1, None
+        self._frozen = self._reported = None
         self._keep(vault_plan)
 
     def _keep(self, vault_plan: VaultPlan) -> None:
@@ -170,19 +179,21 @@ class VaultController:
 
         Called after each round. It acts only after ``THAW_S`` seconds without a new request to freeze.
         """
-        vault_plan = self._vault_plan
-        if vault_plan is None or not self._frozen == self._newest == vault_plan.plan.generation:
-            self._thaw_since_s = None
+        vault_plan, frozen = self._vault_plan, self._frozen
+        if frozen is None:
             return
-        now_s = time.monotonic()
-        if self._thaw_since_s is None:
-            self._thaw_since_s = now_s
-        elif now_s - self._thaw_since_s >= THAW_S:
-            log.debug(
-                "no new plan was needed: the vault keeps new states again in generation %d", vault_plan.plan.generation
-            )
-            self._frozen, self._reported, self._thaw_since_s = -1, None, None
+        if vault_plan is None or not frozen.generation == self._newest == vault_plan.plan.generation:
+            frozen.thaw_since_s = None
+        elif frozen.thaw_since_s is None:
+            frozen.thaw_since_s = time.monotonic()
+        elif time.monotonic() - frozen.thaw_since_s >= THAW_S:
+            log.debug("no new plan was needed: the vault keeps new states again in generation %d", frozen.generation)
+            self._frozen = self._reported = None
             self._keep(vault_plan)
+
+    def _is_frozen(self, generation: int) -> bool:
+        frozen = self._frozen
+        return frozen is not None and frozen.generation == generation
 
     def squeeze(self) -> None:
         """Lower the memory limit of the vault, because the kernel killed a process of this node to free memory."""
@@ -203,37 +214,6 @@ class VaultController:
         if order != self._save_order:
             self._save_order, self.saved = order, None
             self._orders.put(lambda: self._save(order))
-
-    def settings(self, plan: Plan) -> ResumeSettings:
-        """Return the settings for the workers of this plan."""
-        checkpoint = self._context.policy.checkpoint
-        interval, resume = checkpoint.interval_steps, self._context.policy.workers.resume
-        return ResumeSettings(
-            vault=str(self._context.state_dir / SOCKET_NAME),
-            run_id=self._context.vault_name(plan.group),
-            generation=plan.origin,
-            resume="env" if resume == "env" else "none" if resume == "none" else "auto",
-            resume_step=plan.recovery_step,
-            interval_steps=interval if isinstance(interval, int) else 0,
-            overhead_budget=checkpoint.overhead_budget,
-            topology=topology_text(nodes=len(plan.active), local_world_size=self._context.local_world_size),
-            replay_every=replays(self._context.policy),
-            keep_every=keep_every(self._context.policy),
-            steps_made=plan.fallback.steps_made,
-            hands_off=plan.fallback.hands_off,
-            adapter=self._context.policy.adapter,
-            exact_only=resume == "exact",
-            direct=plan.fallback.direct,
-            distrusts_log=(traits_of(plan.failure_class).voids_state and not plan.rehearsal)
-            or plan.repeats_abandoned_steps,
-            has_set_up_failed=plan.cause is not None and plan.cause.in_set_up and plan.cause.exception is not None,
-            is_rehearsal=bool(plan.rehearsal),
-            is_new_job=plan.is_new_job,
-            is_finished=bool(plan.is_finished),
-            job_began_s=self._began_s,
-            failures=plan.fallback.failures,
-            is_managed=self._context.is_replica and self._context.policy.quorum.world == "dynamic",
-        )
 
     def close(self, *, hurry: bool = False) -> None:
         """End the vault; its snapshots are lost. ``hurry``: this agent will be killed in a moment."""
@@ -305,9 +285,9 @@ class VaultController:
         """Start a vault if it is time to, and give it the orders of the last one."""
         if self._supervisor.due_in_s > 0 or (self._context.is_replica and self._supervisor.group is None):
             return
-        vault_plan = self._vault_plan
-        if self._frozen >= 0 and (vault_plan is None or self._frozen == vault_plan.plan.generation):
-            self._freeze(self._frozen)  # a plan is coming: report that the snapshots are lost
+        vault_plan, frozen = self._vault_plan, self._frozen
+        if frozen is not None and (vault_plan is None or frozen.generation == vault_plan.plan.generation):
+            self._freeze(frozen)  # a plan is coming: report that the snapshots are lost
             return
         try:
             self._supervisor.living()
@@ -319,8 +299,9 @@ class VaultController:
 
     def _confirm(self, token: str, group: int | None) -> None:
         if self._supervisor.group != group:
-            self._supervisor.end()
-            self._supervisor.group, self._had_state, self._order, self.keeping = group, False, None, None
+            self._supervisor.turn_to(group)
+            self._had_state, self.keeping = False, None
+            self._plans = _PlanOrders(self._context, self._supervisor)
         note = self._context.state_dir / TOKEN_NAME
         known = note.read_text() if note.exists() else ""
         if self._supervisor.living().adopted and known != token:
@@ -335,10 +316,10 @@ class VaultController:
         except OSError as error:
             log.warning("%s can not be written (%s): if this agent is restarted, its vault begins empty", note, error)
 
-    def _freeze(self, generation: int) -> None:
-        me = self._context.me
+    def _freeze(self, frozen: _Frozen) -> None:
+        me, generation = self._context.me, frozen.generation
         holdings = Holdings(node_id=me.node_id, incarnation=me.incarnation, generation=generation, ever=self._had_state)
-        has_files, lists_all = durable_directory(self._context.policy) is not None, self._lists_all
+        has_files, lists_all = durable_directory(self._context.policy) is not None, frozen.lists_all
         holdings = replace(holdings, is_partial=has_files and not lists_all, group=self._supervisor.group)
         try:
             vault = self._supervisor.living()
@@ -353,12 +334,9 @@ class VaultController:
     def _report_listed(self) -> None:
         """Complete a report that was made before the files were listed, unless a plan was made without them."""
         before, vault = self._reported, self._supervisor.vault
-        if (
-            before is None
-            or vault is None
-            or not before.unlisted
-            or not self._newest <= before.generation == self._frozen
-        ):
+        if before is None or vault is None or not before.unlisted:
+            return
+        if before.generation < self._newest or not self._is_frozen(before.generation):
             return
         holdings = self._with_copies(before, vault, vault.snapshots())
         if self._reported is before:
@@ -430,20 +408,6 @@ class VaultController:
             )
             self._context.poke()
 
-    def _prepare(self, vault_plan: VaultPlan, *, on_demand: bool = False) -> None:
-        """Order the vault to prepare the state that the plan restores."""
-        size, replicas = self._context.local_world_size, self._context.policy.checkpoint.replicas
-        order = preparation(vault_plan, local_world_size=size, replicas=replicas)
-        if order is None:
-            return
-        if self._order is not None and self._order.generation == order.generation:
-            # Use what the first order knew of the snapshots: agents withdraw their reports when workers start.
-            order = replace(order, manifests=self._order.manifests, old=self._order.old, backups=self._order.backups)
-        self._order = order
-        vault = self._supervisor.living()
-        vault.prepare(replace(order, on_demand=on_demand))
-        self._prepared = (vault_plan.plan.generation, vault)
-
     def _assign(self, vault_plan: VaultPlan) -> None:
         """Order the vault to keep the states of this plan, with copies on the nodes that the plan allows."""
         try:
@@ -454,22 +418,10 @@ class VaultController:
             self._assign_to(self._supervisor.living(), vault_plan)  # it was killed a moment ago
 
     def _assign_to(self, vault: Vault, vault_plan: VaultPlan) -> None:
-        generation = vault_plan.plan.generation
-        if self._prepared != (generation, vault):  # the vault was replaced, or the order did not reach it
-            self._prepare(vault_plan, on_demand=True)
-        if self._first_vault[0] != generation:
-            self._first_vault = (generation, vault)
         if self._reported_vault is not vault and (self._reported is None or self._reported.generation == 0):
             self._reported, self._reported_vault = self._empty_holdings(vault), vault
             self._context.poke()
-        other_groups = self._context.world_nodes(vault_plan.plan) // len(vault_plan.plan.active) - 1  # each has a copy
-        order = assignment(
-            vault_plan,
-            self._context.me.node_id,
-            local_world_size=self._context.local_world_size,
-            replicas=max(1, self._context.policy.checkpoint.replicas - other_groups),
-        )
-        vault.assign(replace(order, late=self._first_vault[1] is not vault))
+        self._plans.assign(vault, vault_plan)
 
     def _reassign(self, vault_plan: VaultPlan) -> None:
         if self._supervisor.vault is not None:
@@ -529,3 +481,75 @@ class VaultController:
         if reason != self._problem:
             self._problem = reason
             self._on_event("problem", {"reason": reason})
+
+
+class _PlanOrders:
+    """Gives the vault the orders of each plan, and gives them again to a vault that replaces it."""
+
+    def __init__(self, context: AgentContext, supervisor: VaultSupervisor) -> None:
+        self._context, self._supervisor = context, supervisor
+        self._order: Prepare | None = None
+        self._prepared: tuple[int, Vault | None] = (0, None)
+        self._first_vault: tuple[int, Vault | None] = (0, None)  # generation, and its first vault
+
+    def prepare(self, vault_plan: VaultPlan, *, on_demand: bool = False) -> None:
+        """Order the vault to prepare the state that the plan restores."""
+        size, replicas = self._context.local_world_size, self._context.policy.checkpoint.replicas
+        order = preparation(vault_plan, local_world_size=size, replicas=replicas)
+        if order is None:
+            return
+        if self._order is not None and self._order.generation == order.generation:
+            # Use what the first order knew of the snapshots: agents withdraw their reports when workers start.
+            order = replace(order, manifests=self._order.manifests, old=self._order.old, backups=self._order.backups)
+        self._order = order
+        vault = self._supervisor.living()
+        vault.prepare(replace(order, on_demand=on_demand))
+        self._prepared = (vault_plan.plan.generation, vault)
+
+    def assign(self, vault: Vault, vault_plan: VaultPlan) -> None:
+        """Order the vault to keep the snapshots of this plan."""
+        generation = vault_plan.plan.generation
+        if self._prepared != (generation, vault):  # the vault was replaced, or the order did not reach it
+            self.prepare(vault_plan, on_demand=True)
+        if self._first_vault[0] != generation:
+            self._first_vault = (generation, vault)
+        other_groups = self._context.world_nodes(vault_plan.plan) // len(vault_plan.plan.active) - 1  # each has a copy
+        order = assignment(
+            vault_plan,
+            self._context.me.node_id,
+            local_world_size=self._context.local_world_size,
+            replicas=max(1, self._context.policy.checkpoint.replicas - other_groups),
+        )
+        vault.assign(replace(order, late=self._first_vault[1] is not vault))
+
+
+def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
+    """Return the settings for the workers of this plan."""
+    checkpoint = context.policy.checkpoint
+    interval, resume = checkpoint.interval_steps, context.policy.workers.resume
+    return ResumeSettings(
+        vault=str(context.state_dir / SOCKET_NAME),
+        run_id=context.vault_name(plan.group),
+        generation=plan.origin,
+        resume="env" if resume == "env" else "none" if resume == "none" else "auto",
+        resume_step=plan.recovery_step,
+        interval_steps=interval if isinstance(interval, int) else 0,
+        overhead_budget=checkpoint.overhead_budget,
+        topology=topology_text(nodes=len(plan.active), local_world_size=context.local_world_size),
+        replay_every=replays(context.policy),
+        keep_every=keep_every(context.policy),
+        steps_made=plan.fallback.steps_made,
+        hands_off=plan.fallback.hands_off,
+        adapter=context.policy.adapter,
+        exact_only=resume == "exact",
+        direct=plan.fallback.direct,
+        distrusts_log=(traits_of(plan.failure_class).voids_state and not plan.rehearsal)
+        or plan.repeats_abandoned_steps,
+        has_set_up_failed=plan.cause is not None and plan.cause.in_set_up and plan.cause.exception is not None,
+        is_rehearsal=bool(plan.rehearsal),
+        is_new_job=plan.is_new_job,
+        is_finished=bool(plan.is_finished),
+        job_began_s=context.began_s,
+        failures=plan.fallback.failures,
+        is_managed=context.is_replica and context.policy.quorum.world == "dynamic",
+    )

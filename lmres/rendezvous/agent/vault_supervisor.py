@@ -20,8 +20,7 @@ from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.protocol.pace import MAX_LOSS_S
 from lmres.policy import paths
 from lmres.policy.schema import Policy
-from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.worker_group import now_ms
+from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.system.backoff import Retry
 
 log = logging.getLogger("lmres")
@@ -35,7 +34,10 @@ STAYS_OFF = "Training continues without protection; a new vault is tried from ti
 
 
 class VaultSupervisor:
-    """Its methods may wait for the vault, so only one thread may call them. ``squeeze`` may be called by any."""
+    """Keeps one vault process running.
+
+    Its methods may wait for the vault, so only one thread may call them. ``squeeze`` may be called by any.
+    """
 
     def __init__(
         self,
@@ -123,6 +125,11 @@ class VaultSupervisor:
         """Send the current memory limit to the vault."""
         if self.vault is not None:
             self.vault.limit(self._share * self._policy.checkpoint.memory_limit_fraction)
+
+    def turn_to(self, group: int | None) -> None:
+        """End the vault. The next one keeps the states of this replica."""
+        self.end()
+        self.group = group
 
     def has_none(self, why: VaultError) -> None:
         """Report that no vault could be started."""

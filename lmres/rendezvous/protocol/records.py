@@ -446,7 +446,7 @@ class Lease:
     steps over time, while the node has held the first slot.
     """
 
-    OPTIONAL = ("participation", "round_trips_us", "trail")
+    OPTIONAL = ("participation", "round_trips_us", "trail", "facts")
 
     incarnation: str
     counter: int
@@ -458,6 +458,8 @@ class Lease:
     participation: Participation | None = None
     round_trips_us: dict[str, int] | None = None
     trail: tuple[Point, ...] = ()
+    facts: dict[str, str] | None = None
+    """What the workers report for ``lmres status`` (``lmres.link.messages.WorkerFact``)."""
 
 
 @stored("reg/gone/{node_id}")

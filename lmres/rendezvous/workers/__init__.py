@@ -4,11 +4,11 @@ torch starts a worker, polls its exit code ten times a second and reacts to it. 
 torch until the recovery plan has decided what to do. The parts:
 
 - ``patch``: the only change to torch. It passes the start of a worker to ``monitor``.
-- ``process``: a ``Popen`` whose ``poll`` returns the exit code only when a gate allows it.
+- ``process``: a ``Popen`` whose ``poll`` returns the exit code only when torch may see it.
 - ``progress``: a shared memory page in which a worker records its steps, its phase and its collectives.
 - ``stacks``: reads the stack of a worker's main thread without the worker's cooperation.
 - ``monitor``: a thread that sees exits and reports immediately.
-- ``reports``: reads what a worker reports, and remembers what it has reported about itself.
+- ``reports``: remembers what a worker has reported about itself (``lmres.link.messages``).
 - ``wrapped`` and ``admission``: attach the process that trains below a wrapper, such as a shell script.
 - ``shutdown_timeout``: reads the grace period that the user has given to torchrun.
 - ``stop``: sends SIGTERM, waits for the grace period, then kills the whole process tree.

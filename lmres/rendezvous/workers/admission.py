@@ -135,7 +135,7 @@ class Admission:
         worker, process = self._worker, read_process(pid)
         if process is None or worker.failure is not None:
             return []
-        worker.failed_early = None
+        worker.note_early_failure(None)
         if refusal := self._refusal(request, pid):
             reason, attached = f"`{command_of(pid)}` is not attached: {refusal}", worker.attached
             if self._is_itself or (attached is not None and attached.has_trained and not attached.has_ended):
@@ -152,7 +152,7 @@ class Admission:
                 self._unfollow()
                 worker.hand_to(None)
             self._settle()
-            return list(worker.worker_fds)
+            return list(worker.pipe.worker_fds)
         self._followed = attached = AttachedProcess(process)
         worker.hand_to(attached)
         try:
@@ -161,7 +161,7 @@ class Admission:
         except OSError:
             self._loop.call_soon(self._poll, attached)
         self._report(AttachedBelow(self._command))
-        return [*worker.worker_fds, attached.note]
+        return [*worker.pipe.worker_fds, attached.note]
 
     def _refusal(self, request: str, pid: int) -> str:
         attached = self._worker.attached
@@ -205,7 +205,7 @@ class Admission:
         elif code != 0 and counts:
             self._fail()
         elif not attached.has_trained:
-            self._worker.failed_early = attached if code != 0 and not attached.is_in_doubt else None
+            self._worker.note_early_failure(attached if code != 0 and not attached.is_in_doubt else None)
             self._worker.hand_to(None)
 
     def _fail(self) -> None:

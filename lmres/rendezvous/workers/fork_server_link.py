@@ -35,9 +35,11 @@ _PR_SET_CHILD_SUBREAPER = 36
 class ForkedChild:
     """A child of this process that another one has forked, with the part of ``Popen`` that ``WorkerProcess`` uses."""
 
-    def __init__(self, pid: int, args: Sequence[str]) -> None:
+    def __init__(
+        self,
+        pid: int,
+    ) -> None:
         self.pid = pid
-        self.args = args
         self.returncode: int | None = None
 
     def wait(self) -> int:
@@ -104,7 +106,7 @@ class ForkProcess:
                 raise
             if len(answer) < 4:
                 raise OSError("it closed the connection")
-            child = ForkedChild(struct.unpack("!I", answer)[0], self.launch.args)
+            child = ForkedChild(struct.unpack("!I", answer)[0])
             try:
                 take_back(child.pid)
                 ours.sendall(b"+")

@@ -4,8 +4,8 @@ One daemon thread waits for the pidfd and the report channel of every worker. Ru
 
 1. A report that a worker sent before its end is delivered before its exit, in whatever order the kernel shows them.
 2. Callbacks run in this thread and must be short. An error in a callback or in the thread ends the thread and is
-   passed to ``on_error``. After that, torch's polls still respect the gate, but exits are no longer noticed early.
-3. The monitor never reaps a process. Only torch's poll (behind the gate) and ``wait`` do.
+   passed to ``on_error``. After that, exit codes stay hidden from torch, but exits are no longer noticed early.
+3. The monitor never reaps a process. Only torch's poll, once it may see the exit, and ``wait`` do.
 4. A worker is watched from its start. ``set_generation`` forgets the workers that are already reaped.
 5. Each worker has one exit. If its attached process fails, that is the exit, even if the wrapper goes on.
 """
@@ -19,12 +19,11 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any
 
-from lmres.link.environment import REPLICA_VARIABLE
+from lmres.link.environment import REPLICA_VARIABLE, TOKEN_VARIABLE
 from lmres.link.messages import LinkMessage, MessageReader
 from lmres.rendezvous.workers.admission import Admission
-from lmres.rendezvous.workers.process import Gate, WorkerPlace, WorkerProcess
+from lmres.rendezvous.workers.process import ExitFilter, Stream, WorkerPlace, WorkerProcess, start_cold
 from lmres.rendezvous.workers.warm_start import ForkServer
 
 log = logging.getLogger(__name__)
@@ -39,10 +38,6 @@ _READ_BYTES = 256 * 1024
 _JOIN_S = 5.0
 
 
-def _open_gate(_worker: WorkerProcess, _status: int) -> bool:
-    return True
-
-
 class WorkerMonitor:
     """The workers of one agent. Any thread may call any method, but not while it holds a lock that a callback needs."""
 
@@ -53,20 +48,28 @@ class WorkerMonitor:
         on_exit: OnExit,
         on_report: OnReport,
         on_error: Callable[[BaseException], None],
-        gate: Gate = _open_gate,
-        on_start: Callable[[WorkerProcess], None] | None = None,
-        prepare_env: PrepareEnv | None = None,
+        may_show: ExitFilter = lambda worker, status: True,
+        on_start: Callable[[WorkerProcess], None] = lambda worker: None,
+        prepare_env: PrepareEnv = dict,
         forks: ForkServer | None = None,
     ) -> None:
-        """``token`` marks the environment of every worker; it is unique to this agent and run. ``on_start`` is called
-        right after a worker has started, by the thread that started it. ``prepare_env`` gets torch's environment
-        with that of the generation and returns the worker's. ``forks`` is asked to fork a worker before a new
-        process is started; the caller closes it."""
+        """Create the monitor. ``start`` starts its thread.
+
+        Args:
+            token: marks the environment of every worker. It is unique to this agent and run.
+            on_exit: gets each worker that has ended, once.
+            on_report: gets each message of a worker.
+            on_error: gets the error that has ended the thread.
+            may_show: says whether torch may see an exit status.
+            on_start: gets a worker right after its start, in the thread that has started it.
+            prepare_env: gets torch's environment with that of the generation, and returns the worker's.
+            forks: is asked to fork a worker before a new process is started. The caller closes it.
+        """
         self.token = token
         self._on_exit = on_exit
         self._on_report = on_report
         self._on_error = on_error
-        self._gate = gate
+        self._may_show = may_show
         self._on_start = on_start
         self._prepare_env = prepare_env
         self._forks = forks
@@ -123,32 +126,24 @@ class WorkerMonitor:
         env: Mapping[str, str],
         *,
         local_rank: int,
-        stdout: IO[Any] | int | None = None,
-        stderr: IO[Any] | int | None = None,
+        stdout: Stream = None,
+        stderr: Stream = None,
     ) -> WorkerProcess:
         """Start a worker of the current generation and watch it. Raises what ``Popen`` raises."""
         with self._lock:
             generation = self._generation
             full = {**env, **self._extra_env}
-        if self._prepare_env is not None:
-            full = self._prepare_env(full)
+        full = self._prepare_env(full)
         place = WorkerPlace(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
-        worker = None
-        if self._forks is not None:
-            worker = self._forks.fork(
-                args, full, place=place, token=self.token, gate=self._gate, stdout=stdout, stderr=stderr
-            )
-        if worker is None:
-            worker = WorkerProcess.start(
-                args, full, place=place, token=self.token, gate=self._gate, stdout=stdout, stderr=stderr
-            )
-        worker.logs = tuple(
-            Path(file.name) for file in (stderr, stdout) if file is not None and not isinstance(file, int)
+        forked = self._forks.fork(args, full, place, self.token, stdout, stderr) if self._forks is not None else None
+        child, pipe = forked or start_cold(args, {**full, TOKEN_VARIABLE: self.token}, stdout, stderr)
+        logs = tuple(Path(file.name) for file in (stderr, stdout) if file is not None and not isinstance(file, int))
+        worker = WorkerProcess(
+            child, pipe, args=args, place=place, token=self.token, may_show=self._may_show, logs=logs
         )
         with self._lock:
             self._workers.append(worker)
-        if self._on_start is not None:
-            self._on_start(worker)
+        self._on_start(worker)
         self._call(self._watch, worker)
         return worker
 
@@ -174,11 +169,11 @@ class WorkerMonitor:
 
     def _watch(self, worker: WorkerProcess) -> None:
         self._watched[worker] = MessageReader()
-        self._loop.add_reader(worker.channel, self._read_reports, worker)
-        if worker.entrance is not None:
+        self._loop.add_reader(worker.pipe.channel, self._read_reports, worker)
+        if worker.pipe.entrance is not None:
             self._admissions[worker] = Admission(
                 worker,
-                worker.entrance,
+                worker.pipe.entrance,
                 self._loop,
                 is_replica=REPLICA_VARIABLE in self._extra_env,
                 read_reports=lambda: self._read_reports(worker),
@@ -207,7 +202,7 @@ class WorkerMonitor:
         if status is None:
             return
         self._read_reports(worker)
-        self._loop.remove_reader(worker.channel)
+        self._loop.remove_reader(worker.pipe.channel)
         if worker.pidfd >= 0:
             self._loop.remove_reader(worker.pidfd)
         del self._watched[worker]
@@ -227,13 +222,13 @@ class WorkerMonitor:
         reader = self._watched[worker]
         for _ in range(4):  # bounded, so that one busy worker cannot block the reports of the others
             try:
-                data = worker.channel.recv(_READ_BYTES)
+                data = worker.pipe.channel.recv(_READ_BYTES)
             except BlockingIOError:
                 return
             except OSError:
                 data = b""
             if not data:
-                self._loop.remove_reader(worker.channel)
+                self._loop.remove_reader(worker.pipe.channel)
                 return
             invalid_before = reader.junk
             messages = reader.feed(data)

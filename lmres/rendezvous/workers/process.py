@@ -1,11 +1,11 @@
 """A worker process that torch polls and that this package controls.
 
-It has the interface of ``subprocess.Popen``. Behind it is either a new process (``start``) or a fork of the fork
+It has the interface of ``subprocess.Popen``. Behind it is either a new process (``start_cold``) or a fork of the fork
 server. It adds three things:
 
-1. **A gate.** ``poll()`` returns None until the gate releases the exit status. The status is read without reaping the
+1. **A hidden exit.** ``poll()`` returns None until torch may see the exit status. That is read without reaping the
    process (``WNOWAIT``), so the zombie keeps its pid and its process group, and torch's ``killpg`` cannot hit another
-   process. ``exit_status()`` returns the status at any time, and ``wait()`` ignores the gate.
+   process. ``exit_status()`` and ``wait()`` return the status at any time.
 2. **A tie to the agent.** The kernel kills the worker when the thread that started it ends (``PR_SET_PDEATHSIG``).
    That is the agent's main thread, which also adopts forked workers.
 3. **Connections.** The worker inherits a socket for reports and a progress page. ``LMRES_WORKER_FDS=REPORT,PAGE``
@@ -28,10 +28,11 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, Protocol
+from typing import IO, Protocol
 
-from lmres.link.environment import FDS_VARIABLE, TOKEN_VARIABLE, has_bootstrap
+from lmres.link.environment import FDS_VARIABLE, has_bootstrap
 from lmres.link.messages import Release
+from lmres.rendezvous.workers.output import LastWords
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import ProgressPage
 from lmres.rendezvous.workers.reports import Reported
@@ -42,8 +43,10 @@ STATUS_LOST = 255
 """Exit status of a worker whose real status was taken by other code (for example because SIGCHLD is ignored). It
 counts as a failure."""
 
-Gate = Callable[["WorkerProcess", int], bool]
-"""``gate(worker, status)`` returns whether torch may see this exit status now. The thread that polls calls it."""
+Stream = IO[str] | IO[bytes] | int | None
+"""Where the output of a worker goes, as for ``Popen``."""
+ExitFilter = Callable[["WorkerProcess", int], bool]
+"""Returns whether torch may see this exit status of the worker now. The thread that polls calls it."""
 
 _PR_SET_PDEATHSIG = 1
 _POLL_S = 0.02
@@ -59,16 +62,15 @@ class WorkerPlace:
 
 
 class WorkerPipe:
-    """The connections to one worker: the agent's end of the channel, the progress page, and the two descriptors for
-    the worker."""
+    """The connections to one worker: the agent's end of the channel, the progress page, the two descriptors for the
+    worker, and the socket at which a process below it may ask for them."""
 
-    def __init__(self) -> None:
-        self.progress = ProgressPage()
-        try:
-            self.channel, self._theirs = socket.socketpair()
-        except OSError:
-            self.progress.close()
-            raise
+    def __init__(self, *, has_entrance: bool = False) -> None:
+        with contextlib.ExitStack() as opened:
+            self.progress = opened.enter_context(contextlib.closing(ProgressPage()))
+            self.channel, self._theirs = map(opened.enter_context, socket.socketpair())
+            self.entrance = Entrance() if has_entrance else None
+            opened.pop_all()
         self.channel.setblocking(False)
 
     @property
@@ -84,13 +86,14 @@ class WorkerPipe:
         self._theirs.close()
         self.channel.close()
         self.progress.close()
+        if self.entrance is not None:
+            self.entrance.socket.close()
 
 
 class Child(Protocol):
     """A child process of this one: a ``Popen``, or a ``ForkedChild``."""
 
     pid: int
-    args: Any
     returncode: int | None
 
     def wait(self) -> int: ...
@@ -105,74 +108,35 @@ class WorkerProcess:
         child: Child,
         pipe: WorkerPipe,
         *,
+        args: Sequence[str],
         place: WorkerPlace,
         token: str,
-        gate: Gate,
-        entrance: Entrance | None = None,
+        may_show: ExitFilter,
+        logs: tuple[Path, ...],
     ) -> None:
-        self.entrance = entrance
+        """``logs``: the files to which torchrun writes its standard error and its output, if any."""
+        self.args, self.place, self.token, self.logs = args, place, token, logs
+        self.pid = child.pid
+        self.pipe = pipe
         self.attached: AttachedProcess | None = None
         """The attached process, if that is not this one."""
         self.failed_early: AttachedProcess | None = None
         """The last attached process, if it failed before it trained and no other has come since."""
         self.failure: int | None = None
         """The exit status of the attached process, once it is known to be the worker's."""
-        self._pipe = pipe
-        self._own_reported = Reported()
-        self.args = child.args
-        self.pid = child.pid
-        self.place = place
-        self.token = token
-        self.progress = pipe.progress
-        self.channel = pipe.channel
-        self.reported = self._own_reported
-        self.logs: tuple[Path, ...] = ()
-        """The files to which torchrun writes its standard error and its output, if any."""
+        self.reported = self._own_reported = Reported()
+        self.last_words: LastWords | None = None
         self.is_overdue = False
         """Whether it has made no progress for longer than its timeout."""
         self._child = child
-        self._gate = gate
+        self._may_show = may_show
         self._status: int | None = None
         self._result: int | None = None
         # The process is not reaped yet, so no other process can have its pid.
-        self._pidfd = _open_pidfd(self.pid)
+        self.pidfd = _open_pidfd(self.pid)
+        """Becomes readable when the process ends; -1 if the kernel does not support it."""
         process = read_process(self.pid)
         self.started_ticks = process.started if process is not None else 0
-
-    @classmethod
-    def start(
-        cls,
-        args: Sequence[str],
-        env: Mapping[str, str],
-        *,
-        place: WorkerPlace,
-        token: str,
-        gate: Gate,
-        stdout: IO[Any] | int | None = None,
-        stderr: IO[Any] | int | None = None,
-    ) -> WorkerProcess:
-        """Start a new process. Raises what ``Popen`` raises."""
-        pipe, entrance = WorkerPipe(), None
-        try:
-            if has_bootstrap(env.get("PYTHONPATH", "")):
-                entrance = Entrance()
-                env = {**env, **entrance.env}
-            numbers = pipe.worker_fds
-            child = start_tied(
-                args,
-                {**env, TOKEN_VARIABLE: token, FDS_VARIABLE: f"{numbers[0]},{numbers[1]}"},
-                stdout=stdout,
-                stderr=stderr,
-                pass_fds=numbers,
-            )
-        except BaseException:
-            pipe.close()
-            if entrance is not None:
-                entrance.socket.close()
-            raise
-        if entrance is None:  # else a process below the worker may need the descriptors
-            pipe.handed_over()
-        return cls(child, pipe, place=place, token=token, gate=gate, entrance=entrance)
 
     @property
     def training_pid(self) -> int:
@@ -181,9 +145,23 @@ class WorkerProcess:
         return attached.pid if attached is not None else self.pid
 
     @property
-    def worker_fds(self) -> tuple[int, int]:
-        """The descriptors for the attached process."""
-        return self._pipe.worker_fds
+    def progress(self) -> ProgressPage:
+        return self.pipe.progress
+
+    @property
+    def has_left_loop(self) -> bool:
+        """Whether the program has left its training loop, and has made no step since."""
+        return self.reported.loop_end is not None and self.reported.loop_end.step == self.progress.step
+
+    def note_overdue(self, is_overdue: bool) -> None:
+        self.is_overdue = is_overdue
+
+    def note_early_failure(self, failed: AttachedProcess | None) -> None:
+        self.failed_early = failed
+
+    def open_last_words(self, fd: int) -> None:
+        """Keep the buffer that the training process has reported. Raises OSError."""
+        self.last_words = LastWords(self.training_pid, fd)
 
     def hand_to(self, attached: AttachedProcess | None) -> None:
         """Give the progress page to this process, and forget the last one's reports. None: to the worker itself."""
@@ -214,14 +192,8 @@ class WorkerProcess:
         """The exit status once the process is reaped, else None."""
         return None if self._child.returncode is None else self.exit_status()
 
-    @property
-    def pidfd(self) -> int:
-        """A descriptor that becomes readable when the process ends; -1 if the kernel does not support it."""
-        return self._pidfd
-
     def exit_status(self) -> int | None:
-        """Return the exit status (negative: the signal) without reaping the process or asking the gate. None: it still
-        runs."""
+        """Return the exit status (negative: the signal) without reaping the process. None: it still runs."""
         if self._result is None and (status := self._own_status()) is not None:
             self.note_failure()
             self._result = self.failure or status
@@ -234,16 +206,16 @@ class WorkerProcess:
         return self._status
 
     def poll(self) -> int | None:
-        """Return the exit status for torch, or None while the process runs or the gate holds the status back."""
+        """Return the exit status for torch, or None while the process runs or its status is hidden."""
         if self.returncode is None:
             status = self.exit_status()
-            if status is None or not self._gate(self, status):
+            if status is None or not self._may_show(self, status):
                 return None
             self._reap()
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait until the process ends, and reap it. The gate does not matter. Raises ``subprocess.TimeoutExpired``."""
+        """Wait until the process ends, and reap it, also if its status is hidden. Raises ``TimeoutExpired``."""
         if self.returncode is None:
             end = None if timeout is None else time.monotonic() + timeout
             while self.exit_status() is None:
@@ -271,22 +243,20 @@ class WorkerProcess:
         """Allow a worker to exit that waits after an exception, or holds a signal back."""
         self.progress.stop()
         with contextlib.suppress(OSError):  # the worker is gone or never used the channel, so it does not wait
-            self.channel.send(Release().encode(), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+            self.pipe.channel.send(Release().encode(), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
     def close(self) -> None:
         """Close the descriptors. The exit status and the progress remain readable."""
-        self._pipe.close()
-        if self.entrance is not None:
-            self.entrance.socket.close()
+        self.pipe.close()
         if self.attached is not None:
             self.attached.close()
-        if self._pidfd >= 0:
+        if self.pidfd >= 0:
             self.exit_status()
-            fd, self._pidfd = self._pidfd, -1
+            fd, self.pidfd = self.pidfd, -1
             os.close(fd)
 
     def _peek(self, flags: int) -> int | None:
-        kind, number = (linux.P_PIDFD, self._pidfd) if self._pidfd >= 0 else (os.P_PID, self.pid)
+        kind, number = (linux.P_PIDFD, self.pidfd) if self.pidfd >= 0 else (os.P_PID, self.pid)
         try:
             result = os.waitid(kind, number, os.WEXITED | os.WNOWAIT | flags)
         except ChildProcessError:
@@ -302,11 +272,11 @@ class WorkerProcess:
             self._child.returncode = STATUS_LOST  # Popen reports 0 if other code has reaped the process
 
     def _sleep(self, timeout_s: float | None) -> None:
-        if self._pidfd < 0:
+        if self.pidfd < 0:
             time.sleep(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
             return
         poller = select.poll()
-        poller.register(self._pidfd, select.POLLIN)
+        poller.register(self.pidfd, select.POLLIN)
         poller.poll(None if timeout_s is None else max(1, int(timeout_s * 1000)))
 
 
@@ -333,12 +303,27 @@ def handled_by_torch() -> frozenset[signal.Signals]:
     return frozenset(signal.Signals[name.strip()] for name in names if name.strip() in signal.Signals.__members__)
 
 
+def start_cold(args: Sequence[str], env: Mapping[str, str], stdout: Stream, stderr: Stream) -> tuple[Child, WorkerPipe]:
+    """Start a worker as a new process. Raises what ``Popen`` raises."""
+    pipe = WorkerPipe(has_entrance=has_bootstrap(env.get("PYTHONPATH", "")))
+    numbers = pipe.worker_fds
+    env = {**env, **(pipe.entrance.env if pipe.entrance else {}), FDS_VARIABLE: f"{numbers[0]},{numbers[1]}"}
+    try:
+        child = start_tied(args, env, stdout=stdout, stderr=stderr, pass_fds=numbers)
+    except BaseException:
+        pipe.close()
+        raise
+    if pipe.entrance is None:  # else a process below the worker may need the descriptors
+        pipe.handed_over()
+    return child, pipe
+
+
 def start_tied(
     args: Sequence[str],
     env: Mapping[str, str],
     *,
-    stdout: IO[Any] | int | None,
-    stderr: IO[Any] | int | None,
+    stdout: Stream,
+    stderr: Stream,
     pass_fds: Sequence[int],
 ) -> subprocess.Popen[bytes]:
     """Start a process as torch does, in its own session. The kernel kills it when the calling thread ends."""

@@ -20,13 +20,12 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import IO, Any
 
 from lmres.gemini.memory import host_room
 from lmres.link.environment import TOKEN_VARIABLE, has_bootstrap
 from lmres.link.modules import MAX_NAMES, OWN, SET
 from lmres.rendezvous.workers.fork_server_link import ForkProcess, start_server
-from lmres.rendezvous.workers.process import Gate, WorkerPipe, WorkerPlace, WorkerProcess
+from lmres.rendezvous.workers.process import Child, Stream, WorkerPipe, WorkerPlace
 from lmres.rendezvous.workers.warm_fit import (
     Imports,
     Launch,
@@ -167,13 +166,11 @@ class ForkServer:
         self,
         args: Sequence[str],
         env: Mapping[str, str],
-        *,
         place: WorkerPlace,
         token: str,
-        gate: Gate,
-        stdout: IO[Any] | int | None = None,
-        stderr: IO[Any] | int | None = None,
-    ) -> WorkerProcess | None:
+        stdout: Stream,
+        stderr: Stream,
+    ) -> tuple[Child, WorkerPipe] | None:
         """Fork this worker. None: the caller must start it cold. Later servers are started for the same command and
         environment."""
         if not self._thread.is_alive() or self._closing:
@@ -190,7 +187,7 @@ class ForkServer:
                 reason = unfit(server.launch, imports, launch) or server.why_not_waiting()
                 if reason is None:
                     streams = _descriptor(stdout, 1), _descriptor(stderr, 2)
-                    return self._fork(server, launch, streams, place=place, token=token, gate=gate)
+                    return self._fork(server, {**env, TOKEN_VARIABLE: token}, streams)
             if place.generation > 1 or self._preload:  # without preload, the first workers always start cold
                 self._log_change("launch", f"a worker starts cold: {reason}")
         except Exception:
@@ -216,24 +213,17 @@ class ForkServer:
         self._changed.notify_all()
 
     def _fork(
-        self,
-        server: ForkProcess,
-        launch: Launch,
-        streams: tuple[int, int],
-        *,
-        place: WorkerPlace,
-        token: str,
-        gate: Gate,
-    ) -> WorkerProcess | None:
+        self, server: ForkProcess, env: Mapping[str, str], streams: tuple[int, int]
+    ) -> tuple[Child, WorkerPipe] | None:
         pipe = WorkerPipe()
         try:
-            child = server.fork({**launch.env, TOKEN_VARIABLE: token}, (*pipe.worker_fds, *streams))
+            child = server.fork(env, (*pipe.worker_fds, *streams))
         except OSError as error:
             pipe.close()
             self._log_change("launch", f"a worker starts cold: the fork server did not fork it: {error}")
             return None
         pipe.handed_over()
-        return WorkerProcess(child, pipe, place=place, token=token, gate=gate)
+        return child, pipe
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
@@ -394,7 +384,7 @@ class ForkServer:
             log.log(level, "%s", text)
 
 
-def _descriptor(stream: IO[Any] | int | None, inherited: int) -> int:
+def _descriptor(stream: Stream, inherited: int) -> int:
     if stream is None:
         return inherited
     return stream if isinstance(stream, int) else stream.fileno()

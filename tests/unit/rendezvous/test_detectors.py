@@ -18,13 +18,13 @@ FOUND = {"check": "state", "origin": 3, "then": 0}
 
 class Bench:
     def __init__(self) -> None:
-        self.evidence: list[tuple[Cause, dict[str, Any]]] = []
+        self.evidence: list[corruption.Charge] = []
         self.events: list[dict[str, Any]] = []
         self.pokes = 0
         view = SimpleNamespace(head=lambda: PLAN, plans_after=lambda generation: (), member=lambda node_id: None)
         agent = SimpleNamespace(own=view, me=None, cache=SimpleNamespace(leases=None))
         worker_group = SimpleNamespace(
-            generation=3, add_evidence=lambda cause, weight, at_ms, **more: self.evidence.append((cause, more))
+            generation=3, faults=SimpleNamespace(add_charge=lambda charge, at_ms: self.evidence.append(charge))
         )
         events = SimpleNamespace(
             emit=lambda event, generation, **fields: self.events.append({"event": event, **fields})

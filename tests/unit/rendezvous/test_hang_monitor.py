@@ -12,6 +12,7 @@ import pytest
 from lmres.policy.schema import Detection, Policy, Straggler
 from lmres.rendezvous.agent.detectors import hang_monitor, watched_worker
 from lmres.rendezvous.agent.detectors.hang_monitor import MAX_REPORT_BYTES, HangMonitor
+from lmres.rendezvous.agent.detectors.stragglers import in_place_of_slow
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import decode
@@ -68,6 +69,9 @@ class Worker:
     def exit_status(self) -> int | None:
         return self.status
 
+    def note_overdue(self, is_overdue: bool) -> None:
+        self.is_overdue = is_overdue
+
 
 @dataclass
 class Monitor:
@@ -84,8 +88,12 @@ class FakeWorkerGroup:
     stopping: bool = False
     evidence: list[tuple[Any, str]] = field(default_factory=list)
 
-    def add_evidence(self, cause: Any, weight: str, at_ms: int, *, generation: int, reaction: str) -> None:
-        self.evidence.append((cause, reaction))
+    @property
+    def faults(self) -> Any:
+        return self
+
+    def add_charge(self, charge: Any, at_ms: int, *, generation: int) -> None:
+        self.evidence.append((charge.cause, charge.reaction))
 
 
 def member(node_id: str) -> Member:
@@ -152,8 +160,8 @@ class Scene:
 
     @property
     def hang_report(self) -> HangReport:
-        assert self.hang_monitor.hang_report is not None
-        return self.hang_monitor.hang_report
+        assert self.hang_monitor.alarm.report is not None
+        return self.hang_monitor.alarm.report
 
     def off(self) -> list[dict[str, Any]]:
         return [fields for event, fields in self.events if event == "protection_off"]
@@ -166,13 +174,13 @@ def scene() -> Scene:
 
 def test_nothing_is_reported_while_all_workers_make_progress(scene: Scene) -> None:
     scene.go(10_000, 0, 1)
-    assert scene.hang_monitor.hang_report is None and scene.pokes == 0
+    assert scene.hang_monitor.alarm.report is None and scene.pokes == 0
 
 
 def test_a_quiet_worker_raises_an_alarm_until_it_moves_again(scene: Scene) -> None:
     scene.go(1_000, 0, 1)
     scene.go(2_750, 0)
-    assert scene.hang_monitor.hang_report is None
+    assert scene.hang_monitor.alarm.report is None
     scene.go(500, 0)
     first = scene.hang_report
     assert (first.alarm, first.number, first.timeout_ms, first.node_id) == (True, 1, 3_000, "a")
@@ -207,7 +215,7 @@ def test_the_first_step_gets_more_time(scene: Scene) -> None:
     for w in scene.workers:
         w.progress.view = view(1, T0, phase="collective", started=False)
     scene.go(60_000)
-    assert scene.hang_monitor.hang_report is None
+    assert scene.hang_monitor.alarm.report is None
 
 
 @pytest.mark.parametrize("why", ["ended", "excused", "stopping", "unarmed", "older"])
@@ -225,7 +233,7 @@ def test_a_worker_that_is_not_watched_raises_no_alarm(scene: Scene, why: str) ->
         case "older":
             scene.worker_group.generation = 2
     scene.go(20_000, 0)
-    assert scene.hang_monitor.hang_report is None
+    assert scene.hang_monitor.alarm.report is None
 
 
 def test_the_report_includes_workers_that_have_ended(scene: Scene) -> None:
@@ -281,7 +289,7 @@ def test_auto_learns_from_pauses_that_ended() -> None:
     scene.go(1_000, 0, 1)
     assert 20_000 <= scene.history.longest_ms <= 20_500
     scene.go(150_000, 0)
-    assert scene.hang_monitor.hang_report is None
+    assert scene.hang_monitor.alarm.report is None
     scene.go(60_000, 0)
     assert scene.hang_report.alarm and scene.hang_report.auto
 
@@ -350,7 +358,7 @@ def test_a_program_that_trains_in_another_thread_makes_progress(scene: Scene) ->
             assert w.progress.view is not None
             w.progress.view = replace(w.progress.view, step=5 + n, step_ns=scene.now_ms * MS)
         scene.go(500)
-    assert scene.hang_monitor.hang_report is None
+    assert scene.hang_monitor.alarm.report is None
 
 
 def test_with_auto_the_watch_begins_after_three_steps() -> None:
@@ -358,7 +366,7 @@ def test_with_auto_the_watch_begins_after_three_steps() -> None:
     in_phase(scene, "collective", 0, 1)
     scene.go(250, 0, 1)
     scene.go(100_000)
-    assert scene.hang_monitor.hang_report is None
+    assert scene.hang_monitor.alarm.report is None
     scene.go(500, 0, 1)
     scene.go(61_000)
     assert scene.hang_report.alarm
@@ -414,7 +422,8 @@ def goes_slowly(scene: Scene, ranks: int) -> None:
         return {"abc"[r]: (one(r),) for r in range(ranks)}
 
     for n in range(5):
-        scene.hang_monitor.all_paces = paces(10 * n)
+        if (slow_ranks := scene.hang_monitor._slow_ranks) is not None:
+            slow_ranks._offered = paces(10 * n), {}
         scene.go(1_250, 0, 1)
 
 
@@ -440,7 +449,7 @@ def test_with_two_ranks_no_straggler_is_replaced() -> None:
 @pytest.mark.parametrize(("again", "reaction"), [("b", "report"), ("c", "replace")])
 def test_a_slot_that_is_slow_again_with_another_node_is_not_replaced_again(again: str, reaction: str) -> None:
     scene = Scene(action="replace", ranks=3)
-    scene.hang_monitor.in_place_of_slow = frozenset(again)
+    scene.hang_monitor._slow_ranks._in_place_of_slow = frozenset(again)
     goes_slowly(scene, 3)
     assert [how for _, how in scene.worker_group.evidence] == [reaction]
 
@@ -456,12 +465,10 @@ def test_the_plans_show_which_slots_were_taken_from_slow_nodes() -> None:
     moved = plan(2, "adc", "straggler", "replace")
     crash = plan(3, "adc", "process_crash", "restart")
     lost = plan(4, "ade", "node_lost", "replace")
-    assert hang_monitor.in_place_of_slow(()) == hang_monitor.in_place_of_slow((first,)) == frozenset()
-    assert hang_monitor.in_place_of_slow((first, moved)) == frozenset("d")
-    assert hang_monitor.in_place_of_slow((first, moved, crash, lost)) == frozenset("d")
-    assert hang_monitor.in_place_of_slow((first, moved, crash, plan(4, "aec", "node_lost", "replace"))) == frozenset(
-        "e"
-    )
+    assert in_place_of_slow(()) == in_place_of_slow((first,)) == frozenset()
+    assert in_place_of_slow((first, moved)) == frozenset("d")
+    assert in_place_of_slow((first, moved, crash, lost)) == frozenset("d")
+    assert in_place_of_slow((first, moved, crash, plan(4, "aec", "node_lost", "replace"))) == frozenset("e")
 
 
 def test_a_report_on_thousands_of_ranks_fits_and_keeps_the_most_useful_ones() -> None:
@@ -545,6 +552,6 @@ def test_exit_handlers_have_two_hours(scene: Scene) -> None:
     for worker in scene.workers:
         worker.progress.view = view(2, T0, in_exit_handlers=True)
     scene.go(7_100_000)
-    assert scene.hang_monitor.hang_report is None
+    assert scene.hang_monitor.alarm.report is None
     scene.go(200_000)
     assert scene.hang_report.alarm

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from lmres.link.messages import MessageReader
+from lmres.rendezvous.agent.context import now_ms
 from lmres.rendezvous.agent.reporting import recoveries
-from lmres.rendezvous.agent.worker_group import now_ms
 from lmres.rendezvous.protocol.plan import Fallback, Plan
 from tests.golden.story import started
 

@@ -1,7 +1,7 @@
 """All parts of a node that find failures without a crash, and pass them on as evidence.
 
-- ``HangMonitor``: hangs and stragglers, from the workers' progress pages.
-- ``SlowReplicas``: stragglers in ``mode: quorum``.
+- ``HangMonitor``: hangs and paces, from the workers' progress pages.
+- ``SlowRanks`` and ``SlowReplicas``: stragglers in ``mode: restart`` and in ``mode: quorum``.
 - ``RoundTrips``: measures the links to other hosts, for both.
 - ``HealthMonitor``: the health of the host. ``PairChecks``: what it shows in a check with other hosts.
 - The vaults: states or results that differ between replicas (``lmres.rendezvous.protocol.planner.corruption``).
@@ -17,16 +17,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from lmres.link.environment import WATCH_VARIABLE
-from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor, in_place_of_slow
+from lmres.rendezvous.agent.context import AgentContext, now_ms
+from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor
 from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor
 from lmres.rendezvous.agent.detectors.pair_checks import PairChecks
-from lmres.rendezvous.agent.detectors.round_trips import RoundTrips, round_trips_of
-from lmres.rendezvous.agent.detectors.slow_replicas import SlowReplicas
-from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
+from lmres.rendezvous.agent.detectors.round_trips import RoundTrips
+from lmres.rendezvous.agent.detectors.stragglers import SlowReplicas
+from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import corruption
-from lmres.rendezvous.protocol.records import Epoch
 from lmres.rendezvous.protocol.rounds import Checked, Outcome
 from lmres.scout.hangs.report import RankPace
 from lmres.scout.hangs.timeout import History
@@ -37,6 +36,8 @@ CLOSE_S = 2.0
 
 
 class Detectors:
+    """The detectors of one agent, which the control thread drives as one."""
+
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
         self._policy = context.policy
@@ -92,28 +93,15 @@ class Detectors:
         self._judge_corruption()
         if self._on:
             self.round_trips.follow(self._agent.me, self._agent.cache.peers())
-        plan, leases = outcome.plan, self._agent.cache.leases
+        plan = outcome.plan
         if self._health_monitor is not None and plan is not None:
             self._health_monitor.follow(plan.generation)
         if self._pair_checks is not None:
             self._pair_checks.follow(outcome)
-        hang_monitor = self._hang_monitor
-        if hang_monitor is not None and hang_monitor.frozen is not None:
-            epoch = self._agent.view.get(Epoch)
-            hang_monitor.frozen.is_in_epoch = epoch is not None and outcome.group in epoch.slots
         if self._slow_replicas is not None:
             self._slow_replicas.look(now_ms())
-        elif (
-            hang_monitor is not None
-            and plan is not None
-            and outcome.slot == 0
-            and plan.generation == hang_monitor.generation
-        ):
-            if hang_monitor.in_place_of_slow is None:
-                hang_monitor.in_place_of_slow = in_place_of_slow(self._agent.own.plans_after(0))
-            mine = {self._agent.me.node_id: hang_monitor.paces}
-            hang_monitor.round_trips_us = round_trips_of(self._agent)
-            hang_monitor.all_paces = {n.node_id: leases.seen(n.node_id).lease.paces for n in plan.active} | mine
+        if self._hang_monitor is not None:
+            self._hang_monitor.follow(outcome)
 
     def report_corruption(self, found: Mapping[str, Any]) -> None:
         """Accept a report of this node's vault that replicas differ. Called in the vault's thread.
@@ -154,15 +142,7 @@ class Detectors:
             replace=self._policy.detection.corruption.action == "replace",
         )
         for charge in charges:
-            worker_group.add_evidence(
-                charge.cause,
-                "primary",
-                at_ms,
-                reaction=charge.reaction,
-                evict=charge.evict,
-                trusted=charge.trusted,
-                attributed=charge.attributed,
-            )
+            worker_group.faults.add_charge(charge, at_ms)
 
     def look(self, generation: int) -> None:
         """Another agent asked for a report on our workers."""
@@ -173,7 +153,7 @@ class Detectors:
     def facts(self) -> tuple[object, ...]:
         """Records for the other agents."""
         health = self._health_monitor.record if self._health_monitor is not None else None
-        hang_report = self._hang_monitor.hang_report if self._hang_monitor is not None else None
+        hang_report = self._hang_monitor.alarm.report if self._hang_monitor is not None else None
         pairs = self._pair_checks.facts if self._pair_checks is not None else ()
         return tuple(fact for fact in (health, hang_report, *pairs) if fact is not None)
 

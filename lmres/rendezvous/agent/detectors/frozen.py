@@ -11,10 +11,10 @@ exit explains nothing, so the plan waits for a report on all workers. Half of th
 from __future__ import annotations
 
 import signal
+from dataclasses import replace
 
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.worker_group import WorkerGroup
-from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process, send_signal
 from lmres.scout.hangs.wait_graph import STATES, seconds
@@ -29,9 +29,12 @@ class FrozenWorkers:
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context, self._worker_group = context, worker_group
-        self.is_in_epoch = True
-        """Set by the control thread."""
+        self._is_in_epoch = True
         self._stopped: dict[int, Silence] = {}
+
+    def follow(self, *, is_in_epoch: bool) -> None:
+        """Note whether this replica still takes part. Called by the control thread."""
+        self._is_in_epoch = is_in_epoch
 
     def look(self, worker: WorkerProcess, at_ms: int, *, is_asked: bool) -> None:
         """``is_asked``: a plan waits for the report on this node's workers."""
@@ -42,21 +45,17 @@ class FrozenWorkers:
         limit_ms = self._context.policy.heartbeat.timeout_s * 1000
         silence = self._stopped.setdefault(worker.pid, Silence(limit_ms=limit_ms, turn_ms=TURN_MS, looked_ms=at_ms))
         is_over = silence.is_over(at_ms) or (is_asked and 2 * silence.silent_ms >= limit_ms)
-        if self.is_in_epoch or not is_over:
+        if self._is_in_epoch or not is_over:
             return
-        me = self._context.me
-        cause = Cause(
-            failure_class="hang",
-            node_id=me.node_id,
-            incarnation=me.incarnation,
-            host=me.host,
-            detail=f"its process {STATES[process.state]}, without progress for {seconds(silence.silent_ms)}",
+        detail = f"its process {STATES[process.state]}, without progress for {seconds(silence.silent_ms)}"
+        cause = replace(
+            self._context.cause("hang", detail),
             rank=worker.place.rank,
             local_rank=worker.place.local_rank,
             pid=process.pid,
             step=worker.progress.step if worker.reported.attached else None,
             detect_ms=silence.silent_ms,
         )
-        worker.reported.failed = True  # so its exit is no second fault
-        self._worker_group.add_evidence(cause, "primary", at_ms - silence.silent_ms, generation=worker.place.generation)
+        worker.reported.note_fault()
+        self._worker_group.faults.add(cause, at_ms - silence.silent_ms, generation=worker.place.generation)
         send_signal(process, signal.SIGKILL)

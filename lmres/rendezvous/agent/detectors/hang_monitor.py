@@ -4,8 +4,7 @@ A thread reads the workers' progress pages and ``/proc``. After an alarm it also
 handler in C runs in the worker. Rules:
 
 1. Only this thread changes what is known about the workers. The control thread requests a report (``look``), passes on
-   the paces that other agents report (``all_paces``) and reads the results (``hang_report``, ``paces``). It never
-   waits.
+   each round (``follow``) and reads the results (``alarm.report``, ``paces``). It never waits.
 2. A worker raises an alarm when it makes no progress for longer than its timeout (``lmres.scout.hangs.timeout``). The
    alarm is repeated after each further timeout and ends when the worker moves. Whether a rank hangs, and which one, is
    decided from the reports of all nodes (``lmres.scout.hangs.localize``).
@@ -14,9 +13,6 @@ handler in C runs in the worker. Rules:
 4. Watching never harms the run. If it fails for one rank (a broken page, a program without torch), this is reported
    once and the other ranks stay watched. If the thread itself fails, this is reported once and training continues. The
    next generation gets a new thread.
-5. Only the node of slot 0 looks for stragglers, with the paces of all ranks from the leases. A straggler is reported
-   but not replaced, whatever the policy says, if it is not certain (``lmres.scout.straggler``), or if its slot is slow
-   again on another node: then the node was not the cause. Replicas are compared in ``slow_replicas``.
 """
 
 from __future__ import annotations
@@ -24,18 +20,18 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from itertools import pairwise
-from typing import Any
 
-from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.agent.detectors.frozen import FrozenWorkers
+from lmres.rendezvous.agent.detectors.stragglers import SlowRanks
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
 from lmres.rendezvous.agent.rank_lines import of_rank
-from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
+from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import encode
-from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.protocol.records import Epoch
+from lmres.rendezvous.protocol.rounds import Outcome
 from lmres.rendezvous.workers.stacks import MAX_WAIT_S, read_stacks
 from lmres.scout.consensus import ranks
 from lmres.scout.hangs.report import (
@@ -47,8 +43,6 @@ from lmres.scout.hangs.report import (
     WorkerObservation,
 )
 from lmres.scout.hangs.timeout import History, timeout_ms
-from lmres.scout.slow_links import Measured
-from lmres.scout.straggler import FoundStraggler, StragglerJudge
 from lmres.system.stacks import OURS, innermost
 
 log = logging.getLogger("lmres")
@@ -75,8 +69,8 @@ shorter. ``LEAST_REPORT_BYTES`` is enough for the process groups of eight worker
 
 
 class HangMonitor:
-    """The thread that watches the workers of one generation, and its data. Other threads may call ``look`` and
-    ``close`` and use the public attributes."""
+    """The thread that watches the workers of one generation, and its data. Other threads may call ``look``,
+    ``follow`` and ``close``, and read the public attributes."""
 
     def __init__(
         self,
@@ -93,34 +87,17 @@ class HangMonitor:
         """``ranks``: number of ranks on all nodes. ``history``: of the program's pauses, kept for the next
         generation. ``restores``: the workers begin with a captured state. ``hands_off``: as in ``Fallback``."""
         self.generation = generation
-        self.hang_report: HangReport | None = None
-        """The newest report; None if there was no alarm and no request."""
+        self.alarm = HangAlarm(context, generation, history, nodes=max(1, ranks // context.local_world_size))
         self.paces: tuple[RankPace, ...] = ()
         """Paces of the ranks on this node, since their start."""
-        self.all_paces: dict[str, tuple[RankPace, ...]] | None = None
-        """The newest paces of all active nodes, by node id; None when they have been judged."""
-        self.round_trips_us: Measured = {}
-        """Those of all nodes. Set before ``all_paces``."""
-        self.in_place_of_slow: frozenset[str] | None = None
-        """Nodes that have taken the slot of a slow node. Set before ``all_paces``."""
-        self._context = context
-        self._detection = context.policy.detection
-        self._worker_group = worker_group
-        self._nodes = max(1, ranks // context.local_world_size)
-        self._history = history
+        self._context, self._worker_group, self._history = context, worker_group, history
         self._restores, self._hands_off = restores, hands_off
-        straggler = self._detection.straggler
-        judge = StragglerJudge(ranks=ranks, slowdown=straggler.slowdown, windows=straggler.windows)
-        self._judge = judge if slot == 0 and not context.is_replica else None
-        self.frozen = FrozenWorkers(context, worker_group) if context.is_replica else None
+        judges = slot == 0 and not context.is_replica
+        self._slow_ranks = SlowRanks(context, worker_group, generation, ranks) if judges else None
+        self._frozen = FrozenWorkers(context, worker_group) if context.is_replica else None
         self._seen: dict[int, WatchedWorker] = {}
         self._reported_off: set[tuple[int, str]] = set()
-        self._number = 0
-        self._reported_ms = -ANSWER_MS
-        self._alarm: tuple[tuple[int, int], ...] = ()
         self._learned = False
-        self._stacks: dict[int, tuple[str, ...]] | None = None
-        self._asked = threading.Event()
         self._wake = threading.Event()
         self._over = False
         self._thread = threading.Thread(target=self._run, name="lmres-scout", daemon=True)
@@ -134,8 +111,17 @@ class HangMonitor:
     def look(self, generation: int) -> None:
         """Request a report on the workers of this generation, because another agent has asked for it."""
         if generation == self.generation:
-            self._asked.set()
+            self.alarm.asked.set()
             self._wake.set()
+
+    def follow(self, outcome: Outcome) -> None:
+        """Take from the records what this thread needs. Called by the control thread after each round."""
+        if self._frozen is not None:
+            epoch = self._context.agent.view.get(Epoch)
+            self._frozen.follow(is_in_epoch=epoch is not None and outcome.group in epoch.slots)
+        plan = outcome.plan
+        if self._slow_ranks is not None and plan is not None and plan.generation == self.generation:
+            self._slow_ranks.offer(plan, self.paces)
 
     def close(self, timeout_s: float = 0.0) -> None:
         self._over = True
@@ -164,7 +150,7 @@ class HangMonitor:
                 self.fail(error)
 
     def _turn_s(self) -> float:
-        setting = self._detection.hang_timeout_s
+        setting = self._context.policy.detection.hang_timeout_s
         return AUTO_TURN_S if setting == "auto" else max(LEAST_TURN_S, min(TURN_S, setting / 10))
 
     def turn(self, at_ms: int) -> None:
@@ -187,8 +173,9 @@ class HangMonitor:
         if worker_group.stopping:
             return
         self.paces = tuple(p for s in self._seen.values() if not s.ended and (p := s.pace) is not None)
-        self._update_alarm(at_ms)
-        self._judge_paces(at_ms)
+        self.alarm.update(self._seen, at_ms)
+        if self._slow_ranks is not None:
+            self._slow_ranks.judge(at_ms)
 
     def _learn_at_end(self) -> None:
         """Learn from an alarm that lasts until the workers are stopped: they may have been slow, not stuck."""
@@ -199,11 +186,11 @@ class HangMonitor:
 
     def _look_at(self, seen: WatchedWorker, at_ms: int, *, excused: bool) -> None:
         seen.look(at_ms, excused=excused)
-        seen.set_timeout(self._detection.hang_timeout_s)
+        seen.set_timeout(self._context.policy.detection.hang_timeout_s)
         if not excused:
-            seen.worker.is_overdue = seen.overdue
-            if self.frozen is not None:
-                self.frozen.look(seen.worker, at_ms, is_asked=self._asked.is_set())
+            seen.worker.note_overdue(seen.overdue)
+            if self._frozen is not None:
+                self._frozen.look(seen.worker, at_ms, is_asked=self.alarm.asked.is_set())
             self._say_where(seen)
         self._report_unwatched(seen, at_ms)
 
@@ -212,7 +199,7 @@ class HangMonitor:
         channel, rank = seen.worker.reported.stacks, seen.worker.place.rank
         if seen.steps or not seen.watched or channel is None or seen.quiet.quiet_ms < seen.next_word_ms:
             return
-        seen.next_word_ms *= 4
+        seen.postpone_word()
         frames = [each for each in read_stacks(seen.worker.training_pid, *channel) if not OURS.search(each)]
         where = ", called from ".join(frames[::-1][:SHOWN_FRAMES]) or "a place that is not known"
         text = "rank %d has shown no progress for %d s before its first step, and is at %s"
@@ -243,18 +230,28 @@ class HangMonitor:
         )
         self._emit("protection_off", parts=list(PARTS), reason=reason, rank=rank)
 
-    def _emit(self, event: str, **fields: Any) -> None:
+    def _emit(self, event: str, **fields: object) -> None:
         self._context.events.emit(event, self.generation, adapter=ADAPTER, **fields)
 
-    # -- reports ------------------------------------------------------------------------------------------------------
 
-    def _update_alarm(self, at_ms: int) -> None:
-        """Publish a report if the alarm has changed or another agent has asked."""
+class HangAlarm:
+    """Makes this node's report on its workers. ``report``: the newest one; None without an alarm or a request."""
+
+    def __init__(self, context: AgentContext, generation: int, history: History, *, nodes: int) -> None:
+        self.report: HangReport | None = None
+        self.asked = threading.Event()
+        self._context, self._generation, self._history, self._nodes = context, generation, history, nodes
+        self._reported_ms = -ANSWER_MS
+        self._alarm: tuple[tuple[int, int], ...] = ()
+        self._stacks: dict[int, tuple[str, ...]] | None = None
+
+    def update(self, seen: Mapping[int, WatchedWorker], at_ms: int) -> None:
+        """Publish a report if the alarm has changed or another agent has asked. ``seen``: the workers, by pid."""
         # Each silent rank, and how many of its timeouts have passed: a change in either is published.
         alarm = tuple(
-            (s.worker.place.rank, s.quiet.quiet_ms // max(1, s.timeout_ms)) for s in self._seen.values() if s.overdue
+            (s.worker.place.rank, s.quiet.quiet_ms // max(1, s.timeout_ms)) for s in seen.values() if s.overdue
         )
-        asked = self._asked.is_set() and at_ms - self._reported_ms >= ANSWER_MS
+        asked = self.asked.is_set() and at_ms - self._reported_ms >= ANSWER_MS
         if not asked and alarm == self._alarm:
             if not alarm and at_ms - self._reported_ms > 10 * ANSWER_MS:
                 self._stacks = None
@@ -264,82 +261,42 @@ class HangMonitor:
         elif self._alarm and not alarm:
             log.warning("the ranks on this node make progress again")
         self._alarm = alarm
-        self._asked.clear()
-        self._publish(at_ms, alarm=bool(alarm))
+        self.asked.clear()
+        self._publish(seen, at_ms, alarm=bool(alarm))
 
-    def _publish(self, at_ms: int, *, alarm: bool) -> None:
+    def _publish(self, seen: Mapping[int, WatchedWorker], at_ms: int, *, alarm: bool) -> None:
         if self._stacks is None:
-            self._stacks = self._take_stacks()
-        base_ms = timeout_ms(self._detection.hang_timeout_s, self._history)
-        overdue = [s.timeout_ms for s in self._seen.values() if s.overdue]
+            self._stacks = _take_stacks(seen)
+        base_ms = timeout_ms(self._context.policy.detection.hang_timeout_s, self._history)
+        overdue = [s.timeout_ms for s in seen.values() if s.overdue]
         me = self._context.me
-        self._number += 1
-        observations = [s.observation(at_ms, self._stacks.get(pid, ())) for pid, s in self._seen.items()]
-        self.hang_report = _fitting(
+        observations = [s.observation(at_ms, self._stacks.get(pid, ())) for pid, s in seen.items()]
+        self.report = _fitting(
             HangReport(
-                generation=self.generation,
+                generation=self._generation,
                 node_id=me.node_id,
                 incarnation=me.incarnation,
-                number=self._number,
+                number=self.report.number + 1 if self.report is not None else 1,
                 alarm=alarm,
                 timeout_ms=min(overdue, default=base_ms),
                 workers=tuple(sorted(observations, key=lambda w: w.rank)),
-                auto=self._detection.hang_timeout_s == "auto",
+                auto=self._context.policy.detection.hang_timeout_s == "auto",
             ),
             max(LEAST_REPORT_BYTES, min(MAX_REPORT_BYTES, MAX_ALARM_BYTES // self._nodes)),
         )
         self._reported_ms = at_ms
         self._context.poke()
 
-    def _take_stacks(self) -> dict[int, tuple[str, ...]]:
-        """Return the stacks of all workers that can write them, by pid, within ``STACKS_S``."""
-        end = time.monotonic() + STACKS_S
-        stacks = {}
-        for pid, seen in self._seen.items():
-            channel, left_s = seen.worker.reported.stacks, end - time.monotonic()
-            if channel is not None and not seen.ended and left_s > 0:
-                stacks[pid] = read_stacks(pid, *channel, min(left_s, MAX_WAIT_S))
-        return stacks
 
-    # -- stragglers ---------------------------------------------------------------------------------------------------
-
-    def _judge_paces(self, at_ms: int) -> None:
-        paces, self.all_paces = self.all_paces, None
-        if self._judge is None or paces is None:
-            return
-        for slow in self._judge.see(paces, at_ms, self.round_trips_us):
-            helps = slow.is_certain and slow.node_id not in (self.in_place_of_slow or ())
-            report_straggler(self._context, self._worker_group, slow, at_ms, self.generation, helps=helps)
-
-
-def report_straggler(
-    context: AgentContext, worker_group: WorkerGroup, slow: FoundStraggler, at_ms: int, generation: int, *, helps: bool
-) -> None:
-    """Add the evidence. ``generation``: that of the slow workers. ``helps``: another node would be faster."""
-    member = context.agent.view.member(slow.node_id)
-    if member is None:
-        return
-    cause = Cause(
-        failure_class="straggler",
-        node_id=member.node_id,
-        incarnation=member.incarnation,
-        host=member.host,
-        detail=slow.detail,
-        rank=slow.rank,
-    )
-    reaction = context.policy.detection.straggler.action if helps else "report"
-    worker_group.add_evidence(cause, "primary", at_ms, generation=generation, reaction=reaction)
-
-
-def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:
-    """Return the active nodes that have taken the slot of a slow node. ``plans``: the plans that are kept, oldest
-    first."""
-    slots = set()
-    for before, plan in pairwise(plans):
-        if plan.failure_class == "straggler" and plan.action == "replace" and before.generation == plan.from_generation:
-            was = {n.slot: n.node_id for n in before.active}
-            slots |= {n.slot for n in plan.active if was.get(n.slot) != n.node_id}
-    return frozenset(n.node_id for n in plans[-1].active if n.slot in slots) if plans else frozenset()
+def _take_stacks(workers: Mapping[int, WatchedWorker]) -> dict[int, tuple[str, ...]]:
+    """Return the stacks of all workers that can write them, by pid, within ``STACKS_S``."""
+    end = time.monotonic() + STACKS_S
+    stacks = {}
+    for pid, seen in workers.items():
+        channel, left_s = seen.worker.reported.stacks, end - time.monotonic()
+        if channel is not None and not seen.ended and left_s > 0:
+            stacks[pid] = read_stacks(pid, *channel, min(left_s, MAX_WAIT_S))
+    return stacks
 
 
 def _fitting(hang_report: HangReport, most_bytes: int = MAX_REPORT_BYTES) -> HangReport:

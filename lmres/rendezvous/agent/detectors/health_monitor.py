@@ -11,8 +11,8 @@ import threading
 import time
 from typing import Any
 
-from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
+from lmres.rendezvous.agent.context import AgentContext, now_ms
+from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.records import HostHealth
 from lmres.scout.health import rdma
 from lmres.scout.health.probes.run import CheckedHost, Checks

@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import zlib
 
-from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor
-from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
-from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.agent.worker_group import WorkerGroup
+from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.network import CHECK_MS
 from lmres.rendezvous.protocol.planner.vacancies import candidates
 from lmres.rendezvous.protocol.records import Epoch
@@ -171,15 +171,8 @@ class PairChecks:
         )
 
     def _report(self, fault: str, generation: int) -> None:
-        me, self._failed_in = self._agent.me, generation
-        cause = Cause(
-            failure_class="node_unhealthy",
-            node_id=me.node_id,
-            incarnation=me.incarnation,
-            host=me.host,
-            detail=fault,
-        )
-        self._workers.add_evidence(cause, "primary", now_ms(), generation=generation, fit=False)
+        self._failed_in = generation
+        self._workers.faults.add(self._context.cause("node_unhealthy", fault), generation=generation, fit=False)
 
     def _clear(self, generation: int, fault: str = "") -> None:
         """Let the workers start. The next time that this node is a standby, it is checked at once."""

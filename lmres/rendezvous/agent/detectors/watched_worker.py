@@ -77,6 +77,10 @@ class WatchedWorker:
             self._first = view
             self._history.has_stepped = True
 
+    def postpone_word(self) -> None:
+        """Note that the log has said where the set-up waits."""
+        self.next_word_ms *= 4
+
     def learn_from_alarm(self) -> None:
         """Learn from the current pause if it has raised an alarm."""
         if self.overdue:
@@ -95,7 +99,7 @@ class WatchedWorker:
     def set_timeout(self, setting_s: float | Literal["auto"]) -> None:
         """Set ``timeout_ms`` for what the worker is doing now."""
         view, history, short_ms = self.view, self._history, None
-        if view is not None and self.on_way_back and not self.is_stopped and (view.in_loop or not self._is_replica):
+        if view is not None and self.is_resuming and not self.is_stopped and (view.in_loop or not self._is_replica):
             short_ms = way_back_ms(setting_s, history, phase=view.phase, in_loop=view.in_loop)
         self.timeout_ms = short_ms or timeout_ms(
             setting_s,
@@ -105,11 +109,11 @@ class WatchedWorker:
             stopped=self.is_stopped,
             first_batch=view is not None and view.first_batch,
         )
-        if self.on_way_back and not self.is_stopped:  # copying the state into the program shows no progress
+        if self.is_resuming and not self.is_stopped:  # copying the state into the program shows no progress
             self.timeout_ms += round(1000 * round_limit_s(self.worker.reported.restore_bytes))
 
     @property
-    def on_way_back(self) -> bool:
+    def is_resuming(self) -> bool:
         """Whether the worker restores a state and has not completed a new step yet."""
         return self._restores and self._first is None
 
@@ -191,7 +195,7 @@ class WatchedWorker:
             stack=stack or self._wrapped_stack(),
             blind=blind[:200],
             timeout_ms=self.timeout_ms,
-            on_way_back=self.on_way_back,
+            on_way_back=self.is_resuming,
             device=view.device if view is not None and not blind else None,
         )
 

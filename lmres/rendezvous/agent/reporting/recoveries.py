@@ -14,8 +14,8 @@ from dataclasses import replace
 
 from lmres.link import messages
 from lmres.link.messages import Participation
-from lmres.rendezvous.agent.context import AgentContext
-from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
+from lmres.rendezvous.agent.context import AgentContext, now_ms
+from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.phases import Marks, combined
 from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continuation, ResumeMessage, depth, lowest
 from lmres.rendezvous.protocol.plan import Plan

@@ -18,13 +18,13 @@ from msgspec.structs import asdict
 
 from lmres.link import messages
 from lmres.link.messages import Participation
-from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.agent.rank_lines import of_rank
 from lmres.rendezvous.agent.reporting.coverage import Coverage
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
 from lmres.rendezvous.agent.reporting.skipped_files import SkippedFiles
 from lmres.rendezvous.agent.reporting.unsought import UnsoughtReporter
-from lmres.rendezvous.agent.worker_group import WorkerGroup, now_ms
+from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
 from lmres.rendezvous.protocol.records import VaultSummary
@@ -41,6 +41,8 @@ _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.
 
 
 class AgentReporter:
+    """Turns the rounds of one agent, and the messages of its workers and its vault, into events and log lines."""
+
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._agent = context.agent
@@ -75,7 +77,7 @@ class AgentReporter:
         """Report what a round has changed. ``keeping``: the last status of the vault."""
         if self._context.is_replica and (config := self._agent.view.config) is not None:
             replica = {} if outcome.slot is None else {"replica": outcome.group}
-            self._events.common = {"run_token": config.token, **replica}
+            self._events.add_to_each(run_token=config.token, **replica)
             self._first_rank = self._context.first_rank(outcome.plan) if outcome.plan is not None else 0
         for note in outcome.notes:
             self._report_note(note)

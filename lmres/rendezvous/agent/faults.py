@@ -1,0 +1,285 @@
+"""Turn what goes wrong with this node's workers into records: evidence, banned states, and the last output of rank 0.
+
+``lmres.scout.evidence`` gives an exception or an exit its class. The detectors add their own evidence here too.
+"""
+
+from __future__ import annotations
+
+import logging
+import signal
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Literal
+
+from lmres.link.messages import Crashed, Difference
+from lmres.rendezvous.agent.context import AgentContext, now_ms
+from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
+from lmres.rendezvous.protocol.planner.corruption import Charge, charge_of_replica
+from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput
+from lmres.rendezvous.workers.memory_watch import MemoryWatch
+from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress, last_text
+from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.scout.evidence import (
+    ABORT_TYPE,
+    FaultFinding,
+    abort_message,
+    classify_exception,
+    classify_exit,
+    killed_loader,
+    may_be_out_of_memory,
+)
+from lmres.scout.health.probes.oom import OomWatch
+
+log = logging.getLogger("lmres")
+
+MAX_ALIKE = 16
+"""Limit of evidence of one kind about one worker in a generation; more is dropped."""
+HIDDEN_SIGNAL = "killed by a signal (a wrapper hides which)"
+LAST_STEP_MS = 10_000
+SUSPECT_STEPS = 10
+"""If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
+
+
+class NodeFaults:
+    """The faults that this node has seen. ``WorkerGroup`` owns it; any thread may call it."""
+
+    def __init__(
+        self,
+        context: AgentContext,
+        memory: MemoryWatch,
+        *,
+        should_run: Callable[[WorkerProcess], bool],
+        on_out_of_memory: Callable[[], None],
+    ) -> None:
+        """``should_run``: False for a worker that was asked to end, so that its end is no fault."""
+        self.evidence: tuple[Evidence, ...] = ()
+        self.banned: tuple[Banned, ...] = ()
+        self._context, self._memory = context, memory
+        self._should_run, self._on_out_of_memory = should_run, on_out_of_memory
+        self._oom = OomWatch()
+        self._lock = threading.Lock()
+        self._generation = self._origin = self._safe_step = 0
+        self._restored: tuple[int, int] | None = None
+        self._muted: set[object] = set()
+        """Kinds of evidence that have reached ``MAX_ALIKE``."""
+        self._first_began_ms = self._cold_start_ms = 0
+        self._output: LastOutput | None = None
+        self._output_generation = 0
+
+    def begin(self, generation: int, restored: tuple[int, int] | None, origin: int) -> None:
+        """Note that new workers start, as in ``WorkerGroup.begin``."""
+        self._first_began_ms = self._first_began_ms or now_ms()
+        self._oom.renew()
+        with self._lock:
+            self._generation, self._restored, self._origin, self._muted = generation, restored, origin, set()
+            self._safe_step = 0
+
+    def close(self) -> None:
+        self._oom.close()
+
+    @property
+    def facts(self) -> tuple[object, ...]:
+        """Records for the other agents. Banned states come first, so that no plan restores a state that caused a
+        failure."""
+        return (*self.banned, *filter(self._is_due, self.evidence), *filter(None, [self._output]))
+
+    def note_safe(self, step: int) -> None:
+        """Note that all ranks have captured this step, at which their loop has ended."""
+        self._safe_step = step
+        self._context.poke()
+
+    def _is_due(self, evidence: Evidence) -> bool:
+        """A failure after the loop waits until the last step is safe. Its report would freeze the vaults of ranks that
+        are still capturing that step."""
+        cause, safe = evidence.cause, max(self._safe_step, self._restored[0] if self._restored is not None else 0)
+        return not cause.after_loop or (cause.step or 0) <= safe or now_ms() - evidence.at_ms > LAST_STEP_MS
+
+    def why_killed(self, pid: int) -> str:
+        """Return the evidence that the kernel killed a process of this agent to free memory, or an empty string."""
+        why = self._oom.cause(pid)
+        if why:
+            self._on_out_of_memory()
+        return why
+
+    def note_cold_start(self) -> int:
+        """Return how long the first workers have taken until their first step or fault, which is now at the latest."""
+        self._cold_start_ms = self._cold_start_ms or now_ms() - self._first_began_ms
+        return self._cold_start_ms
+
+    # -- evidence -----------------------------------------------------------------------------------------------------
+
+    def add(
+        self,
+        cause: Cause,
+        at_ms: int | None = None,
+        *,
+        generation: int | None = None,
+        weight: Literal["primary", "ambiguous", "secondary"] = "primary",
+        fit: bool = True,
+    ) -> None:
+        """Store evidence that needs a new plan. The next round sends it.
+
+        Args:
+            cause: what has failed, and where.
+            at_ms: when it happened; by default now.
+            generation: by default that of the workers.
+            weight: whether it may be the first cause, or only follows from another fault.
+            fit: False if this node can not continue at all.
+        """
+        self._store(replace(self._evidence(cause, at_ms, generation), weight=weight, fit=fit))
+
+    def add_charge(self, charge: Charge, at_ms: int | None = None, *, generation: int | None = None) -> None:
+        """Store evidence that says itself what follows from it. ``at_ms`` and ``generation``: as for ``add``."""
+        evidence = replace(self._evidence(charge.cause, at_ms, generation), reaction=charge.reaction)
+        self._store(replace(evidence, evict=charge.evict, trusted=charge.trusted, attributed=charge.attributed))
+
+    def _evidence(self, cause: Cause, at_ms: int | None, generation: int | None) -> Evidence:
+        me = self._context.me
+        return Evidence(
+            generation=self._generation if generation is None else generation,
+            reporter=me.node_id,
+            incarnation=me.incarnation,
+            weight="primary",
+            cause=cause,
+            boot_id=me.boot_id,
+            at_ms=now_ms() if at_ms is None else at_ms,
+        )
+
+    def _store(self, evidence: Evidence) -> None:
+        kind = _kind(evidence)
+        with self._lock:
+            if sum(_kind(each) == kind for each in self.evidence) < MAX_ALIKE:
+                self.evidence = (*self.evidence, replace(evidence, number=len(self.evidence)))
+            elif kind not in self._muted:
+                self._muted.add(kind)
+                text = "reported %d times in this generation, further reports are dropped: %s"
+                log.warning(text, MAX_ALIKE, evidence.cause.headline())
+        self._context.poke()
+
+    # -- faults of workers --------------------------------------------------------------------------------------------
+
+    def crashed(self, worker: WorkerProcess, crash: Crashed) -> None:
+        """Report the exception that ends a worker."""
+        if self._restored is not None and self._should_run(worker) and crash.type == "lmres.errors.StateError":
+            reason = f"it could not be restored completely: {crash.message[:500]}"
+            self._ban([self._restored], reason, logging.DEBUG)  # the fault and the next plan say so
+        type_name, text = crash.type.removeprefix("builtins.")[:300], crash.message[:4000]
+        lines = tuple(line[:MAX_CHARS] for line in crash.last_lines[-MAX_LINES:])
+        loader = killed_loader(text)
+        why = self.why_killed(loader) if loader is not None else ""
+        finding = classify_exception(type_name=type_name, message=text, out_of_memory=why)
+        info = ExceptionInfo(type_name=type_name, message=text, last_lines=lines)
+        self._add_fault(worker, finding, 1, crash.monotonic_ms, info)
+
+    def exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
+        """Report the exit of a worker, unless it is a success or its fault is known already."""
+        if worker.reported.failed or (status == 0 and not worker.reported.signal):
+            return
+        info = None
+        if status == 0:
+            detail = f"{worker.reported.signal} has interrupted the training (exit code 0)"
+            finding = FaultFinding(failure_class="process_crash", weight="primary", detail=detail)
+        elif message := _abort_message(worker, status):
+            info = ExceptionInfo(type_name=ABORT_TYPE, message=message, last_lines=last_lines(worker.logs))
+            finding = classify_exception(type_name=ABORT_TYPE, message=message)
+        else:
+            why = self.why_killed(worker.training_pid) if may_be_out_of_memory(status) else ""
+            finding = classify_exit(status, out_of_memory=why)
+            if not why and _is_signal_hidden(worker):
+                finding = replace(finding, weight="ambiguous", detail=HIDDEN_SIGNAL)  # it may be the abort of a victim
+        self._add_fault(worker, finding, status, at_ms, info)
+
+    def _add_fault(
+        self, worker: WorkerProcess, finding: FaultFinding, status: int, at_ms: int, exception: ExceptionInfo | None
+    ) -> None:
+        if not self._should_run(worker):
+            return
+        cause = replace(
+            self._context.cause(finding.failure_class, finding.detail),
+            rank=worker.place.rank if finding.blames else None,
+            local_rank=worker.place.local_rank if finding.blames else None,
+            pid=worker.training_pid,
+            exit_status=status,
+            exception=exception,
+            output=last_lines(worker.logs) if exception is None else (),
+            step=worker.progress.step if worker.reported.attached else None,
+            detect_ms=max(0, now_ms() - at_ms),
+            on_way_back=self._restored is not None and not worker.reported.stepped,
+            in_set_up=status > 0 and self._is_in_set_up(worker),
+            after_loop=worker.has_left_loop,
+            cold_start_ms=self.note_cold_start(),
+        )
+        self.add(self._memory.explained(worker, cause), at_ms, weight=finding.weight)
+
+    def _is_in_set_up(self, worker: WorkerProcess) -> bool:
+        """Return whether the first forward is known not to have begun. Only a watched worker marks it."""
+        page = worker.progress.look(worker.training_pid) if self._context.policy.detection.enabled else None
+        return page is not None and not (page.in_loop or worker.reported.seeks or worker.reported.stepped)
+
+    def differs(self, worker: WorkerProcess, found: Difference, group: tuple[WorkerProcess, ...]) -> None:
+        """Report that a worker has found a difference between replicas. ``group``: all workers of this node."""
+        place, me = worker.place, self._context.me
+        try:
+            charge = charge_of_replica(found, me, rank=place.rank, local_rank=place.local_rank, pid=worker.training_pid)
+        except ValueError as error:
+            log.warning("rank %d has reported a difference that cannot be read: %s", place.rank, error)
+            return
+        if found.leaves:
+            worker.reported.note_fault()
+            for each in group:
+                each.reported.note_left_out()
+        self.add_charge(charge, generation=place.generation)
+
+    def not_finite(self, worker: WorkerProcess, step: int) -> None:
+        """Ban the restored state, which is the likely cause, and the snapshots since, which derive from it."""
+        restored = self._restored
+        if restored is not None and 0 < step - restored[0] <= SUSPECT_STEPS:
+            since = [(each, self._origin) for each in range(restored[0] + 1, step + 1)]
+            reason = f"parameters of rank {worker.place.rank} were not finite at step {step}, soon after a restore"
+            self._ban([restored, *since], reason, logging.WARNING)
+
+    def _ban(self, keys: list[tuple[int, int]], reason: str, level: int) -> None:
+        known = {(each.step, each.origin) for each in self.banned}
+        new = [Banned(step=step, origin=origin, reason=reason) for step, origin in keys if (step, origin) not in known]
+        if new:
+            self.banned = (*self.banned, *new)
+            text = "the state of step %d and later states derived from it will not be restored again: %s"
+            log.log(level, text, keys[0][0], reason)
+            self._context.poke()
+
+    def keep_output(self, worker: WorkerProcess) -> None:
+        """Keep what rank 0 printed last, once in a generation that fails.
+
+        This is done when rank 0 ends, because the next plan may come much later, or when it is stopped.
+        """
+        generation, me = worker.place.generation, self._context.me
+        with self._lock:
+            if worker.place.rank != 0 or generation <= self._output_generation:
+                return
+            self._output_generation = generation
+        if lines := last_progress(worker.logs, has_traceback=worker.reported.failed):
+            self._output = LastOutput(
+                generation=generation, node_id=me.node_id, incarnation=me.incarnation, lines=lines
+            )
+            self._context.events.emit("last_output", generation, rank=0, lines=lines)
+            self._context.poke()
+
+
+def _kind(evidence: Evidence) -> object:
+    """Return the key under which evidence is counted for ``MAX_ALIKE``, separate for each worker and failure."""
+    cause = evidence.cause
+    return evidence.generation, evidence.reaction, cause.failure_class, cause.node_id, cause.rank, cause.pid
+
+
+def _is_signal_hidden(worker: WorkerProcess) -> bool:
+    failed = worker.failed_process()
+    return failed is not None and failed.is_signal_hidden
+
+
+def _abort_message(worker: WorkerProcess, status: int) -> str:
+    """Return the error of a GPU or of NCCL that has aborted this worker, or an empty string."""
+    if status not in (-signal.SIGABRT, 128 + signal.SIGABRT) and not _is_signal_hidden(worker):
+        return ""
+    words = worker.last_words.read() if worker.last_words is not None else ""
+    return (abort_message(words) or abort_message(last_text(worker.logs)))[:4000]

@@ -1,0 +1,106 @@
+"""Where an agent is in its life, and why it must end: a signal, its own wish to leave, or an error."""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import time
+from enum import Enum, auto
+
+from lmres.errors import ExitCode, LmresError
+from lmres.rendezvous.agent.context import now_ms
+from lmres.rendezvous.protocol.planner.preemption import Notice, heard
+from lmres.rendezvous.protocol.rounds import End, Leave
+
+MIN_ROUND_S = 0.005
+
+
+class AgentState(Enum):
+    """What torch's main thread does with the agent. The README has the transitions."""
+
+    CONNECTING = auto()
+    """It waits for the store. Nothing would act on a signal later, so a signal ends the agent at once."""
+    STARTING = auto()
+    """It builds the ``ControlLoop``."""
+    RUNNING = auto()
+    """The rounds run, and torch polls its workers."""
+    WAITING = auto()
+    """The rounds run, and torch waits for a new group."""
+    CLOSING = auto()
+    """The agent leaves the run, and ends its parts."""
+
+
+class Lifecycle:
+    """The state of one agent, and the alarm clock of its control thread. No method takes a lock, because a signal
+    handler calls some. ``leave_within_s``: the time that the agent has after a signal."""
+
+    def __init__(self, leave_within_s: float) -> None:
+        self.state = AgentState.CONNECTING
+        self.notice: Notice | None = None
+        """The signal that has told this agent to end."""
+        self.leave: Leave | None = None
+        """With it, the next round is the last."""
+        self.error: BaseException | None = None
+        """The first one that has ended a thread."""
+        self._leave_within_ms = round(leave_within_s * 1000)
+        self._taken_notice: Notice | None = None
+        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
+
+    @property
+    def has_loop(self) -> bool:
+        """Whether the ``ControlLoop`` exists."""
+        return self.state not in (AgentState.CONNECTING, AgentState.STARTING)
+
+    def enter(self, state: AgentState) -> None:
+        self.state = state
+
+    def poke(self) -> None:
+        """Wake the control thread."""
+        self._wake.put(None)
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep for this time, or until woken. Several wake-ups in a short time count as one."""
+        with contextlib.suppress(queue.Empty):
+            self._wake.get(timeout=max(MIN_ROUND_S, seconds))
+            time.sleep(MIN_ROUND_S)
+            while True:
+                self._wake.get_nowait()
+
+    def hear_signal(self, name: str) -> bool:
+        """Return True if this agent saves its state first and then ends by itself, False if it must end now."""
+        if self.state is AgentState.CONNECTING:
+            return False
+        notice = heard(self.notice, name, now_ms(), self._leave_within_ms)
+        self.notice = notice or self.notice
+        if notice is None and self.leave is None:
+            self.leave = Leave(reason=f"{name} received again", planned=True)
+        self.poke()
+        return notice is not None
+
+    def take_new_notice(self) -> Notice | None:
+        """Return the notice, unless an earlier call has returned it."""
+        before, self._taken_notice = self._taken_notice, self.notice
+        return None if self._taken_notice is before else self._taken_notice
+
+    def close(self, torch_state: str, *, is_run_over: bool) -> None:
+        """Let the next round leave the run."""
+        if self.leave is None:
+            notice = self.notice.reason if self.notice is not None else ""
+            reason = notice or ("the run is over" if is_run_over else f"the agent ended ({torch_state})")
+            self.leave = Leave(reason=reason, planned=is_run_over or bool(notice))
+        self.state = AgentState.CLOSING
+        self.poke()
+
+    def fail(self, error: BaseException) -> None:
+        self.error = self.error or error
+
+    def end_by_error(self) -> End | None:
+        """Return how an error ends this agent; None if there is none."""
+        if self.error is None:
+            return None
+        if self.notice is not None:
+            return End(exit_code=int(ExitCode.TRAINING_FAILED), reason=f"{self.notice.reason}; {self.error}")
+        if isinstance(self.error, LmresError):
+            return End(exit_code=int(self.error.exit_code), reason=str(self.error))
+        reason = f"a thread of lmres failed and this agent can not continue: {self.error!r}; submit the job again"
+        return End(exit_code=int(ExitCode.INFRASTRUCTURE_LOST), reason=reason)

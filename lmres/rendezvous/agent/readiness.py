@@ -1,0 +1,126 @@
+"""Keep this host ready to start the program quickly and like the others: imports, compiled code, packages.
+
+The workers report what they import. This node's fork server learns it, and slot 0 publishes it for the standbys.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import logging
+
+from lmres.link.messages import Compiled, FirstStep, LinkMessage, Modules
+from lmres.link.modules import pack, unpack
+from lmres.rendezvous.agent.compiler_caches import CompilerCaches
+from lmres.rendezvous.agent.context import AgentContext, now_ms
+from lmres.rendezvous.agent.equipment import EquipmentReader
+from lmres.rendezvous.protocol.records import ProgramImports
+from lmres.rendezvous.protocol.rounds import Outcome
+from lmres.rendezvous.workers.warm_fit import Launch
+from lmres.rendezvous.workers.warm_start import ForkServer
+from lmres.store.client import StoreClient
+
+log = logging.getLogger("lmres")
+
+
+class Readiness:
+    """Owns the fork server, the compilers' caches and the reader of the host's equipment."""
+
+    def __init__(self, context: AgentContext, *, token: str, launch: Launch | None, store: StoreClient | None) -> None:
+        """``launch``: how torch will start the first worker. ``store``: None if it is not trusted with code."""
+        self._context = context
+        self.forks: ForkServer | None = None
+        self._caches: CompilerCaches | None = None
+        self._equipment = EquipmentReader()
+        self._modules: frozenset[str] = frozenset()
+        self._is_first = self._is_parked = False
+        self._imports_read = 0  # the newest revision
+        if context.attach and context.policy.workers.warm:
+            self.forks = ForkServer(
+                token_length=len(token),
+                preload=context.policy.workers.preload,
+                on_spawn=context.guardian.register,
+                on_gone=context.guardian.unregister,
+            )
+            self.forks.expect(launch)
+            self._caches = CompilerCaches(context, store.clone()) if store is not None else None
+
+    def start(self) -> None:
+        if self.forks is not None:
+            self.forks.start()
+
+    def close(self) -> None:
+        if self.forks is not None:
+            self.forks.close()
+        if self._caches is not None:
+            self._caches.close()
+
+    @property
+    def warm_workers(self) -> int | None:
+        """How many workers can be forked now; None without a fork server."""
+        return self._context.local_world_size * self.forks.ready if self.forks is not None else None
+
+    @property
+    def facts(self) -> tuple[object, ...]:
+        """Records for the other agents."""
+        if not self._is_first:
+            return self._equipment.facts
+        names, packages = _packed(self.forks.learned) if self.forks is not None else "", self._equipment.packages
+        record = ProgramImports(node_id=self._context.me.node_id, incarnation="", names=names, packages=packages)
+        return (record, *self._equipment.facts) if names or packages else self._equipment.facts
+
+    def worker_note(self, message: LinkMessage, *, is_wrapped: bool) -> None:
+        """Take in a message of a worker. A wrapper must not start with torch, and may use another Python."""
+        match message:
+            case Modules() if not is_wrapped:
+                names = unpack(message.packed)
+                self._modules = self._modules.union(names)
+                if self.forks is not None and self.forks.learn(names):
+                    self.forks.refill()
+            case FirstStep() if self.forks is not None and not is_wrapped:  # the processor is free for imports now
+                self.forks.refill()
+            case Compiled() if self._caches is not None:
+                self._caches.publish()
+
+    def follow(self, outcome: Outcome, *, has_had_workers: bool) -> None:
+        """Take in the outcome of a round."""
+        plan, view, is_standby = outcome.plan, self._context.agent.view, outcome.standing == "standby"
+        self._is_first = outcome.slot == 0 and not outcome.group
+        if self.forks is not None:
+            self._warm_standby(self.forks, is_parked=is_standby and plan is not None)
+        if plan is None or not self._context.attach:
+            return
+        wanted = view.derived(
+            "packages", lambda: frozenset(p for _, e in view.under(ProgramImports) for p in e.packages)
+        )
+        modules = self._modules if self._is_first else frozenset()
+        self._equipment.follow(modules, wanted, now_ms() if outcome.slot is None else 0)
+        is_newcomer = plan.from_generation > 0 and not has_had_workers and outcome.slot is not None
+        if self._caches is not None and (is_standby or is_newcomer):
+            self._caches.fetch(plan.generation)
+
+    def _warm_standby(self, forks: ForkServer, *, is_parked: bool) -> None:
+        """Keep the fork server of a standby up to date. There is no training that its imports could slow down."""
+        is_behind = is_parked and not self._is_parked
+        self._is_parked = is_parked
+        known = self._context.agent.view.under(ProgramImports) if is_parked else ()
+        news = [(stored.revision, imports.names) for stored, imports in known if stored.revision > self._imports_read]
+        for revision, packed in news:
+            names = _unpacked(packed)
+            log.debug("the running program imports %d modules", len(names))
+            is_behind = forks.learn(names) or is_behind
+            self._imports_read = max(self._imports_read, revision)
+        if is_behind:
+            forks.refill()
+
+
+@functools.lru_cache(maxsize=1)  # the list hardly ever changes
+def _packed(names: tuple[str, ...]) -> str:
+    return base64.b64encode(pack(names)).decode("ascii") if names else ""
+
+
+def _unpacked(text: str) -> tuple[str, ...]:
+    try:
+        return unpack(base64.b64decode(text))
+    except ValueError:
+        return ()
