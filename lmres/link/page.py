@@ -42,7 +42,7 @@ PAGE_MAGIC = b"lmresPG\x02"
 PAGE_VERSION = 2
 PAGE_BYTES = 65536
 
-HEAD = struct.Struct("8sQQ")  # magic, version, pid of the writer
+HEADER = struct.Struct("8sQQ")  # magic, version, pid of the writer
 COUNTERS = struct.Struct("@QQ")  # step, monotonic ns of the last one
 COUNTERS_AT = 24
 FIRST = struct.Struct("@Q")

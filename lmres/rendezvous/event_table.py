@@ -14,7 +14,9 @@ from lmres.scout.failures import CLASSES
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class EventDescription:
+    """When an event is written, and what its fields mean."""
+
     when: str
     fields: Mapping[str, str]
 
@@ -90,87 +92,95 @@ _RECOVERY = {
 }
 
 OF_AGENTS = {
-    "agent_joined": Event("the agent has registered in the store", _AGENT),
-    "agent_parked": Event("the agent now waits without a slot: as a standby, drained or quarantined", _AGENT),
-    "agent_left": Event("the agent ends", _AGENT),
-    "agent_refused": Event("another agent could not join", {"refused": "its node id", "host": "", "reason": ""}),
-    "generation_started": Event(
+    "agent_joined": EventDescription("the agent has registered in the store", _AGENT),
+    "agent_parked": EventDescription(
+        "the agent now waits without a slot: as a standby, drained or quarantined", _AGENT
+    ),
+    "agent_left": EventDescription("the agent ends", _AGENT),
+    "agent_refused": EventDescription(
+        "another agent could not join", {"refused": "its node id", "host": "", "reason": ""}
+    ),
+    "generation_started": EventDescription(
         "the workers of this node have started; below a wrapper, when the processes that train are known",
         dict.fromkeys(("slot", "world_size", "ranks", "pids", "resume_step"), ""),
     ),
-    "worker_attached": Event(
+    "worker_attached": EventDescription(
         "a process below a wrapper has imported torch and is attached",
         dict.fromkeys(("rank", "pid", "wrapper_pid", "command"), ""),
     ),
-    "warm_workers_ready": Event("the next start on this node will be warm", {"workers": "their number"}),
-    "compiled_received": Event("a standby has got compiled code", {"from_node": "", "bytes": ""}),
-    "quorum_changed": Event(
+    "warm_workers_ready": EventDescription("the next start on this node will be warm", {"workers": "their number"}),
+    "compiled_received": EventDescription("a standby has got compiled code", {"from_node": "", "bytes": ""}),
+    "quorum_changed": EventDescription(
         "quorum mode: replicas have joined or left, or connect again",
         {"quorum_id": "the epoch", "members": "their numbers", "reason": ""},
     ),
-    "output_dropped": Event(
+    "output_dropped": EventDescription(
         "the agent has dropped lines, because its output was not read", {"stream": "", "lines": "their number"}
     ),
-    "run_finished": Event(
+    "run_finished": EventDescription(
         "the run is over",
         {"outcome": "`succeeded`, `failed`", "reason": "", "stopped": "only `lmres stop` or a signal has ended it"},
     ),
 }
 OF_RECOVERIES = {
-    "fault_detected": Event(
+    "fault_detected": EventDescription(
         "the agent learns of a fault, on any node. Of more than 32 agents, only the first eight report all faults, and"
         " the others the cause of each plan",
         _FAULT,
     ),
-    "last_output": Event(
+    "last_output": EventDescription(
         "rank 0 has ended or is stopped, and its output is in files", {"rank": "", "lines": "its last ones"}
     ),
-    "plan_committed": Event(
+    "plan_committed": EventDescription(
         "the agent reads a new plan. One that joins late reports all plans, but not their faults", _PLAN
     ),
-    "checkpoint_restored": Event(
+    "checkpoint_restored": EventDescription(
         "a worker has restored its state",
         {"rank": "", "step": "", "source": "`local`, `replica`, `peer`, `durable`", "bytes": "", "duration_ms": ""},
     ),
-    "training_resumed": Event(
+    "training_resumed": EventDescription(
         "a worker has completed its first optimizer step of this generation", {"rank": "", "step": ""}
     ),
-    "recovery_completed": Event(
+    "recovery_completed": EventDescription(
         "all workers of this node have made a step after a recovery. An attempt that fails has none, nor has one that"
         " only runs the code after the loop",
         _RECOVERY,
     ),
-    "resume_degraded": Event(
+    "resume_degraded": EventDescription(
         "the level is below `exact`, also in a new job that resumes from files",
         {"from": "`exact`, or the last recovery's level if this one is lower still"}
         | dict.fromkeys(("to", "step", "reason", "steps_lost"), ""),
     ),
-    "growth_declined": Event("a group that has shrunk could not grow this time; training goes on", _REASON),
-    "rehearsal_declined": Event("a rehearsal has restarted nothing", _REASON),
-    "rollback_declined": Event("`lmres rollback` has restarted nothing", _REASON),
+    "growth_declined": EventDescription("a group that has shrunk could not grow this time; training goes on", _REASON),
+    "rehearsal_declined": EventDescription("a rehearsal has restarted nothing", _REASON),
+    "rollback_declined": EventDescription("`lmres rollback` has restarted nothing", _REASON),
 }
 _KEPT = {"step": "", "origin": ""}
 OF_STATE = {
-    "checkpoint_captured": Event(
+    "checkpoint_captured": EventDescription(
         "a worker has captured its state; frequent captures are not all reported",
         {"rank": "", "step": "", "bytes": "", "blocking_ms": "", "trust": "always `unverified`"},
     ),
-    "checkpoint_verified": Event("the ranks agree at a step", _KEPT | {"checks": "`state`, `replay`, or both"}),
-    "checkpoint_saved": Event(
+    "checkpoint_verified": EventDescription(
+        "the ranks agree at a step", _KEPT | {"checks": "`state`, `replay`, or both"}
+    ),
+    "checkpoint_saved": EventDescription(
         "the vault has saved a state because its node is told to end, or because the run ends",
         _KEPT | {"problem": "empty if all went well"},
     ),
-    "own_checkpoint_torn": Event("an incomplete checkpoint of the program was moved out of its way", {"moved_to": ""}),
-    "checkpoint_set_aside": Event(
+    "own_checkpoint_torn": EventDescription(
+        "an incomplete checkpoint of the program was moved out of its way", {"moved_to": ""}
+    ),
+    "checkpoint_set_aside": EventDescription(
         "a state that is given up, or that of a failed or stopped run without a durable directory, is now in files",
         _KEPT | dict.fromkeys(("ranks", "directory", "folder", "problem"), ""),
     ),
-    "protection_armed": Event("a protection begins, or is back", _PROTECTION),
-    "protection_off": Event("a protection is missing, or has ended", _PROTECTION),
-    "health_warning": Event(
+    "protection_armed": EventDescription("a protection begins, or is back", _PROTECTION),
+    "protection_off": EventDescription("a protection is missing, or has ended", _PROTECTION),
+    "health_warning": EventDescription(
         "a health check has found something that does not make the host unhealthy", {"check": "", "detail": ""}
     ),
-    "host_checked": Event(
+    "host_checked": EventDescription(
         "this host was checked in pairs",
         {
             "verdict": "`passed`, `failed`, `inconclusive`",

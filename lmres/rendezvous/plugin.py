@@ -12,15 +12,18 @@ from __future__ import annotations
 import sys
 import traceback
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousParameters
 
 
-def get_handler() -> Callable[[Any], Any]:
+def get_handler() -> Callable[[RendezvousParameters], RendezvousHandler]:
     """Return the function that creates the handler. torch calls this without arguments."""
     return create_handler
 
 
-def create_handler(parameters: Any) -> Any:
+def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
     """Create a rendezvous handler from torch's ``RendezvousParameters``. Exits with code 64 if the configuration is
     wrong or torch does not fit, and with 75 if lmres itself fails."""
     from lmres.errors import ConfigError

@@ -16,7 +16,7 @@ import pytest
 from lmres.errors import ConfigError
 from lmres.link.environment import FDS_VARIABLE
 from lmres.link.messages import LINE_BYTES, FirstStep, MessageReader
-from lmres.link.page import COUNTERS, HEAD, PAGE_MAGIC, PAGE_VERSION
+from lmres.link.page import COUNTERS, HEADER, PAGE_MAGIC, PAGE_VERSION
 from lmres.rendezvous.workers import patch, proctree
 from lmres.rendezvous.workers.guardian import RESTARTS, Guardian
 from lmres.rendezvous.workers.process import STATUS_LOST
@@ -234,7 +234,7 @@ def test_many_workers_and_generations_leave_no_descriptor(watched: Watched) -> N
 def test_the_progress_page_is_read_while_and_after_it_is_written() -> None:
     page = ProgressPage()
     assert page.step == 0
-    os.pwrite(page.fd, HEAD.pack(PAGE_MAGIC, PAGE_VERSION, 1) + COUNTERS.pack(12, 345), 0)
+    os.pwrite(page.fd, HEADER.pack(PAGE_MAGIC, PAGE_VERSION, 1) + COUNTERS.pack(12, 345), 0)
     assert page.step == 12
     os.ftruncate(page.fd, 0)
     assert page.step == 12

@@ -12,7 +12,7 @@ WATCHED = """
     from lmres.rendezvous.workers.progress import decode
 
     memory = bytearray(page.PAGE_BYTES)
-    page.HEAD.pack_into(memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 1)
+    page.HEADER.pack_into(memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 1)
     watch = install.build(types.SimpleNamespace(page=memory, events=itertools.count(1), send=lambda line: None))
     gloo_threads.install()
     dist.init_process_group("nccl")

@@ -18,7 +18,6 @@ import warnings
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Any
 
 DEVICES = (
     *("/dev/nvidia", "/dev/dxg", "/dev/kfd", "/dev/dri"),
@@ -82,7 +81,7 @@ class DeviceCounts:
                 setattr(sys.modules[module], name, original)
         self._originals = {}
 
-    def _diverted(self, module: str, name: str, original: Callable[[], int]) -> Any:
+    def _diverted(self, module: str, name: str, original: Callable[[], int]) -> Callable[[], int]:
         server = os.getpid()
 
         def count() -> int:

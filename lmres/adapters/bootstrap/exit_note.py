@@ -19,7 +19,6 @@ from lmres.link.files import EXIT_NOTE, EXIT_NOTE_BYTES
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Any
 
 _MAP_FIXED = 0x10
 
@@ -42,9 +41,9 @@ def install(descriptor: int) -> None:
     private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
     os.register_at_fork(after_in_child=lambda: libc.mmap(address, EXIT_NOTE_BYTES, access, private, -1, 0))
 
-    def noting(original: Callable[..., Any], *, takes_code: bool) -> Callable[..., Any]:
+    def noting(original: Callable[..., object], *, takes_code: bool) -> Callable[..., object]:
         @functools.wraps(original)
-        def call(*args: Any, **kwargs: Any) -> Any:
+        def call(*args: object, **kwargs: object) -> object:
             code = args[0] if takes_code and args and isinstance(args[0], int) else 0
             libc.srand48_r(ctypes.c_long(code), pointer(address))
             try:

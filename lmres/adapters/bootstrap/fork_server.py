@@ -79,7 +79,7 @@ def stand_by() -> None:
         _send(channel, {"kind": "unfit", "name": unfit.name, "reason": unfit.reason})
         os._exit(0)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    _become(message, descriptors[:4], warmed, output, block)
+    _become(message["env"], descriptors[:4], warmed, output, block)
     atexit.register(_thaw, os.getpid())
 
 
@@ -201,13 +201,12 @@ class _EnvironmentBlock:
 
 
 def _become(
-    message: dict[str, Any],
+    env: dict[str, str],
     descriptors: list[int],
     warmed: Warmed,
     output: HeldOutput,
     block: _EnvironmentBlock,
 ) -> None:
-    env = dict(message["env"])
     channel, page, *streams = descriptors
     env[FDS_VARIABLE] = f"{channel},{page}"
     try:

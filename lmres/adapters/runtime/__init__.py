@@ -1,1 +1,1 @@
-"""The bottom of a worker: its link to the agent, its progress page, and its import hooks."""
+"""The bottom of a worker: its connection to the agent, its count of steps, and its signals."""

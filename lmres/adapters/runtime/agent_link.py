@@ -24,7 +24,7 @@ from lmres.link.page import (
     COUNTERS_AT,
     EVENT,
     EVENT_AT,
-    HEAD,
+    HEADER,
     PAGE_BYTES,
     PAGE_MAGIC,
     PAGE_VERSION,
@@ -90,7 +90,7 @@ class WorkerSession:
     @property
     def has_page(self) -> bool:
         """False in a forked child, and in a launcher while the agent has attached its child."""
-        return self.attached and HEAD.unpack_from(self.page)[2] == os.getpid()
+        return self.attached and HEADER.unpack_from(self.page)[2] == os.getpid()
 
     def send(self, message: LinkMessage) -> bool:
         """Send a message; drop it if the agent is not ready within ``_SEND_MS``. Return whether it was sent."""
@@ -185,12 +185,12 @@ def connect(numbers: str) -> WorkerSession | None:
         page = mmap.mmap(page_fd, PAGE_BYTES)
     except OSError:
         return None  # a process in between closed the descriptors, so this is not the worker
-    magic, version, writer = HEAD.unpack_from(page)
+    magic, version, writer = HEADER.unpack_from(page)
     if magic != PAGE_MAGIC or version != PAGE_VERSION:
         raise ValueError(f"progress page {magic!r} version {version}, expected {PAGE_MAGIC!r} version {PAGE_VERSION}")
     if writer not in (0, os.getpid()) or identity[0] != 0o140000:
         return None
-    HEAD.pack_into(page, 0, magic, version, os.getpid())
+    HEADER.pack_into(page, 0, magic, version, os.getpid())
     os.close(page_fd)  # the mapping stays
     os.set_inheritable(channel, False)
     os.set_blocking(channel, False)

@@ -15,7 +15,8 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import Protocol
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
@@ -28,18 +29,22 @@ _MARK = "lmres-"
 _BEATING = "_lmres_beating"
 
 
+class _Baton(Protocol):
+    lock_file_path: str
+
+
 def install() -> None:
     when_imported("torch.utils.file_baton", _patch, "the lock of an interrupted build may block the next start")
 
 
-def _patch(module: Any) -> None:
+def _patch(module: ModuleType) -> None:
     patches.wrap(table.BUILD_LOCKS, module.FileBaton, "try_acquire", _acquiring)
     patches.wrap(table.BUILD_LOCKS, module.FileBaton, "release", _releasing)
     patches.wrap(table.BUILD_LOCKS, module.FileBaton, "wait", _waiting)
 
 
-def _acquiring(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    def try_acquire(baton: Any) -> Any:
+def _acquiring(original: Callable[[_Baton], bool]) -> Callable[[_Baton], bool]:
+    def try_acquire(baton: _Baton) -> bool:
         path = Path(baton.lock_file_path)
         if is_held := original(baton) or _take_over(path):
             ended, name = threading.Event(), _MARK + os.urandom(8).hex()
@@ -51,8 +56,8 @@ def _acquiring(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
     return try_acquire
 
 
-def _releasing(original: Callable[[Any], None]) -> Callable[[Any], None]:
-    def release(baton: Any) -> None:
+def _releasing(original: Callable[[_Baton], None]) -> Callable[[_Baton], None]:
+    def release(baton: _Baton) -> None:
         ended, thread = vars(baton).pop(_BEATING, (None, None))
         if ended is not None:
             ended.set()
@@ -62,8 +67,8 @@ def _releasing(original: Callable[[Any], None]) -> Callable[[Any], None]:
     return release
 
 
-def _waiting(original: Callable[[Any], None]) -> Callable[[Any], None]:
-    def wait(baton: Any) -> None:
+def _waiting(original: Callable[[_Baton], None]) -> Callable[[_Baton], None]:
+    def wait(baton: _Baton) -> None:
         while _count(path := Path(baton.lock_file_path)):
             if _stale_count(path):  # the caller would take the build for complete. Its next start builds
                 raise ProgramError(f"the build that has locked {path} was interrupted while this process waited for it")

@@ -15,8 +15,8 @@ from __future__ import annotations
 import atexit
 import contextlib
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import torch.distributed as dist
 
@@ -31,8 +31,8 @@ def install() -> None:
     if not dist.is_available():
         return
 
-    def waiting(original: Any) -> Any:
-        def destroy_process_group(*args: Any, **kwargs: Any) -> None:
+    def waiting(original: Callable[..., None]) -> Callable[..., None]:
+        def destroy_process_group(*args: object, **kwargs: object) -> None:
             original(*args, **kwargs)
             wait_until_idle()
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any
 
 from lmres.adapters.interpose import patches, table
 
@@ -46,7 +45,7 @@ def install(module: ModuleType) -> None:
     begin, end, replay = kind.capture_begin, kind.capture_end, kind.replay
 
     @functools.wraps(begin)
-    def capture_begin(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def capture_begin(self: object, *args: object, **kwargs: object) -> object:
         global _recording
         for call in before:
             call()
@@ -60,7 +59,7 @@ def install(module: ModuleType) -> None:
         return result
 
     @functools.wraps(end)
-    def capture_end(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def capture_end(self: object, *args: object, **kwargs: object) -> object:
         global _recording
         _recording = None
         try:
@@ -69,7 +68,7 @@ def install(module: ModuleType) -> None:
             _ended()
 
     @functools.wraps(replay)
-    def replayed(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def replayed(self: object, *args: object, **kwargs: object) -> object:
         result = replay(self, *args, **kwargs)
         for call in getattr(self, _KEPT, ()):
             call()

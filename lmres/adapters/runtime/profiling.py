@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
 
 from torch.autograd import profiler
 
 _NOTHING = nullcontext()
 
 
-def profiled(name: str) -> AbstractContextManager[Any]:
+def profiled(name: str) -> AbstractContextManager[object]:
     """Return a block with this name. Without a profiler it costs one test."""
-    block: AbstractContextManager[Any] = profiler.record_function(name) if profiler._is_profiler_enabled else _NOTHING
+    block: AbstractContextManager[object] = (
+        profiler.record_function(name) if profiler._is_profiler_enabled else _NOTHING
+    )
     return block

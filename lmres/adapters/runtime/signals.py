@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Any, Protocol
+from typing import Protocol, TypeAlias
 
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.link.messages import GotSignal, SignalsSurvived
@@ -37,11 +37,15 @@ the signal of another rank everywhere."""
 _DUE = int(signal.SIGRTMAX) - 5
 _POLL_S = 0.005
 _WATCHED = (*END_SIGNALS, *USER_SIGNALS)
-inherited: dict[int, Any] = {}
+Action: TypeAlias = Callable[[int, FrameType | None], object] | int | None
+"""What ``signal.getsignal`` returns."""
+inherited: dict[int, Action] = {}
 """In a forked child, the handlers that it has from the program."""
 
 
 class Program(Protocol):
+    """What the signals need to know of a program that is protected."""
+
     @property
     def is_protected(self) -> bool: ...
 
@@ -57,7 +61,7 @@ class Program(Protocol):
 class _Holder:
     """A program that has kept one as its "previous handler" gets what it stands for."""
 
-    def __init__(self, signals: Signals, action: Any) -> None:
+    def __init__(self, signals: Signals, action: Action) -> None:
         self.signals, self.action = signals, action
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
@@ -68,7 +72,10 @@ class _Holder:
 
 
 class Signals:
-    """Create it in the main thread. ``program``: set if its state is captured."""
+    """Holds back and reports the signals of one worker. Create it in the main thread.
+
+    ``program``: set if its state is captured.
+    """
 
     def __init__(self, session: WorkerSession) -> None:
         self.program: Program | None = None
@@ -76,7 +83,7 @@ class Signals:
         """The loop has reached its end. A user signal whose handler returns then interrupts nothing."""
         self._session = session
         self._of_libraries: set[int] = set()
-        self._held: dict[int, Any] = {}
+        self._held: dict[int, Action] = {}
         self._held_s, self._held_word = 0.0, 0
         self._got: set[int] = set()
         self._unseen: set[int] = set()
@@ -147,7 +154,7 @@ class Signals:
                 if type(action) is not _Holder and (callable(action) or is_default):
                     self._stand_in(number, action)
 
-    def _stand_in(self, number: int, action: Any) -> None:
+    def _stand_in(self, number: int, action: Action) -> None:
         """The program's handler may just have run. The thread would take that signal for one that is held."""
         with self._reading:
             signal.signal(number, _Holder(self, action))
@@ -163,7 +170,7 @@ class Signals:
         if self._held and word != self._held_word:
             self.deliver(frame)
 
-    def receive(self, number: int, action: Any, frame: FrameType | None) -> None:
+    def receive(self, number: int, action: Action, frame: FrameType | None) -> None:
         is_training = self.program is not None and self.program.is_training and not self._session.crashing
         is_held = is_training and not self._is_stopped
         if not self._held:
@@ -187,7 +194,7 @@ class Signals:
         finally:
             self._is_delivering = False
 
-    def _act(self, number: int, action: Any, frame: FrameType | None) -> None:
+    def _act(self, number: int, action: Action, frame: FrameType | None) -> None:
         self._report(number)
         if not callable(action):
             if not self._has_handled_stop:  # else that handler has its time, and the agent kills
@@ -257,7 +264,7 @@ def install(session: WorkerSession) -> Signals | None:
     return Signals(session) if threading.current_thread() is threading.main_thread() else None
 
 
-_getsignal: Callable[[int], Any] = vars(signal)["_signal"].getsignal
+_getsignal: Callable[[int], Action] = vars(signal)["_signal"].getsignal
 """``signal.getsignal`` takes microseconds, since it tries to find each handler in an enumeration."""
 
 

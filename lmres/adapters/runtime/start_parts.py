@@ -80,7 +80,7 @@ def part_of(frame: FrameType | None) -> str:
 
 
 class StartParts:
-    """Create it in the main thread, when torch has been imported."""
+    """Samples the start of one worker. Create it in the main thread, when torch has been imported."""
 
     def __init__(self, session: WorkerSession) -> None:
         self._session, self._main = session, _thread.get_ident()

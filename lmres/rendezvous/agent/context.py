@@ -1,13 +1,12 @@
 """What all parts of one agent share."""
 
 from __future__ import annotations
-from lmres.scout.failures import Recorded
 
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.event_log import EventLog
@@ -16,6 +15,7 @@ from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from lmres.rendezvous.workers.guardian import Guardian
+from lmres.scout.failures import Recorded
 from lmres.system.listen import ANY, Ports
 
 

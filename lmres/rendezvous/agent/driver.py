@@ -35,7 +35,9 @@ JOIN_REQUEST_MS, JOIN_RETRY_S = 16_000, 4.0
 
 
 class Driver:
-    """``inputs`` returns the current facts, for each try. ``sleep`` may return early.
+    """Runs the rounds of one agent, and retries them.
+
+    ``inputs`` returns the current facts, for each try. ``sleep`` may return early.
 
     ``first_request_ms``: the time of a request in the first tries, if the store may lose a request without an answer.
     etcd does so while it elects a new leader. ``lease``: stops the workers of a host that is cut off.

@@ -23,7 +23,7 @@ AGAIN_MS = 30_000
 
 
 class EquipmentReader:
-    """``packages``: those that the workers here have imported. ``facts``: the record, once it is known."""
+    """Reads this host's equipment. ``packages``: those that its workers import. ``facts``: the record, once known."""
 
     def __init__(self) -> None:
         self.packages: tuple[str, ...] = ()

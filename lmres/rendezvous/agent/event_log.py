@@ -15,7 +15,6 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
 
 from torch.distributed.elastic import events as torch_events
 
@@ -41,7 +40,7 @@ class EventLog:
         self._failed = False
         self._full = False
         self._destination = "null"
-        self.listeners: list[Callable[[Mapping[str, Any]], None]] = []
+        self.listeners: list[Callable[[Mapping[str, object]], None]] = []
         """They get each event, too. They must return at once and never raise."""
         self._common: Mapping[str, object] = {}
         self._thread = threading.Thread(target=self._run, name="lmres-events", daemon=True)

@@ -24,8 +24,11 @@ LEAST_REQUEST_MS = 100
 
 
 class LeaseFence:
-    """``is_cut_off``: whether a working store may run where this host can not reach it, found out in so many
-    milliseconds. ``on_end`` gets the seconds since the last heartbeat, and stops the workers."""
+    """Watches the time that is left of this agent's lease.
+
+    ``is_cut_off``: whether a working store may run where this host can not reach it, found out in so many
+    milliseconds. ``on_end`` gets the seconds since the last heartbeat, and stops the workers.
+    """
 
     def __init__(self, *, timeout_s: float, is_cut_off: Callable[[int], bool], on_end: Callable[[float], None]) -> None:
         self._timeout_s = timeout_s

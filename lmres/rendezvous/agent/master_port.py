@@ -14,7 +14,7 @@ from lmres.system.listen import ANY, Ports, bind_free
 
 
 class MasterPort:
-    """``number`` may be read by any thread. It is 0 before the first ``reserve``."""
+    """The reserved port. Any thread may read ``number``, which is 0 before the first ``reserve``."""
 
     def __init__(self, ports: Ports = ANY) -> None:
         self._ports = ports

@@ -23,7 +23,6 @@ import threading
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from lmres.errors import NotTrusted, RecordError
 from lmres.rendezvous.protocol.codec import decode, encode
@@ -98,7 +97,9 @@ class _Peer:
 
 
 class PeerMonitor:
-    """Other threads may call ``follow`` and ``close`` and read ``port``, ``parted`` and ``connected``.
+    """The thread that keeps the connections to the neighbours.
+
+    Other threads may call ``follow`` and ``close`` and read ``port``, ``parted`` and ``connected``.
 
     ``parted``: records for the other agents. ``connected``: the incarnations to which a connection is open.
     """
@@ -118,7 +119,7 @@ class PeerMonitor:
         self.connected: frozenset[str] = frozenset()
         self._listener: socket.socket | None = None
         try:
-            self._listener = _listen(address, ports)
+            self._listener = listen_on(_resolve(address, 0)[1], ports)
         except OSError as error:
             log.warning(
                 "no port can be opened on %s (%s): if this agent dies, it is noticed by its lease only",
@@ -274,8 +275,8 @@ class PeerMonitor:
         hello = PeerHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation, to=peer.incarnation)
         for _ in range(CUT_SHORT_TRIES):
             try:
-                family, place = _resolve(member.address, member.pulse_port)
-                connecting = asyncio.open_connection(*place[:2], family=family, limit=MAX_FRAME_BYTES)
+                family, host = _resolve(member.address, member.pulse_port)
+                connecting = asyncio.open_connection(host, member.pulse_port, family=family, limit=MAX_FRAME_BYTES)
                 streams = await asyncio.wait_for(connecting, CALL_S)
             except asyncio.TimeoutError:
                 return PeerAnswer.NONE
@@ -432,13 +433,7 @@ def _keep_alive(writer: asyncio.StreamWriter) -> None:
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-def _listen(address: str, ports: Ports) -> socket.socket:
-    """Return a listener on a free port of this address. Raises OSError."""
-    _, place = _resolve(address, 0)
-    return listen_on(place[0], ports)
-
-
-def _resolve(address: str, port: int) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
+def _resolve(address: str, port: int) -> tuple[socket.AddressFamily, str]:
     """Resolve an address. It is numeric, unless the user gave a name (``--local-addr``)."""
     family, _, _, _, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
-    return family, place
+    return family, str(place[0])

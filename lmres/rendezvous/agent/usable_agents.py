@@ -7,7 +7,7 @@ from lmres.rendezvous.protocol.view import View
 
 
 class UsableAgents:
-    """Counts again only when a record has changed."""
+    """Follows the usable agents, and counts again only when a record has changed."""
 
     def __init__(self) -> None:
         self._version: object = None

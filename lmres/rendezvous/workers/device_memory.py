@@ -46,7 +46,7 @@ def held_bytes(idle: MemoryByGpu, now: MemoryByGpu, is_running: Callable[[int], 
 
 
 class DeviceMemory:
-    """Create it before the first worker starts. One thread at a time may call ``await_free``."""
+    """Reads the memory of the GPUs. Create it before the first worker. One thread at a time may ``await_free``."""
 
     def __init__(self, open_gpus: Callable[[], Gpus] = Gpus) -> None:
         self._open_gpus = open_gpus

@@ -25,7 +25,7 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class MemoryWatch:
-    """Owns one thread. ``workers``: returns the present workers. ``on_error`` gets the error that ends the thread."""
+    """The thread that samples. ``workers`` returns the present ones. ``on_error`` gets the error that ends it."""
 
     def __init__(
         self, workers: Callable[[], Sequence[WorkerProcess]], on_error: Callable[[BaseException], None]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import inspect
 import threading
-from typing import Any
 
 from lmres.errors import ConfigError
 from lmres.rendezvous.workers.monitor import WorkerMonitor
@@ -53,7 +52,7 @@ def _replace() -> None:
     if handler_class is None or original is None or parameters != _EXPECTED:
         raise ConfigError(unsupported(f"has SubprocessHandler._popen with parameters {parameters}, not {_EXPECTED}"))
 
-    def _popen(self: Any, args: tuple[str, ...], env: dict[str, str]) -> Any:
+    def _popen(self: subprocess_handler.SubprocessHandler, args: tuple[str, ...], env: dict[str, str]) -> object:
         monitor = _current
         if monitor is None:
             return original(self, args, env)

@@ -85,7 +85,7 @@ class ProgressPage:
         self._fd = linux.memfd_create("lmres-progress")
         try:
             os.ftruncate(self._fd, page.PAGE_BYTES)
-            os.pwrite(self._fd, page.HEAD.pack(page.PAGE_MAGIC, page.PAGE_VERSION, 0), 0)
+            os.pwrite(self._fd, page.HEADER.pack(page.PAGE_MAGIC, page.PAGE_VERSION, 0), 0)
         except OSError:
             os.close(self._fd)
             raise
@@ -104,7 +104,7 @@ class ProgressPage:
         """The number of completed steps. It remains readable after ``close``."""
         with self._lock:  # the lock keeps the descriptor open
             data = os.pread(self._fd, _STEP_END, 0) if self._fd >= 0 else b""
-        if len(data) == _STEP_END and page.HEAD.unpack_from(data)[:2] == _KIND:
+        if len(data) == _STEP_END and page.HEADER.unpack_from(data)[:2] == _KIND:
             self._step = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)[0]
         return self._step
 
@@ -131,8 +131,8 @@ class ProgressPage:
         """Empty the page for this process, 0 for any. A request to pause stays."""
         with self._lock:
             if self._fd >= 0:
-                head, rest_at = page.HEAD.pack(*_KIND, writer), page.PAUSE_AT + page.PAUSE.size
-                os.pwrite(self._fd, head.ljust(page.PAUSE_AT, b"\0"), 0)
+                header, rest_at = page.HEADER.pack(*_KIND, writer), page.PAUSE_AT + page.PAUSE.size
+                os.pwrite(self._fd, header.ljust(page.PAUSE_AT, b"\0"), 0)
                 os.pwrite(self._fd, bytes(page.PAGE_BYTES - rest_at), rest_at)
 
     def look(self, pid: int | None = None) -> PageView | None:
@@ -172,7 +172,7 @@ class ProgressPage:
 def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
     """Return the contents of a page from two reads of it, of which ``before`` is the earlier one. Raises ValueError if
     the data is not a page or another process has written it."""
-    magic, version, writer = page.HEAD.unpack_from(data)
+    magic, version, writer = page.HEADER.unpack_from(data)
     if (magic, version) != _KIND:
         raise ValueError(f"the page begins with {magic!r} version {version}, expected {_KIND[0]!r} version {_KIND[1]}")
     if writer == 0:
@@ -208,7 +208,7 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         loader_ns=loader,
         io_ns=files,
         armed=bool(armed),
-        groups=tuple(g for slot in range(groups) if (g := _group(data, before, slot)) is not None),
+        groups=tuple(g for index in range(groups) if (g := _group(data, before, index)) is not None),
         in_loop=bool(in_loop),
         first_batch=bool(first_batch),
         saves=saves,
@@ -233,8 +233,8 @@ def _device(data: bytes) -> DeviceObservation | None:
     )
 
 
-def _group(data: bytes, before: bytes, slot: int) -> GroupObservation | None:
-    at = page.GROUP_AT + slot * page.GROUP_BYTES
+def _group(data: bytes, before: bytes, index: int) -> GroupObservation | None:
+    at = page.GROUP_AT + index * page.GROUP_BYTES
     written, entered, left = page.GROUP.unpack_from(data, at)
     name, ranks = page.GROUP_TEXTS.unpack_from(data, at + page.GROUP_TEXTS_AT)
     texts = slice(at + page.GROUP_TEXTS_AT, at + page.GROUP_TEXTS_AT + page.GROUP_TEXTS.size)

@@ -64,11 +64,11 @@ def _torn(path: Path) -> Path | None:
 def _ends_early(path: Path) -> bool:
     size = path.stat().st_size
     with path.open("rb") as file:
-        head = file.read(9)
-        if b"PK\x03\x04".startswith(head[:4]):  # also if it is empty
+        first = file.read(9)
+        if b"PK\x03\x04".startswith(first[:4]):  # also if it is empty
             return not zipfile.is_zipfile(file)
-        length = int.from_bytes(head[:8], "little")
-        if head[8:] != b"{" or length > _MAX_HEADER_BYTES:
+        length = int.from_bytes(first[:8], "little")
+        if first[8:] != b"{" or length > _MAX_HEADER_BYTES:
             return False
         if size < 8 + length:
             return True

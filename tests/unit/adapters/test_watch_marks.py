@@ -54,7 +54,7 @@ def spend() -> None:
 
 def test_the_fields_of_the_page_do_not_overlap() -> None:
     data = bytearray(page.PAGE_BYTES)
-    page.HEAD.pack_into(data, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 3)
+    page.HEADER.pack_into(data, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 3)
     page.COUNTERS.pack_into(data, page.COUNTERS_AT, 4, 5)
     page.FIRST.pack_into(data, page.FIRST_AT, 6)
     page.EVENT_PHASE.pack_into(data, page.EVENT_AT, 0, 0, 3, 9)

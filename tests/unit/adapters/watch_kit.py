@@ -20,7 +20,7 @@ class Pages:
     def __init__(self) -> None:
         self.reader = ProgressPage()
         self.memory = mmap.mmap(self.reader.fd, page.PAGE_BYTES)
-        page.HEAD.pack_into(self.memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, PID)
+        page.HEADER.pack_into(self.memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, PID)
         self.told: list[str] = []
         inner: Any = SimpleNamespace(page=self.memory, events=itertools.count(1))
         self.watch = WorkerWatch(inner, "/nowhere/torch/", self.told.append)

@@ -6,7 +6,7 @@ from lmres.cli.status import render_status
 from lmres.link.messages import WorkerFact
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.workers.reports import FACT_CHARS, MAX_FACTS, Reported
-from tests.unit.observer.kit import Run
+from tests.unit.observer.kit import RUN, Run
 
 
 def shown_facts(*ranks: list[tuple[str, str]]) -> dict[str, str]:
@@ -34,4 +34,4 @@ def test_the_status_shows_a_fact_once_for_the_nodes_that_share_it():
         run.renews(node, facts={"dtype": "bf16"})
     status = run.status()
     assert [node.facts for node in status.nodes] == [{"dtype": "bf16"}, {"dtype": "bf16"}, {}]
-    assert render_status(run.observer.address, status, 100).count("dtype: bf16") == 1
+    assert render_status(RUN, status, 100).count("dtype: bf16") == 1

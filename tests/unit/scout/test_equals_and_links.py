@@ -19,7 +19,7 @@ def stages_of(exchanges: Exchanges, ranks: int = 6) -> list[list[int]]:
     found = {}
     for rank in range(ranks):
         data = bytearray(page.PAGE_BYTES)
-        page.HEAD.pack_into(data, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 1)
+        page.HEADER.pack_into(data, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 1)
         partners = Partners(data)
         for step in range(11):
             for sends, others in zip((True, False), exchanges(rank, step), strict=True):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from typing import Any
 
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.agent.worker_group import WorkerGroup
@@ -25,6 +24,8 @@ CLOSE_S = 2.0
 
 
 class HealthMonitor:
+    """The thread that checks this host, and its last verdict."""
+
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
         self._worker_group = worker_group
@@ -163,5 +164,5 @@ class HealthMonitor:
         self._emit("protection_off", adapter="health", parts=["health"], reason=repr(error))
         self._first_round.set()
 
-    def _emit(self, event: str, **fields: Any) -> None:
+    def _emit(self, event: str, **fields: object) -> None:
         self._context.events.emit(event, self._worker_group.generation, **fields)

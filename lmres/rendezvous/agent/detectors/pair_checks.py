@@ -38,7 +38,7 @@ CLOSE_S = 2.0
 
 
 class PairChecks:
-    """For the control thread."""
+    """The checks with other hosts in which this one takes part. Only the control thread uses it."""
 
     def __init__(self, context: AgentContext, workers: WorkerGroup, health: HealthMonitor) -> None:
         self._context = context

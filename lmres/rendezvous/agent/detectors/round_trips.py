@@ -29,7 +29,7 @@ _RESET_ON_CLOSE = struct.pack("@ii", 1, 0)  # leaves no port in TIME_WAIT
 
 
 class RoundTrips:
-    """Other threads may call ``follow`` and ``close`` and read ``measured_us``."""
+    """The thread that measures. Other threads may call ``follow`` and ``close`` and read ``measured_us``."""
 
     def __init__(self) -> None:
         self.measured_us: dict[str, int] = {}

@@ -42,6 +42,8 @@ NOT_ATTACHED = (
 
 
 class Coverage:
+    """Follows whether the steps of this node are protected, one generation at a time."""
+
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._is_wanted = Checkpointing.of(context.policy if context.attach else None).enabled

@@ -20,10 +20,13 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, TextIO
 
 from lmres.rendezvous.agent.rank_lines import OneRankForAll
 from lmres.system.words import counted
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
 
 MAX_QUEUED_BYTES = 4 << 20
 STALLED_S = 2.0
@@ -59,7 +62,7 @@ class QueuedOutput(io.RawIOBase):
     def writable(self) -> bool:
         return True
 
-    def write(self, data: Any) -> int:
+    def write(self, data: Buffer) -> int:
         text = bytes(data)
         if os.getpid() != self._pid:  # a fork has no thread: it is a worker that runs a function
             self._write_all(text)

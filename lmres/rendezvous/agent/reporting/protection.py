@@ -33,6 +33,8 @@ def warn_if_off(policy: Policy | None) -> None:
 
 
 class ProtectionLine:
+    """Logs how the run is protected, whenever that has changed."""
+
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self._told: tuple[int, bool] | None = None  # the copies, and whether there was a standby

@@ -34,6 +34,8 @@ REMEDY = (
 
 
 class Recoveries:
+    """Follows each attempt of this node to recover, from its plan to its first step."""
+
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._lock = threading.Lock()

@@ -16,7 +16,7 @@ log = logging.getLogger("lmres")
 
 
 class SkippedFiles:
-    """Any thread may call it."""
+    """Collects the damaged files that the vault reports. Any thread may call it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -23,7 +23,7 @@ _ENDS = "after a failure the run ends, because workers.resume is exact"
 
 
 class UnsoughtReporter:
-    """Only the monitor of the workers calls it. The control thread reads ``record``."""
+    """Reports what the workers could not restore. The monitor calls it, and the control thread reads ``record``."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
