@@ -1,7 +1,7 @@
 """The messages between a worker and its agent: one JSON object on each line of a stream socket. Pure.
 
 Each message is a class below. A worker sends one with ``WorkerSession.send``, and the agent gets it in
-``WorkerGroup._reported``. The user's program can write to the same socket, so ``MessageReader`` checks every field. It
+``WorkerGroup._reported``. The user's program can write to the same socket, so ``LinkReader`` checks every field. It
 skips a line that is too long or is no valid message.
 
 A worker imports this module only after torch, or when it fails, because it needs msgspec. Times that are named
@@ -315,7 +315,7 @@ class Release(LinkMessage, frozen=True):
 _ANY_MESSAGE = functools.reduce(operator.or_, LinkMessage.__subclasses__())
 
 
-class MessageReader:
+class LinkReader:
     """Splits the bytes of one channel into messages. ``junk`` is the number of invalid lines."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ import pytest
 
 from lmres.errors import ConfigError
 from lmres.link.environment import FDS_VARIABLE
-from lmres.link.messages import LINE_BYTES, FirstStep, MessageReader
+from lmres.link.messages import LINE_BYTES, FirstStep, LinkReader
 from lmres.link.page import COUNTERS, HEADER, PAGE_MAGIC, PAGE_VERSION
 from lmres.rendezvous.workers import patch, proctree
 from lmres.rendezvous.workers.guardian import RESTARTS, Guardian
@@ -178,7 +178,7 @@ def test_a_report_reader_does_not_depend_on_how_the_bytes_are_split(size: int) -
     sent = [FirstStep(1), FirstStep(2), FirstStep(3)]
     one, two, three = (message.encode() for message in sent)
     data = one + b" " * (3 * LINE_BYTES) + one + two + b"[" * 50_000 + b"\n" + three
-    reader = MessageReader()
+    reader = LinkReader()
     found = [m for at in range(0, len(data), size) for m in reader.feed(data[at : at + size])]
     assert found == sent
     assert reader.junk

@@ -15,7 +15,7 @@ import msgspec
 
 from lmres.drill.cluster import free_port
 from lmres.link.environment import FDS_VARIABLE, WATCH_VARIABLE, bootstrap_env
-from lmres.link.messages import MessageReader
+from lmres.link.messages import LinkReader
 from lmres.rendezvous.workers.process import WorkerPipe, start_tied
 from lmres.rendezvous.workers.progress import PageView
 from tests.repository import ROOT
@@ -41,7 +41,7 @@ class Worker:
         self.folder = folder
         self.rank = rank
         self._link = WorkerPipe()
-        self._reader = MessageReader()
+        self._reader = LinkReader()
         self._reports: list[dict[str, Any]] = []
         variables = {
             **os.environ, "PYTHONPATH": str(ROOT), "RANK": str(rank), "LOCAL_RANK": str(rank),

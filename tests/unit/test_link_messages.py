@@ -3,7 +3,7 @@
 import pytest
 
 from lmres.link import messages
-from lmres.link.messages import MAX_CHARS, MessageReader
+from lmres.link.messages import MAX_CHARS, LinkReader
 
 
 @pytest.mark.parametrize(
@@ -18,11 +18,11 @@ from lmres.link.messages import MAX_CHARS, MessageReader
     ids=lambda message: type(message).__name__,
 )
 def test_a_message_arrives_as_it_was_sent(message):
-    assert MessageReader().feed(message.encode()) == [message]
+    assert LinkReader().feed(message.encode()) == [message]
 
 
 def test_a_long_text_is_cut_and_not_lost():
-    (found,) = MessageReader().feed(messages.ProtectionLost("\0" * 10**6).encode())
+    (found,) = LinkReader().feed(messages.ProtectionLost("\0" * 10**6).encode())
     assert found == messages.ProtectionLost("\0" * MAX_CHARS)
 
 
@@ -44,6 +44,6 @@ def test_a_long_text_is_cut_and_not_lost():
     ids=lambda line: repr(line[:60]),
 )
 def test_an_invalid_line_is_skipped(line):
-    reader = MessageReader()
+    reader = LinkReader()
     assert reader.feed(line + b"\n" + messages.Seeks().encode()) == [messages.Seeks()]
     assert reader.junk == 1

@@ -122,12 +122,12 @@ class WorkerSession:
         """Report that this failed process waits. Block until the agent releases it, the agent closes its end, or
         ``bound_s`` have passed."""
         try:
-            from lmres.link.messages import Holding, MessageReader, Release
+            from lmres.link.messages import Holding, LinkReader, Release
         except Exception:  # then the exception was not reported either, and the exit code must speak for it
             return
         if not self.send(Holding()):
             return
-        end, reader = time.monotonic() + bound_s, MessageReader()
+        end, reader = time.monotonic() + bound_s, LinkReader()
         while self._usable() and (left_s := end - time.monotonic()) > 0:
             # In turns: a signal that comes just before the call, or to another thread, does not end it.
             if not _poll(self._channel, select.POLLIN, min(250, int(left_s * 1000) + 1)):

@@ -42,7 +42,7 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CompilerCaches:
-    """Publishes and fetches the bundles of one agent. Any thread may call it; its own thread begins with the first request."""
+    """Publishes and fetches the bundles of one agent. Any thread may call it. Its own begins when needed."""
 
     def __init__(self, context: AgentContext, store: StoreClient) -> None:
         """``store``: a connection of its own."""

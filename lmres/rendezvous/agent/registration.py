@@ -11,16 +11,15 @@ from pathlib import Path
 from lmres import __version__
 from lmres.policy.schema import Policy, shared_policy
 from lmres.rendezvous.agent.connect import StoreConnection
-from lmres.rendezvous.agent.node_rank import given_node_rank, host_index
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.planner.ordering import ORDER_MS
 from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
 from lmres.rendezvous.protocol.records import Keys, Member, RunConfig
 from lmres.rendezvous.protocol.rounds import AgentSettings
 from lmres.rendezvous.torch_agent import WorkerSpec
+from lmres.rendezvous.torchrun_args import given_node_rank, given_shutdown_timeout_s, host_index
 from lmres.rendezvous.versions import versions
 from lmres.rendezvous.workers.proctree import read_process
-from lmres.rendezvous.workers.shutdown_timeout import given_shutdown_timeout_s
 from lmres.system.addresses import boot_name
 
 FORM_TIMEOUT_S = 60.0

@@ -169,24 +169,16 @@ def write_private_json(path: Path, obj: Mapping[str, object]) -> None:
             file.write(data)
         Path(temporary).replace(path)
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError) as error:
-        _discard(temporary)
         raise ConfigError(
             f"can not write {path}: {error.strerror}; give the path of a file in a folder that exists and is yours"
         ) from error
     except OSError as error:
-        _discard(temporary)
-        raise OSError(
-            error.errno, f"can not write {path}: {error.strerror}; free space or give another folder"
-        ) from error
-    except BaseException:
-        _discard(temporary)
-        raise
-
-
-def _discard(temporary: str | None) -> None:
-    if temporary is not None:
-        with contextlib.suppress(OSError):
-            Path(temporary).unlink()
+        remedy = "free space or give another folder"
+        raise OSError(error.errno, f"can not write {path}: {error.strerror}; {remedy}") from error
+    finally:
+        if temporary is not None:
+            with contextlib.suppress(OSError):  # it is gone if all went well
+                Path(temporary).unlink()
 
 
 def _short(text: str) -> str:

@@ -31,6 +31,7 @@ from lmres.rendezvous.agent.pause import PauseCoordinator
 from lmres.rendezvous.agent.rank_lines import of_rank
 from lmres.rendezvous.protocol.plan import plain_text
 from lmres.rendezvous.protocol.records import Paused, Signalled
+from lmres.rendezvous.torchrun_args import given_shutdown_timeout_s
 from lmres.rendezvous.workers import patch
 from lmres.rendezvous.workers.admission import WHO_ATTACHES, AttachedBelow, Settled, not_attached
 from lmres.rendezvous.workers.device_memory import DeviceMemory
@@ -39,7 +40,6 @@ from lmres.rendezvous.workers.monitor import WorkerMonitor
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process, wait_gone
 from lmres.rendezvous.workers.saving import await_saves
-from lmres.rendezvous.workers.shutdown_timeout import given_shutdown_timeout_s
 from lmres.rendezvous.workers.stop import KILL_S, StopReport, stop_workers
 from lmres.rendezvous.workers.warm_fit import is_from_torchrun
 from lmres.rendezvous.workers.warm_start import ForkServer

@@ -10,7 +10,6 @@ torch until the recovery plan has decided what to do. The parts:
 - ``monitor``: a thread that sees exits and reports immediately.
 - ``reports``: remembers what a worker has reported about itself (``lmres.link.messages``).
 - ``wrapped`` and ``admission``: attach the process that trains below a wrapper, such as a shell script.
-- ``shutdown_timeout``: reads the grace period that the user has given to torchrun.
 - ``stop``: sends SIGTERM, waits for the grace period, then kills the whole process tree.
 - ``device_memory``: waits until the driver has freed the GPU memory of the stopped workers.
 - ``guardian`` and ``guardian_main``: a small process that cleans up when the agent itself is killed or frozen.

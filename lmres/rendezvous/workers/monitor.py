@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from lmres.link.environment import REPLICA_VARIABLE, TOKEN_VARIABLE
-from lmres.link.messages import LinkMessage, MessageReader
+from lmres.link.messages import LinkMessage, LinkReader
 from lmres.rendezvous.workers.admission import Admission
 from lmres.rendezvous.workers.process import ExitFilter, Stream, WorkerPlace, WorkerProcess, start_cold
 from lmres.rendezvous.workers.warm_start import ForkServer
@@ -77,7 +77,7 @@ class WorkerMonitor:
         self._generation = 0
         self._extra_env: dict[str, str] = {}
         self._workers: list[WorkerProcess] = []
-        self._watched: dict[WorkerProcess, MessageReader] = {}
+        self._watched: dict[WorkerProcess, LinkReader] = {}
         self._admissions: dict[WorkerProcess, Admission] = {}
         self._exited: set[WorkerProcess] = set()
         self._closing = False
@@ -168,7 +168,7 @@ class WorkerMonitor:
         self._on_error(error)
 
     def _watch(self, worker: WorkerProcess) -> None:
-        self._watched[worker] = MessageReader()
+        self._watched[worker] = LinkReader()
         self._loop.add_reader(worker.pipe.channel, self._read_reports, worker)
         if worker.pipe.entrance is not None:
             self._admissions[worker] = Admission(

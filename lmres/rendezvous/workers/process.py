@@ -19,8 +19,8 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import math
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -33,7 +33,7 @@ from typing import IO, Protocol
 from lmres.link.environment import FDS_VARIABLE, has_bootstrap
 from lmres.link.messages import Release
 from lmres.rendezvous.workers.output import LastWords
-from lmres.rendezvous.workers.proctree import read_process
+from lmres.rendezvous.workers.proctree import read_process, wait_gone
 from lmres.rendezvous.workers.progress import ProgressPage
 from lmres.rendezvous.workers.reports import Reported
 from lmres.rendezvous.workers.wrapped import AttachedProcess, Entrance
@@ -49,7 +49,6 @@ ExitFilter = Callable[["WorkerProcess", int], bool]
 """Returns whether torch may see this exit status of the worker now. The thread that polls calls it."""
 
 _PR_SET_PDEATHSIG = 1
-_POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -202,7 +201,7 @@ class WorkerProcess:
     def _own_status(self) -> int | None:
         if self._status is None:
             reaped = self._child.returncode
-            self._status = reaped if reaped is not None else self._peek(os.WNOHANG)
+            self._status = reaped if reaped is not None else self._peek()
         return self._status
 
     def poll(self) -> int | None:
@@ -211,19 +210,18 @@ class WorkerProcess:
             status = self.exit_status()
             if status is None or not self._may_show(self, status):
                 return None
-            self._reap()
+            self._child.wait()
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
         """Wait until the process ends, and reap it, also if its status is hidden. Raises ``TimeoutExpired``."""
-        if self.returncode is None:
-            end = None if timeout is None else time.monotonic() + timeout
-            while self.exit_status() is None:
-                left_s = None if end is None else end - time.monotonic()
-                if timeout is not None and left_s is not None and left_s <= 0:
-                    raise subprocess.TimeoutExpired(self.args, timeout)
-                self._sleep(left_s)
-            self._reap()
+        end = math.inf if timeout is None else time.monotonic() + timeout
+        while self.exit_status() is None:
+            if (left_s := end - time.monotonic()) <= 0:
+                raise subprocess.TimeoutExpired(self.args, timeout or 0)
+            if (process := read_process(self.pid)) is not None:
+                wait_gone([process], min(left_s, 1.0))
+        self._child.wait()
         assert self.returncode is not None
         return self.returncode
 
@@ -255,29 +253,16 @@ class WorkerProcess:
             fd, self.pidfd = self.pidfd, -1
             os.close(fd)
 
-    def _peek(self, flags: int) -> int | None:
+    def _peek(self) -> int | None:
         kind, number = (linux.P_PIDFD, self.pidfd) if self.pidfd >= 0 else (os.P_PID, self.pid)
         try:
-            result = os.waitid(kind, number, os.WEXITED | os.WNOWAIT | flags)
+            result = os.waitid(kind, number, os.WEXITED | os.WNOWAIT | os.WNOHANG)
         except ChildProcessError:
             # This class stores the status before it reaps. Without a stored status, other code has reaped the process.
             return self._status if self._status is not None else STATUS_LOST
         if result is None:
             return None
         return result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
-
-    def _reap(self) -> None:
-        self._child.wait()
-        if self._status == STATUS_LOST:
-            self._child.returncode = STATUS_LOST  # Popen reports 0 if other code has reaped the process
-
-    def _sleep(self, timeout_s: float | None) -> None:
-        if self.pidfd < 0:
-            time.sleep(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
-            return
-        poller = select.poll()
-        poller.register(self.pidfd, select.POLLIN)
-        poller.poll(None if timeout_s is None else max(1, int(timeout_s * 1000)))
 
 
 def _open_pidfd(pid: int) -> int:

@@ -107,40 +107,25 @@ def still_alive(process: Process) -> bool:
 def wait_gone(processes: list[Process], timeout_s: float) -> list[Process]:
     """Wait until all processes have ended, for at most ``timeout_s``. Return those that still run."""
     end = time.monotonic() + timeout_s
-    poller = select.poll()
-    watched: dict[int, Process] = {}
-    unwatched: list[Process] = []
+    for process in processes:
+        _await_end(process, end)
+    return [process for process in processes if still_alive(process)]
+
+
+def _await_end(process: Process, end: float) -> None:
+    poller, descriptor = select.poll(), -1
     try:
-        for process in processes:
-            try:
-                descriptor = linux.pidfd_open(process.pid)
-            except ProcessLookupError:
-                continue
-            except OSError:  # an old kernel, or no free descriptor: poll instead
-                unwatched.append(process)
-                continue
-            watched[descriptor] = process
-            poller.register(descriptor, select.POLLIN)
-        return _wait_watched(poller, watched, unwatched, end)
+        descriptor = linux.pidfd_open(process.pid)
+        poller.register(descriptor, select.POLLIN)
+    except OSError:  # it is gone, the kernel is old, or no descriptor is free
+        pass
+    try:
+        # Checked after the pidfd is open, because another process may have had the pid by then.
+        while still_alive(process) and (left_s := end - time.monotonic()) > 0:
+            poller.poll(max(1, int(1000 * (left_s if descriptor >= 0 else min(left_s, _POLL_S)))))
     finally:
-        for descriptor in watched:
+        if descriptor >= 0:
             os.close(descriptor)
-
-
-def _wait_watched(
-    poller: select.poll, watched: dict[int, Process], unwatched: list[Process], end: float
-) -> list[Process]:
-    # The process may have ended before its pidfd was opened, and another one may have its pid now.
-    waiting = {number: process for number, process in watched.items() if still_alive(process)}
-    while True:
-        unwatched = [process for process in unwatched if still_alive(process)]
-        left_s = end - time.monotonic()
-        if not (waiting or unwatched) or left_s <= 0:
-            return [*waiting.values(), *unwatched]
-        turn_s = min(left_s, _POLL_S) if unwatched else left_s
-        for number, _event in poller.poll(max(1, int(turn_s * 1000))):
-            poller.unregister(number)
-            waiting.pop(number, None)
 
 
 class Family:

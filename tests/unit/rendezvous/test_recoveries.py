@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmres.link.messages import MessageReader
+from lmres.link.messages import LinkReader
 from lmres.rendezvous.agent.context import now_ms
 from lmres.rendezvous.agent.reporting import recoveries
 from lmres.rendezvous.protocol.plan import Fallback, Plan
@@ -53,7 +53,7 @@ class Agent:
 
     def say(self, kind="", ranks=(0, 1), **fields):
         line = json.dumps({"kind": kind, **fields}).encode() + b"\n"
-        for rank, message in itertools.product(ranks, MessageReader().feed(line)):
+        for rank, message in itertools.product(ranks, LinkReader().feed(line)):
             self.reports.worker_note(len(self.plans), rank, message)
         self.reports.look(self.worker_group)
         return self
