@@ -23,7 +23,7 @@ import sys
 import time
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.runtime.agent_link import WorkerSession, hold_s
+from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.system.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
@@ -102,7 +102,7 @@ def _crashed(
         with contextlib.suppress(Exception):
             stream.flush()
     if not is_early:
-        session.hold(hold_s())
+        session.hold()
     if leave is not None:
         raise leave
 
@@ -170,7 +170,7 @@ def end_worker(session: WorkerSession, type_name: str, message: str) -> NoReturn
     session.crashing = True
     with contextlib.suppress(ImportError):
         session.send(report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, ""))
-    session.hold(hold_s())
+    session.hold()
     os._exit(1)
 
 

@@ -118,16 +118,16 @@ class WorkerSession:
                 sock.detach()
         return True
 
-    def hold(self, bound_s: float) -> None:
+    def hold(self) -> None:
         """Report that this failed process waits. Block until the agent releases it, the agent closes its end, or
-        ``bound_s`` have passed."""
+        the time of ``HOLD_VARIABLE`` has passed."""
         try:
             from lmres.link.messages import Holding, LinkReader, Release
         except Exception:  # then the exception was not reported either, and the exit code must speak for it
             return
         if not self.send(Holding()):
             return
-        end, reader = time.monotonic() + bound_s, LinkReader()
+        end, reader = time.monotonic() + _hold_s(), LinkReader()
         while self._usable() and (left_s := end - time.monotonic()) > 0:
             # In turns: a signal that comes just before the call, or to another thread, does not end it.
             if not _poll(self._channel, select.POLLIN, min(250, int(left_s * 1000) + 1)):
@@ -228,7 +228,7 @@ def report_fact(name: str, value: str) -> None:
         session.send(WorkerFact(name, value))
 
 
-def hold_s() -> float:
+def _hold_s() -> float:
     """Return how long a failed worker waits for the plan, in seconds."""
     try:
         return max(0.0, float(os.environ.get(HOLD_VARIABLE, DEFAULT_HOLD_S)))

@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import xxhash
 
@@ -344,8 +344,15 @@ class CorruptionSearch:
         except RuntimeError as error:
             log.warning("later workers of this rank will not know whether it has differed from the others: %s", error)
 
-    def _tell(self, name: str, check: _Check, groups: tuple[tuple[int, ...], ...], *, leaves: bool) -> None:
-        ranks = [[self._rank(slot) for slot in group] for group in groups]
+    def _tell(
+        self,
+        name: Literal["state", "replay", "once"],
+        check: _Check,
+        groups: tuple[tuple[int, ...], ...],
+        *,
+        leaves: bool,
+    ) -> None:
+        ranks = tuple(tuple(map(self._rank, group)) for group in groups)
         rank = self._rank(self._replicas.slot)
         self._report.differs(
             Difference(check=name, step=check.step, what=check.what, groups=ranks, rank=rank, leaves=leaves)

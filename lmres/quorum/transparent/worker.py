@@ -12,7 +12,6 @@ from dataclasses import replace
 
 import msgspec
 
-from lmres.adapters.bootstrap import crash
 from lmres.adapters.bootstrap.assemble import Attachment, build
 from lmres.adapters.bootstrap.crash import end_worker
 from lmres.adapters.bootstrap.protect import open_vault
@@ -224,7 +223,7 @@ def _end_as_wrong(session: WorkerSession, membership: Membership) -> None:
     """Let the others go on at once, and wait for the plan like a crashed worker. The agent knows the cause."""
     session.crashing = True
     membership.leave(has_finished=False)
-    crash.hold(session)
+    session.hold()
     os._exit(NOT_FIT)
 
 
