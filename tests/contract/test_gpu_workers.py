@@ -147,7 +147,7 @@ def test_an_uncaught_cpp_exception_is_judged_by_its_message(
         stderr = file if source == "log" else file.fileno()  # the agent knows nothing of a bare descriptor
         worker = group.monitor.launch(command, {"RANK": "1"}, local_rank=0, stderr=stderr)
     if source == "buffer":
-        until(lambda: worker.reported.last_words, "the agent has the buffer")
+        until(lambda: worker.last_words, "the agent has the buffer")
         worker.release()
     (fault,) = until(lambda: group.faults.evidence, "the abort is noticed")
     assert (fault.cause.failure_class, fault.weight, fault.cause.exit_status) == (
