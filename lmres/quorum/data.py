@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -17,7 +16,7 @@ from lmres.quorum.manager import Manager
 from lmres.quorum.sampling.sample_assigner import SampleAssigner
 
 
-class DistributedSampler(distributed.DistributedSampler[Any]):  # type: ignore[misc]
+class DistributedSampler(distributed.DistributedSampler[int]):  # type: ignore[misc]
     """torch's ``DistributedSampler`` over all ranks of all replicas.
 
     The samples of a missing replica are not used while it is away.
@@ -43,14 +42,14 @@ class DistributedSampler(distributed.DistributedSampler[Any]):  # type: ignore[m
 
     def __init__(
         self,
-        dataset: Dataset[Any],
+        dataset: Dataset[object],
         replica_rank: int = 0,
         num_replica_groups: int = 1,
         group_rank: int | None = None,
         num_replicas: int | None = None,
         *,
         manager: Manager | None = None,
-        **settings: Any,
+        **settings: object,
     ) -> None:
         known = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
         if dist.is_initialized():  # perhaps without these variables
@@ -98,8 +97,8 @@ class _Pass:
 
 
 def _batch_size() -> int | None:
-    """Return the batch size of the loader that asks for samples, None if there is no loader. A sampler is not told by
-    whom it is used, so this looks at the callers.
+    """Return the batch size of the loader that asks for samples, None if there is no loader. A sampler does not know
+    its loader, so this looks at the callers.
 
     Raises ConfigError if the loader fetches batches ahead, or drops the last ones.
     """

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch._C._distributed_c10d import Work
 from torch.nn import parallel
@@ -21,7 +22,7 @@ class _Gradients(GradientGroup):
         super().__init__(None, 0, 1, replicas=manager.replicas)
         self._manager = manager
 
-    def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
+    def allreduce(self, tensors: list[torch.Tensor], opts: dist.AllreduceOptions = None) -> Work:
         if not in_backward():
             return super().allreduce(tensors, opts)
         self._manager.wait_quorum()
@@ -56,7 +57,7 @@ class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore
         **settings: Those of torch's class, without ``process_group``. ``find_unused_parameters`` is always on.
     """
 
-    def __init__(self, manager: Manager, module: torch.nn.Module, **settings: Any) -> None:
+    def __init__(self, manager: Manager, module: torch.nn.Module, **settings: object) -> None:
         group = _Gradients(manager)
         # A new replica could not follow if the buckets were ordered anew after the first step.
         settings["find_unused_parameters"] = True
@@ -83,5 +84,5 @@ class PureDistributedDataParallel(nn.Module):  # type: ignore[misc]
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(average)
 
-    def forward(self, *args: Any, **settings: Any) -> Any:
+    def forward(self, *args: object, **settings: object) -> Any:
         return self.module(*args, **settings)

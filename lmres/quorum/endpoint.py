@@ -7,17 +7,17 @@ import math
 import os
 import sys
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link
 from lmres.errors import ConfigError, StoreLost
-from lmres.link.messages import Participation, ReplicasMet
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.states import ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.lighthouse.address import ADDRESS, host_and_port
 from lmres.quorum.lighthouse.client import CONF, settings_of
@@ -44,14 +44,19 @@ _LEAST_SILENCE_S = 4 * INTERVAL_S
 
 
 class NoLighthouse(StoreLost, TimeoutError):
-    """torchft's programs expect the second class."""
+    """The lighthouse does not answer. torchft's programs expect a TimeoutError."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankPlace:
-    """Where this process is. ``slot``: the slot of its replica, -1 for any. ``rank`` and ``ranks``: its place in the
-    replica, and how many processes the replica has. ``local_store``: a store for these alone, new to this start of
-    them; None if there is only one."""
+    """Where a process is.
+
+    Attributes:
+        slot: The slot of its replica, -1 for any free one.
+        rank: Its place in the replica.
+        ranks: The number of processes in the replica.
+        local_store: A store for these alone, new to this start of them. None if there is only one.
+    """
 
     slot: int
     rank: int
@@ -64,21 +69,29 @@ def join_replicas(
     store: Store,
     keys: Keys,
     address: str,
+    rules: ReplicaRules,
     *,
-    size: int,
     timeout_s: float,
     takes_over: bool = False,
     deletes: bool = False,
     ports: Ports = ANY,
     secret_file: str | None = None,
     lost_after_s: float = math.inf,
-) -> tuple[Membership, Replicas]:
-    """Return this process's view of the members, and its place among them. It has not joined yet.
+) -> Replicas:
+    """Return this process's place among the replicas. It is no member until ``Replicas.enter``.
 
-    ``keys``: those of the run. ``address``: this host's, for the other replicas. ``size``: the number of
-    slots. ``timeout_s``: how long a replica may be silent before the others continue without it. ``takes_over``: a
-    replica that still runs in this slot is replaced. ``deletes``: the last replica deletes the records when it leaves.
-    ``lost_after_s``: see ``Membership``.
+    Args:
+        place: Where this process is.
+        store: The run's store.
+        keys: Those of the run.
+        address: This host's, for the other replicas.
+        rules: How the replicas train together.
+        timeout_s: How long a replica may be silent before the others continue without it.
+        takes_over: A replica that still runs in this slot is replaced.
+        deletes: The last replica deletes the records of the run when it leaves.
+        ports: Where the heartbeat may listen.
+        secret_file: Has the secret with which states are signed.
+        lost_after_s: How long a change of the members waits for the store before this process ends.
     """
     gloo.local_address = address
     if (session := agent_link.current()) is not None:
@@ -106,30 +119,13 @@ def join_replicas(
     def open_store(prefix: str) -> RunStore:
         return RunStore(store.clone(), groups + prefix)
 
-    replicas = Replicas(
-        me,
-        size,
-        membership,
-        open_store,
-        rank=place.rank,
-        local=local,
-        secret=read_secret(secret_file),
-        heartbeat=heartbeat,
-    )
-    replicas.on_participation = _tell_agent
-    return membership, replicas
-
-
-def _tell_agent(participation: Participation) -> None:
-    if (session := agent_link.current()) is not None:
-        session.send(ReplicasMet(participation))
+    return Replicas(membership, open_store, rules, local=local, secret=read_secret(secret_file), heartbeat=heartbeat)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaConnection:
-    """``lighthouse``: its settings, None if the store is that of agents or of a replica."""
+    """What a ``Manager`` is connected to. ``lighthouse``: its settings, None if the store is no lighthouse."""
 
-    membership: Membership
     replicas: Replicas
     store: StoreConnection
     lighthouse: LighthouseSettings | None = None
@@ -143,14 +139,27 @@ class ReplicaConnection:
 
 def connect_replica(
     place: RankPlace,
+    rules: ReplicaRules,
     *,
     timeout_s: float,
     lighthouse: str | None = None,
     connect_s: float | None = None,
     address: str | None = None,
 ) -> ReplicaConnection:
-    """Connect to the store at ``LMRES_QUORUM_ENDPOINT``, which agents set, or else to the lighthouse. ``connect_s``:
-    how long it may take to answer. See ``join_replicas``. Raises ConfigError and StoreLost."""
+    """Connect to the store at ``LMRES_QUORUM_ENDPOINT``, which agents set, or else to the lighthouse.
+
+    Args:
+        place: Where this process is.
+        rules: How the replicas train together. A lighthouse may ask for more replicas.
+        timeout_s: How long a replica may be silent. A lighthouse may allow less.
+        lighthouse: Its address, ``TORCHFT_LIGHTHOUSE`` by default.
+        connect_s: How long the store may take to answer.
+        address: This host's, for the other replicas.
+
+    Raises:
+        ConfigError: No store is named, or the address is not that of a lighthouse.
+        StoreLost: The store does not answer.
+    """
     run, endpoint = os.environ.get(RUN, "quorum"), os.environ.get(ENDPOINT, "")
     config = {"timeout": _TIMEOUT_S if connect_s is None else connect_s, **split_conf(os.environ.get(CONF, ""))}
     lighthouse = "" if endpoint else lighthouse or os.environ.get(LIGHTHOUSE, "")
@@ -176,37 +185,38 @@ def connect_replica(
     settings = settings_of(found.store, lighthouse) if lighthouse else None
     if settings is not None:
         timeout_s = max(_LEAST_SILENCE_S, min(timeout_s, settings.heartbeat_timeout_ms / 1000))
-    membership, replicas = join_replicas(
+        rules = replace(rules, least=max(rules.least, settings.min_replicas))
+    replicas = join_replicas(
         place,
         found.store,
         Keys(run=options.run_key),
         found.address,
-        size=1,
+        rules,
         timeout_s=timeout_s,
         deletes=options.store.type == "etcd" and options.is_host is not False,  # agents pass False, and delete them
         ports=options.ports,
         secret_file=options.store.secret_file,
         lost_after_s=options.read_timeout_s,
     )
-    return ReplicaConnection(membership=membership, replicas=replicas, store=found, lighthouse=settings)
+    return ReplicaConnection(replicas=replicas, store=found, lighthouse=settings)
 
 
-def leave(replicas: Replicas, membership: Membership, *, has_failed: bool = False) -> None:
+def leave(replicas: Replicas, *, has_failed: bool = False) -> None:
     """End this process's part in the training. A program that ends with an error has not finished."""
     error = sys.exc_info()[1]
     is_exit = isinstance(error, SystemExit) and not error.code  # on its way through a ``finally``
     has_finished = not has_failed and (error is None or is_exit) and not hasattr(sys, "last_type")
-    has_finished = has_finished and not membership.is_new  # it came too late
+    has_finished = has_finished and not replicas.is_new  # it came too late
     if (session := agent_link.current()) is not None and session.signals is not None:
         has_finished = has_finished and not session.signals.is_interrupted
     if has_finished:
         replicas.finish()
-    membership.leave(has_finished=has_finished)
+    replicas.membership.leave(has_finished=has_finished)
     replicas.stop()
 
 
 def _introduce(place: RankPlace, store: dist.Store, life: str, heartbeat: str) -> tuple[str, tuple[str, ...]]:
-    """Return the life and the heartbeats of all ranks of this replica, which they tell each other."""
+    """Return the incarnation of this replica and the heartbeats of all its ranks, which they exchange."""
     store.set_timeout(timedelta(seconds=_TIMEOUT_S))
     store.set(f"pulse/{place.rank}", heartbeat)
     if place.rank == 0:

@@ -13,7 +13,7 @@ not begun. So two replicas differ by at most one unit.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from enum import IntEnum
 
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -22,13 +22,15 @@ NEWCOMER_S = 45.0
 """How long a newcomer waits for a member out of its reach. If its own network fails, the others remove it first."""
 STOPPED_S = 1800.0
 """How long replicas without the newest state wait for the stopped process that has it."""
+MAX_GROUPS = 64
+"""The most process groups that a program may have."""
 
 # -- the next epoch ----------------------------------------------------------------------------------------------------
 
 
 def joined(epoch: Epoch | None, newcomer: EpochMember) -> Epoch:
-    """Return the epoch in which the newcomer takes part. It replaces an earlier life in its slot. With slot -1 it gets
-    the lowest free one."""
+    """Return the epoch in which the newcomer takes part. It replaces an earlier incarnation in its slot. With slot -1
+    it gets the lowest free one."""
     if epoch is None:
         epoch = Epoch(number=0, members=())
     finished = tuple(slot for slot in epoch.finished if slot != newcomer.slot)  # the last one there has failed
@@ -105,7 +107,7 @@ def players(slots: Sequence[int], size: int) -> tuple[int, ...]:
     return tuple(min(range(len(slots)), key=lambda i: (slots[i] - slot) % size) for slot in range(size))
 
 
-# -- a reconfiguration -------------------------------------------------------------------------------------------------
+# -- a meeting ---------------------------------------------------------------------------------------------------------
 
 
 class StateLost(RuntimeError):
@@ -113,10 +115,17 @@ class StateLost(RuntimeError):
 
 
 class HeldState(IntEnum):
-    """What a member knows of the training state. AWAY: nothing, and its program seeks its loop now, so the others go
-    on without it. SKIPPING: that of an earlier step, but its program has given up this step, so the others go on
-    without it too. INITIAL: what its program has at the start or has loaded from a file. ALIKE: the same, and all
-    members begin with equal states. STORED: its vault has the state of an earlier step."""
+    """Which training state a member brings to a meeting. The highest one wins.
+
+    Attributes:
+        SKIPPING: That of an earlier step. Its program has given up this step, so the others go on without it.
+        AWAY: None. Its program seeks its loop now, so the others go on without it.
+        NOTHING: None, and it asks for one.
+        INITIAL: What its program has at the start, or has loaded from a file.
+        ALIKE: As INITIAL, and all members begin with equal states.
+        STORED: Its vault has the state of an earlier step.
+        TRAINED: That of the training.
+    """
 
     SKIPPING = -2
     AWAY = -1
@@ -130,7 +139,7 @@ class HeldState(IntEnum):
 class PreCopy(IntEnum):
     """Whether a state is sent beside the training (``healing/precopy.py``).
 
-    NONE: a member that trains sends no pre-copy, and a newcomer wants the whole state at once. READY: the first can
+    NONE: a member that trains sends no pre-copy, and a newcomer wants all the state at once. READY: the first can
     send one, and the second asks for one. SENDING: a member is busy with one. RECEIVED: a newcomer has got one, and
     wants only the tensors that differ."""
 
@@ -142,14 +151,20 @@ class PreCopy(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberProgress:
-    """What a member brings to the reconfiguration of a new epoch.
+    """What a member reports to the others when they meet in a new epoch.
 
-    ``finished``: the number of finished units, for each process group of the program. ``can_give``: its state is that
-    of a boundary between two steps, so that a newcomer can start from it. ``is_in_loop``: it is a newcomer whose
-    program has made its set-up alone. ``is_far``: it asks only for the program's variables.
-    ``digests``: those of its tensors after a pre-copy, by name; only the sender gets them.
-    ``batches``, ``missed``: see ``Participation``; a newcomer counts on from those of its sender.
-    ``compares_every``: the interval of the search for corruption. ``patience_ms``: see ``sender_patience_s``.
+    Attributes:
+        holds: The state that it has.
+        can_give: Its state is that of a boundary between two steps, so a newcomer can start from it.
+        step: The step of that state.
+        finished: The number of finished units, for each process group of the program.
+        is_in_loop: It is a newcomer whose program has run its set-up alone.
+        is_far: It is a newcomer that asks only for the program's variables.
+        compares_every: The interval of the search for corruption. A newcomer takes that of its sender.
+        patience_ms: The time that it wants the sender to get (``sender_patience_s``).
+        precopy: What it offers or asks for.
+        batches: The batches that the run has trained (``Participation``). A newcomer counts on from its sender's.
+        missed: The batches that missing replicas have not trained.
     """
 
     holds: HeldState
@@ -163,7 +178,30 @@ class MemberProgress:
     precopy: PreCopy = PreCopy.NONE
     batches: int = 0
     missed: int = 0
-    digests: Mapping[str, str] = field(default_factory=dict)
+
+    def as_row(self) -> list[int]:
+        """Return the fields as numbers. The rows of all members have the same length."""
+        flags = self.holds, self.precopy, self.can_give, self.is_in_loop, self.is_far
+        counts = self.step, self.compares_every, self.patience_ms, self.batches, self.missed
+        return [*flags, *counts, *self.finished, *[0] * (MAX_GROUPS - len(self.finished))]
+
+    @staticmethod
+    def of(row: Sequence[int]) -> MemberProgress:
+        """Return the progress for which ``as_row`` has returned this."""
+        holds, precopy, can_give, is_in_loop, is_far, step, every, patience_ms, batches, missed, *finished = row
+        return MemberProgress(
+            holds=HeldState(holds),
+            can_give=bool(can_give),
+            step=step,
+            finished=tuple(finished),
+            is_in_loop=bool(is_in_loop),
+            is_far=bool(is_far),
+            compares_every=every,
+            patience_ms=patience_ms,
+            precopy=PreCopy(precopy),
+            batches=batches,
+            missed=missed,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -179,10 +217,14 @@ class ResultTransfer:
 class Agreement:
     """What the members of an epoch do before they continue. Members are given by their index.
 
-    ``present``: those that take part from now on. ``sender`` hands its state to the ``receivers``, and its variables
-    to those that are ``far`` from entering: they say so, or ask for a pre-copy. It begins one for the
-    member ``linked``. The receivers in ``with_digests`` may have a part of the state already. If there is no sender,
-    newcomers must wait for the next epoch.
+    Attributes:
+        hand_overs: The results that some members lack.
+        present: The members that take part from now on.
+        sender: The member that serves the newcomers. Without one, they must wait for the next epoch.
+        receivers: The newcomers that get the state.
+        far: The newcomers that get only the variables, because they have asked for those or for a pre-copy.
+        linked: The newcomer for which the sender begins a pre-copy.
+        with_digests: The receivers that may have a part of the state already.
     """
 
     hand_overs: tuple[ResultTransfer, ...]
@@ -213,7 +255,7 @@ def is_overtaken(progress: Sequence[MemberProgress]) -> bool:
 
 
 def is_replaceable(holders: Collection[str], newest: Epoch) -> bool:
-    """Return whether a member may give up a hand-over. ``holders``: the lives of the others that had the state."""
+    """Return whether a member may give up a hand-over. ``holders``: the other incarnations with the state."""
     return any(member.life in holders for member in newest.members)
 
 
@@ -249,12 +291,10 @@ def agree(progress: Sequence[MemberProgress]) -> Agreement:
         able = [i for i in able if progress[i].step == newest_step]
     receivers = tuple(i for i in range(len(progress)) if i not in able and progress[i].holds > HeldState.AWAY)
     orders = _hand_overs({i: progress[i].finished for i in able})
-    if not receivers:
-        return Agreement(hand_overs=orders, present=tuple(able))
     newest = tuple(map(max, zip(*(progress[i].finished for i in able), strict=True)))
     senders = [i for i in able if progress[i].can_give and progress[i].finished == newest]
     agreed = Agreement(hand_overs=orders, present=tuple(able))
-    if not senders:
+    if not receivers or not senders:
         return agreed
     # The sender of a pre-copy has its digests already, but can not begin another one.
     ends_precopy = any(progress[i].precopy is PreCopy.RECEIVED for i in receivers)

@@ -1,4 +1,4 @@
-"""What an agent in ``mode: quorum`` checks before it joins, and what it tells its workers."""
+"""What an agent in ``mode: quorum`` checks before it joins, and what it passes to its workers."""
 
 from __future__ import annotations
 

@@ -6,16 +6,19 @@ Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105. Streaming DiLoCo,
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from lmres.adapters.runtime import agent_link
 from lmres.quorum.collectives.device import on_host_like
 from lmres.quorum.collectives.reductions import local_part
 from lmres.quorum.manager import Manager
 from lmres.quorum.outer_step import outer_step
+
+_Self = TypeVar("_Self", bound="_AfterStep")
 
 
 def extract_local_tensor(tensor: torch.Tensor) -> torch.Tensor:
@@ -28,9 +31,9 @@ class _AfterStep:
 
     def __init__(self, optimizer: torch.optim.Optimizer, call: Callable[[], None]) -> None:
         self._optimizer, self._call = optimizer, call
-        self._hook: Any = None
+        self._hook: RemovableHandle = None
 
-    def __enter__(self) -> Any:
+    def __enter__(self: _Self) -> _Self:
         self._hook = self._optimizer.register_step_post_hook(self._stepped)
         return self
 
@@ -113,7 +116,7 @@ class _Fragment:
         self._finish: list[Callable[[], None]] = []
         self.save_parameters()
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> object:
         return {"original_parameters": self.original_parameters, "outer_optimizer": self._outer.state_dict()}
 
     def load(self, state: dict[str, Any]) -> None:

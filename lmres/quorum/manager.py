@@ -11,13 +11,16 @@ import logging
 import threading
 import zlib
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Protocol
+from enum import Enum, auto
+from typing import Any, Protocol, TypeVar
 
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.runtime import agent_link as attached
+from lmres.adapters.replica.manager_snapshots import ManagerSnapshots, leave_state_to_manager
+from lmres.adapters.runtime import agent_link
 from lmres.errors import ConfigError, ProgramError
 from lmres.quorum.checkpointing import CheckpointTransport, PGTransport
 from lmres.quorum.collectives.device import restorer
@@ -26,10 +29,10 @@ from lmres.quorum.collectives.nccl import NcclUse
 from lmres.quorum.collectives.overdue import watch
 from lmres.quorum.collectives.program_group import in_backward
 from lmres.quorum.collectives.reductions import Reduction, Reductions
+from lmres.quorum.collectives.states import Entering, ReplicaRules
 from lmres.quorum.collectives.works import LaterWork, with_default
 from lmres.quorum.endpoint import connect_replica, leave
 from lmres.quorum.epoch import HeldState
-from lmres.quorum.kept_state import KeptState
 from lmres.quorum.manager_arguments import WorldSizeMode, check_supported, is_usable, name_needless, place_of, seconds
 from lmres.quorum.manager_state import ManagerState
 from lmres.quorum.manager_transport import GivenTransport
@@ -41,28 +44,33 @@ JOIN_S = 1.0
 """How long a step waits for a replica that has begun to join, unless a lighthouse allows more."""
 _NO_DIGEST = -1 << 40
 """Of a rank that has averaged nothing. Less than any other one, with any sign."""
+_T = TypeVar("_T")
+
+
+class _Phase(Enum):
+    NEW = auto()
+    JOINING = auto()  # a member whose first ``start_quorum`` has not returned
+    JOINED = auto()
+    SHUT_DOWN = auto()
 
 
 class Assigner(Protocol):
-    """What a step needs of the one that assigns its samples (see ``SampleAssigner``)."""
+    """What a step needs of ``SampleAssigner``, which documents the methods."""
 
     is_idle: bool
 
-    def count(self) -> Reduction:
-        """Return the sum that tells what each replica has used."""
-
-    def contributors(self) -> int:
-        """Return how many gradients are in the sum that has just been computed."""
-
-    def skip(self) -> None:
-        """Let the samples of this step count as not used."""
-
-    def check_counted(self) -> None:
-        """Raise RuntimeError if a step ends whose samples are not counted."""
+    def count(self) -> Reduction: ...
+    def contributors(self) -> int: ...
+    def skip(self) -> None: ...
+    def check_counted(self) -> None: ...
 
 
 class Manager:
-    """This process among the replicas.
+    """This process among the replicas. Create one on each rank of each replica, before the training loop.
+
+    A step is ``start_quorum``, any number of ``allreduce``, and ``should_commit``. ``Optimizer`` and
+    ``DistributedDataParallel`` make these calls, so most programs make none themselves. Only the thread that trains may
+    call the methods, except ``report_error``.
 
     Args:
         pg: Says which backend joins the replicas. By default NCCL for the tensors of GPUs, and gloo for all others.
@@ -105,7 +113,7 @@ class Manager:
         self,
         pg: ProcessGroup | None = None,
         load_state_dict: Callable[[Any], None] | None = None,
-        state_dict: Callable[[], Any] | None = None,
+        state_dict: Callable[[], object] | None = None,
         min_replica_size: int = 1,
         use_async_quorum: bool = True,
         timeout: timedelta = timedelta(seconds=5),
@@ -128,57 +136,61 @@ class Manager:
     ) -> None:
         check_supported(pg, world_size_mode, checkpoint_transport)
         name_needless(port=port, heartbeat_interval=heartbeat_interval, quorum_retries=quorum_retries or None)
-        _leave_state_to_replicas()
-        self._pg, self._max_retries, self._skipped = pg, max_retries, 0
+        if (worker := agent_link.current()) is not None:
+            leave_state_to_manager(worker)
+        self._pg, self._transport, self._use_async_quorum = pg, checkpoint_transport, use_async_quorum
         self._timeout_s = seconds("TORCHFT_TIMEOUT_SEC", timeout) or 5.0
         self._quorum_s = seconds("TORCHFT_QUORUM_TIMEOUT_SEC", quorum_timeout)
-        self._use_async_quorum = use_async_quorum
-        self._state = ManagerState(lambda: getattr(self.first, "optim", None))
-        if load_state_dict is not None and state_dict is not None:
-            self.register_state_dict_fn("default", load_state_dict, state_dict)
         self._initial = HeldState.INITIAL if init_sync else HeldState.ALIKE
+        self._max_retries, self._skipped = max_retries, 0
+        rules = ReplicaRules(least=max(1, min_replica_size), nccl=NcclUse() if uses_nccl(pg) else None)
+        if worker is None:  # an agent would restart a replica that is removed
+            rules = replace(rules, may_return=True, state_s=self._timeout_s)
         self._connection = connect_replica(
             place_of(replica_id, rank, world_size, store_addr, store_port),
+            rules,
             timeout_s=self._timeout_s,
             lighthouse=lighthouse_addr,
             connect_s=seconds("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),
             address=hostname,
         )
-        self._membership, self.replicas = self._connection.membership, self._connection.replicas
-        lighthouse = self._connection.lighthouse
-        self._least = max(min_replica_size, lighthouse.min_replicas if lighthouse is not None else 1)
-        self._join_s = max(JOIN_S, lighthouse.join_timeout_ms / 1000 if lighthouse is not None else 0)
-        self._transport = checkpoint_transport
-        self._prepare_hand_over()
-        self._kept: KeptState | None = None
-        self.replicas.nccl = NcclUse() if uses_nccl(pg) else None
-        self._units = self.replicas.new_group()
-        self.reductions = Reductions(self.replicas, self._units)
-        self._is_member = self._has_joined = self._is_shut_down = False
+        self.replicas = self._connection.replicas
+        self._state = ManagerState(lambda: getattr(self.first, "optim", None), self._give_way, self._carrier())
+        if load_state_dict is not None and state_dict is not None:
+            self.register_state_dict_fn("default", load_state_dict, state_dict)
+        self.replicas.serve(self._state)
+        self.reductions = Reductions(self.replicas, self.replicas.new_group())
+        self._phase = _Phase.NEW
+        self._snapshots: ManagerSnapshots | None = None
         self._error: Exception | None = None
         self._timed_out: TimeoutError | None = None
         """Of the last ``start_quorum``."""
         self._deciding = threading.Lock()
         """Held while the ranks begin or end a step, in which all must see the same errors."""
-        self._own_step = 0
-        """The step with which the program has begun."""
         self.assigner: Assigner | None = None
         """Assigns the samples, if the program's sampler knows this manager."""
         self._limit_waits(own_timeout(pg))
         atexit.register(self.shutdown)
 
-    def _prepare_hand_over(self) -> None:
-        def give_way(error: Exception) -> None:
-            log.warning("%s, so this one skips its step; the next one begins with the newest state", error)
-            self._error = error
+    def _carrier(self) -> GivenTransport | None:
+        given = self._transport
+        if given is None or not is_usable(given):
+            return None
+        pg = given.pg if isinstance(given, PGTransport) else self._pg
+        return GivenTransport(given, pg, self.replicas.hand_over, self._timeout_s)
 
-        replicas, given, hand_over = self.replicas, self._transport, self.replicas.hand_over
-        hand_over.state, replicas.on_outdated = lambda newcomer, far: self._state.save(), give_way
-        if attached.current() is None:  # an agent would restart a replica that is removed
-            replicas.connector.may_return, hand_over.state_s = True, self._timeout_s
-        if given is not None and is_usable(given):
-            pg = given.pg if isinstance(given, PGTransport) else self._pg
-            hand_over.carrier = GivenTransport(given, pg, hand_over, self._timeout_s)
+    def _give_way(self, error: Exception) -> None:
+        log.warning("%s, so this one skips its step; the next one begins with the newest state", error)
+        self._error = error
+
+    @property
+    def _join_s(self) -> float:
+        lighthouse = self._connection.lighthouse
+        return JOIN_S if lighthouse is None else max(JOIN_S, lighthouse.join_timeout_ms / 1000)
+
+    @property
+    def _has_joined(self) -> bool:
+        return self._phase is _Phase.JOINED
 
     def _limit_waits(self, timeout: timedelta | None) -> None:
         def skip(error: Exception) -> None:
@@ -186,22 +198,29 @@ class Manager:
             self.report_error(error)
 
         if self._connection.lighthouse is not None:
-            limit_s = (timeout or TIMEOUT).total_seconds() + self._join_s
-            self.replicas.threads.start(lambda: watch(self.replicas, self._units, limit_s, skip), "lmres-overdue")
+            limit_s, units = (timeout or TIMEOUT).total_seconds() + self._join_s, self.reductions.units
+            self.replicas.threads.start(lambda: watch(self.replicas, units, limit_s, skip), "lmres-overdue")
         elif timeout is not None:
             log.warning("without a lighthouse, Manager does not use the timeout of its group: only agents end a hang")
+
+    def assign_with(self, assigner: Assigner) -> None:
+        """Count the samples of each step with this object. ``DistributedSampler`` calls it; programs do not."""
+        self.assigner = assigner
 
     # -- the program's state -------------------------------------------------------------------------------------------
 
     def register_state_dict_fn(
-        self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
+        self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], object]
     ) -> None:
-        """Add a part to the state that new replicas get.
+        """Add a part to the state that new replicas get. Call it on all ranks of all replicas, before the first step.
+
+        Both functions are called within ``start_quorum``, on all ranks of a replica. So they may run collectives within
+        the replica.
 
         Args:
-            key: The same on all replicas.
-            load_state_dict: Sets the part.
-            state_dict: Returns it.
+            key: Names the part. It must be the same on all replicas.
+            load_state_dict: Sets the part, given what ``state_dict`` has returned on the same rank of another replica.
+            state_dict: Returns the part.
 
         Raises:
             ValueError: The key is in use.
@@ -210,22 +229,28 @@ class Manager:
             raise ValueError(f"the state {key!r} is registered already")
         self._state.parts[key] = load_state_dict, state_dict
 
-    def set_state_dict_fns(self, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]) -> None:
-        """Do the same as ``register_state_dict_fn``. torchft has both."""
+    def set_state_dict_fns(self, load_state_dict: Callable[[Any], None], state_dict: Callable[[], object]) -> None:
+        """Call ``register_state_dict_fn`` with a fixed key. It is for programs that create the manager before the
+        model. A second call raises ValueError."""
         self.register_state_dict_fn("set_state_dict_fns", load_state_dict, state_dict)
 
     def allow_state_dict_read(self) -> None:
-        """Do nothing: the state is read only when a step begins, never beside the training."""
+        """Do nothing. torchft needs this call after the optimizer's step, but here no thread reads the state."""
 
     def disallow_state_dict_read(self) -> None:
-        """Do nothing, see ``allow_state_dict_read``."""
+        """Do nothing. torchft needs this call before the optimizer's step, but here no thread reads the state."""
 
     def state_dict(self) -> dict[str, int]:
-        """Return the counters, for the program's checkpoints."""
+        """Return ``step`` and ``batches_committed``. Save them in each of the program's own checkpoints."""
         return self._state.counters()
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
-        """Set the counters from a checkpoint."""
+        """Set the counters from a checkpoint. Call it on all ranks before the first step, because the replica with the
+        latest step gives its state to the others.
+
+        Args:
+            state_dict: What ``state_dict`` has returned.
+        """
         self._state.set_counters(state_dict)
 
     def _load(self, received: object) -> None:
@@ -241,19 +266,27 @@ class Manager:
     def start_quorum(
         self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
     ) -> None:
-        """Begin a step with all living replicas. New ones receive the state here, and wait for that. So does one that
-        has skipped a step.
+        """Begin a step with all living replicas. Call it once for each step, on all ranks, before the forward.
+
+        ``Optimizer.zero_grad`` calls it. A new replica, or one that has skipped a step, loads the state of another one
+        here. So the call blocks while a state is sent, and while there are fewer than ``min_replica_size`` replicas.
+
+        Args:
+            allow_heal: Must be True.
+            shrink_only: Must be False.
+            timeout: How long to wait for other replicas; by default ``quorum_timeout``, or else without a limit.
 
         Raises:
             ConfigError: ``allow_heal`` or ``shrink_only`` keeps new replicas out, but they always may join.
             TimeoutError: Too few replicas, or the state, have come within ``timeout``. Call it again to wait on.
             RuntimeError: This manager was shut down.
+            SystemExit: This replica is new, and the others have finished the training. The exit code is 0.
         """
         if shrink_only or not allow_heal:
             raise ConfigError(
                 "start_quorum does not support shrink_only=True and allow_heal=False: replicas always join"
             )
-        if self._is_shut_down:
+        if self._phase is _Phase.SHUT_DOWN:
             raise ProgramError("this Manager has been shut down: create a new one to take part again")
         limit_s = self._quorum_s if timeout is None else timeout.total_seconds()
         with self._deciding:
@@ -261,59 +294,62 @@ class Manager:
             if has_failed:
                 self._error = self._timed_out = None
             self.replicas.contributors.begin_step()
+            what = f"a quorum, which needs {self.replicas.rules.least} replicas"
             try:
-                with self.replicas.connector.within(limit_s, f"a quorum, which needs {self._least} replicas"):
-                    self._begin_step(has_failed=has_failed) if self._has_joined else self._join()
+                with self.replicas.connector.deadline.within(limit_s, what):
+                    if self._has_joined:
+                        self._begin_step(has_failed=has_failed)
+                    else:
+                        self._join()
             except TimeoutError as error:
                 self._timed_out = error
                 raise
 
     def _begin_step(self, *, has_failed: bool) -> None:
-        replicas = self.replicas
-        if has_failed and replicas.holds is not HeldState.TRAINED:
-            replicas.step = self._state.step
-            if (received := replicas.come_back()) is not None:
+        replicas, state = self.replicas, self._state
+        if has_failed and replicas.is_new:
+            if (received := replicas.come_back(state.step)) is not None:
                 self._load(received)
             elif replicas.connector.is_last:
-                log.warning(
-                    "the other replicas have finished, so this one goes on alone from step %d", self._state.step
-                )
-            if self._kept is not None:
-                self._kept.counter.reached(self._state.step)
-            replicas.wait_for_enough(self._state.step)
+                log.warning("the other replicas have finished, so this one goes on alone from step %d", state.step)
+            if self._snapshots is not None:
+                self._snapshots.counter.reached(state.step)
+            replicas.wait_for_enough(state.step)
         else:
-            if self._kept is not None:
-                self._kept.at_boundary(self._state.step)
+            if self._snapshots is not None:
+                self._snapshots.at_boundary(state.step)
             replicas.connector.await_entry(self._join_s)
-            replicas.at_boundary(self._state.step)
-        # If too few replicas are left to finish this step, a new one must be able to take part in it. The ranks of a
-        # larger replica could not agree on that.
-        replicas.can_give = replicas.local is None
+            replicas.at_boundary(state.step)
+        replicas.give_within_step()
 
     def _join(self) -> None:
         """Take part with the state of those that train. If none does, with the newest that a member has."""
-        if self._is_member:
-            received = self.replicas.come_back()
+        replicas, state = self.replicas, self._state
+        if self._phase is _Phase.JOINING:
+            received = replicas.come_back(state.step)
         else:
-            self._own_step, holds, worker = self._state.step, self._initial, attached.current()
-            if worker is not None and worker.managed is not None and self._state.parts:
-                self._kept = KeptState(worker, self._state.save, self.replicas.ranks.max_of)
-                if self._kept.load(self._state.step, self._state.load):
+            holds, worker = self._initial, agent_link.current()
+            if worker is not None and worker.managed is not None and state.parts:
+                self._snapshots = ManagerSnapshots(worker, state.save, replicas.ranks.max_of)
+                if self._snapshots.load(state.step, state.load):
                     holds = HeldState.ALIKE  # with STORED it would train on alone after the others have finished
-            self._is_member = True
-            self.replicas.at_boundary(self._state.step)
-            epoch = self._membership.join(may_begin_anew=self._connection.lighthouse is not None)
-            received = self.replicas.enter(epoch.number, holds, least=self._least)
-        self._has_joined = True
+            self._phase, has_lighthouse = _Phase.JOINING, self._connection.lighthouse is not None
+            received = replicas.enter(Entering(holds=holds), state.step, may_begin_anew=has_lighthouse)
+        self._phase = _Phase.JOINED
         if received is not None:
             self._load(received)
-        elif len(self.replicas.slots) == 1:  # the others may have finished the training while this one was away
-            log.warning("no other replica trains, so this one begins with its own state, at step %d", self._state.step)
-        if self._kept is not None:
-            self._kept.begin(self._state.step, is_own=self._state.step == self._own_step and not self.replicas.is_late)
+        elif len(replicas.slots) == 1:  # the others may have finished the training while this one was away
+            log.warning("no other replica trains, so this one begins with its own state, at step %d", state.step)
+        if self._snapshots is not None:
+            self._snapshots.begin(state.step, is_late=replicas.is_late)
 
     def wait_quorum(self) -> None:
-        """Check that a step has begun: ``start_quorum`` has waited for the replicas. Raises its TimeoutError again."""
+        """Check that a step has begun. It returns at once, because ``start_quorum`` has waited for the replicas.
+
+        Raises:
+            TimeoutError: The last ``start_quorum`` has raised it.
+            RuntimeError: ``start_quorum`` was not called yet, or this manager was shut down.
+        """
         if self._timed_out is not None:
             raise self._timed_out
         if not self._has_joined:
@@ -322,9 +358,13 @@ class Manager:
             )
 
     def allreduce(
-        self, tensor: torch.Tensor, should_quantize: bool = False, reduce_op: Any = dist.ReduceOp.AVG
+        self, tensor: torch.Tensor, should_quantize: bool = False, reduce_op: dist.ReduceOp = dist.ReduceOp.AVG
     ) -> LaterWork:
-        """Start to reduce a tensor over all replicas, in place.
+        """Start to reduce a tensor in place, over the ranks that have this rank's place in the living replicas.
+
+        Call it between ``start_quorum`` and ``should_commit``, in the same order on all replicas. If a replica dies
+        meanwhile, the reduction is repeated without it, and nothing is raised. After ``report_error`` the tensor keeps
+        this replica's own values.
 
         Args:
             tensor: Of the same shape on all replicas.
@@ -360,10 +400,17 @@ class Manager:
         )
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
-        """End the step.
+        """End the step, and return whether the optimizer may step. Call it once for each step, on all ranks, after
+        the backward.
+
+        ``Optimizer.step`` calls it. It waits for all reductions of the step. For a further optimizer in the same step,
+        use ``is_complete``, which also lists why a step is skipped. The death of a replica is no reason by itself.
+
+        Args:
+            timeout: How long to wait for the other replicas; by default without a limit.
 
         Returns:
-            Whether the optimizer may step (see ``is_complete``).
+            True if the step is counted and the optimizer must step, else False. All ranks of this replica get the same.
 
         Raises:
             TimeoutError: The other replicas have not ended the step within ``timeout``. This manager is shut down then.
@@ -372,10 +419,9 @@ class Manager:
         if self.assigner is not None and self._error is None:
             self.assigner.check_counted()
         self.wait_quorum()
+        limit_s = None if timeout is None else timeout.total_seconds()
         try:
-            with self.replicas.connector.within(
-                None if timeout is None else timeout.total_seconds(), "the end of the step"
-            ):
+            with self.replicas.connector.deadline.within(limit_s, "the end of the step"):
                 is_complete = self.is_complete()
         except TimeoutError as error:
             self._error = error
@@ -387,19 +433,24 @@ class Manager:
             raise ProgramError(why) from self._error
         if not is_complete:
             return False
-        self.replicas.can_give = False
-        self._state.step += 1
-        self._state.batches += self.num_participants()
-        if self._kept is not None:
-            self._kept.counter.reached(self._state.step)
+        self.replicas.stop_giving()
+        self._state.count_step(self.num_participants())
+        if self._snapshots is not None:
+            self._snapshots.counter.reached(self._state.step)
         return True
 
     def is_complete(self) -> bool:
-        """Return whether the optimizers may use the gradients. All ranks of this replica must call this.
+        """Wait for all reductions, without ending the step. Call it on all ranks of this replica.
 
-        It is False if one of them has reported an error. And it is if another replica leaves when some of its ranks
-        have given their gradients and others have not. Then the ranks here have means over different replicas, and
-        would not stay equal. All replicas find the same.
+        This replica skips the step if one of its ranks has reported an error. All replicas skip it if one has left when
+        only some of its ranks had sent their gradients: the ranks here then have means over different replicas, and
+        would not stay equal.
+
+        Returns:
+            Whether the optimizers may use the gradients.
+
+        Raises:
+            RuntimeError: No step has begun.
         """
         self.wait_quorum()
         with self._deciding:
@@ -425,9 +476,14 @@ class Manager:
         return found
 
     def report_error(self, e: Exception) -> None:
-        """Say that this replica has computed something wrong. It skips this step, and the others finish it without this
-        replica. What was reduced before has reached them. Its next ``start_quorum`` gets their state. Any thread may
-        call it."""
+        """Report that this replica has computed something wrong. One rank is enough, and any thread may call it.
+
+        This replica skips the step, and the others finish it without this one. What was reduced before has reached
+        them, so report before the gradients are reduced. The next ``start_quorum`` loads their state.
+
+        Args:
+            e: What ``errored`` returns until then.
+        """
         self._error = e
         if self._deciding.acquire(blocking=False):  # else, or within a collective, it leaves at the end of the step
             try:
@@ -445,61 +501,73 @@ class Manager:
             self.assigner.skip()
 
     def errored(self) -> Exception | None:
-        """Return what was reported in this step. A failed collective is not: it is repeated."""
+        """Return why this replica skips the present step, None if it does not. A failed collective is no reason,
+        because it is repeated."""
         return self._error
 
     def wrap_future(
-        self, fut: torch.futures.Future[Any], default: Any, timeout: timedelta | None = None
-    ) -> torch.futures.Future[Any]:
-        """Return a future with the same value. If that fails, or takes longer than ``timeout``, the error is reported
-        and the value is ``default``."""
+        self, fut: torch.futures.Future[_T], default: _T, timeout: timedelta | None = None
+    ) -> torch.futures.Future[_T]:
+        """Turn the failure of a future into a skipped step.
+
+        Args:
+            fut: If it fails or takes too long, its error goes to ``report_error``.
+            default: The value in that case.
+            timeout: How long it may take; by default the manager's ``timeout``.
+
+        Returns:
+            A future that never fails, with the value of ``fut`` or ``default``.
+        """
         limit_s = self._timeout_s if timeout is None else timeout.total_seconds()
         return with_default(fut, default, limit_s, self.report_error)
 
     # -- numbers -------------------------------------------------------------------------------------------------------
 
     def current_step(self) -> int:
-        """Return the number of completed steps."""
+        """Return the number of committed steps. In a new replica it jumps to that of the others in ``start_quorum``."""
         return self._state.step
 
     def batches_committed(self) -> int:
-        """Return the number of batches in all completed steps and replicas."""
+        """Return the number of batches that the run has trained: one for each replica in each committed step."""
         return self._state.batches
 
     def num_participants(self) -> int:
-        """Return the number of replicas in the last mean, or of those that begin a step now. 0 before the first one."""
+        """Return the number of replicas in the last reduction, or of those that have begun the step if it has had none.
+
+        All replicas get the same number at the same place of their program. It is 0 before the first step."""
         return len(self.replicas.contributors.slots) if self._has_joined else 0
 
     def participating_rank(self) -> int | None:
-        """Return the place of this replica among ``num_participants``, None before the first step or after an error."""
+        """Return the place of this replica among ``num_participants``, in the order of their slots. It changes when
+        replicas come and go. It is None before the first step, and in a step that this replica skips."""
         if not self._has_joined or self._error is not None:
             return None
         return self.replicas.contributors.slots.index(self.replicas.slot)
 
     def is_participating(self) -> bool:
-        """Return whether the gradients of this replica count in this step."""
+        """Return whether the gradients of this replica count in this step. They do not if it skips the step, or if a
+        ``DistributedSampler`` with this manager has no sample left for it."""
         return self._has_joined and self._error is None and not (self.assigner is not None and self.assigner.is_idle)
 
     def shutdown(self, wait: bool = True) -> None:
-        """Leave. The other replicas continue. This also happens when the program ends."""
-        if self._is_shut_down:
+        """Leave the training. Call it on all ranks; the end of the program calls it too. A second call does nothing.
+
+        The other replicas continue. Unless this one has an error, the training counts as finished, and no new replica
+        joins any more. The call then waits a few seconds for replicas that still need a result from here.
+
+        Args:
+            wait: Let the transfers of ``checkpoint_transport`` end that have begun.
+        """
+        phase, self._phase = self._phase, _Phase.SHUT_DOWN
+        if phase is _Phase.SHUT_DOWN:
             return
-        self._is_shut_down = True
-        if self._kept is not None:
-            self._kept.counter.count()
-        if self._is_member:
-            self._has_joined = False
-            leave(self.replicas, self._membership, has_failed=(self._error or self._timed_out) is not None)
-        else:
-            self._membership.close()
+        if self._snapshots is not None:
+            self._snapshots.counter.count()
+        if phase is _Phase.NEW:
+            self.replicas.membership.close()
             self.replicas.stop()
+        else:
+            leave(self.replicas, has_failed=(self._error or self._timed_out) is not None)
         self._connection.close()
         if self._transport is not None:
             self._transport.shutdown(wait=wait)
-
-
-def _leave_state_to_replicas() -> None:
-    """End the protection by this worker's agent: it would bring the program back to a step that is over."""
-    worker = attached.current()
-    if worker is not None and worker.attachment is not None:
-        worker.attachment.engine.give_up("the program uses lmres.quorum, so its state is kept by the other replicas")

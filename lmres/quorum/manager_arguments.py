@@ -7,7 +7,6 @@ import os
 import re
 from datetime import timedelta
 from enum import Enum
-from typing import Any
 
 import torch.distributed as dist
 
@@ -38,7 +37,7 @@ def check_supported(pg: object, world_size_mode: WorldSizeMode, transport: objec
         raise ConfigError(f"checkpoint_transport {type(transport).__name__} must be a CheckpointTransport")
 
 
-def is_usable(transport: CheckpointTransport[Any]) -> bool:
+def is_usable(transport: object) -> bool:
     """Return whether this transport can reach the other replicas, and warn if not."""
     if isinstance(transport, PGTransport) and not isinstance(unwrapped(transport.pg), ProcessGroupGloo):
         log.warning("Manager does not use checkpoint_transport: its group is no ProcessGroupGloo or ProcessGroupNCCL")

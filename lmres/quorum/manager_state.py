@@ -2,23 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
+import torch
+
 from lmres.errors import ConfigError
+from lmres.quorum.collectives.hand_over import Carrier, ReplicatedProgram
 
 
-class ManagerState:
-    """``parts``: the program's functions that set and return each part. ``optimizer``: returns the optimizer that makes
-    the same steps on all replicas, if there is one.
+class ManagerState(ReplicatedProgram):
+    """The counters of a ``Manager``, and the parts of the state that its program has registered.
 
-    Its learning rates belong to the state, whatever the parts hold: TorchTitan's hold the rates of its first step.
+    The learning rates belong to the state, whatever the parts hold: TorchTitan's hold the rates of its first step.
+
+    Args:
+        optimizer: Returns the optimizer that makes the same steps on all replicas, if there is one.
+        on_skipped: Called when this process has given up its step, because the others have a newer state.
+        carrier: Sends the state with the program's own transport.
     """
 
-    def __init__(self, optimizer: Callable[[], Any]) -> None:
+    def __init__(
+        self,
+        optimizer: Callable[[], torch.optim.Optimizer | None],
+        on_skipped: Callable[[Exception], None] = lambda error: None,
+        carrier: Carrier | None = None,
+    ) -> None:
         self.step = self.batches = 0
-        self.parts: dict[str, tuple[Callable[[Any], None], Callable[[], Any]]] = {}
-        self._optimizer = optimizer
+        self.parts: dict[str, tuple[Callable[[Any], None], Callable[[], object]]] = {}
+        """The program's functions that load and return each part."""
+        self._optimizer, self._on_skipped, self.carrier = optimizer, on_skipped, carrier
+
+    def state(self, digests: Mapping[str, str], *, is_far: bool) -> object:
+        return self.save()
+
+    def has_skipped(self, error: Exception) -> None:
+        self._on_skipped(error)
+
+    def count_step(self, batches: int) -> None:
+        self.step += 1
+        self.batches += batches
 
     def counters(self) -> dict[str, int]:
         return {"step": self.step, "batches_committed": self.batches}
@@ -47,7 +70,7 @@ class ManagerState:
             if rate is not None:
                 group["lr"] = rate
 
-    def _param_groups(self) -> list[dict[str, Any]]:
+    def _param_groups(self) -> list[dict[str, object]]:
         found = self._optimizer()
         optimizers = [] if found is None else getattr(found, "optimizers", [found])
         return [group for optimizer in optimizers for group in optimizer.param_groups]

@@ -1,6 +1,6 @@
 """Hand the state of a ``Manager`` over with the ``checkpoint_transport`` that the program has given.
 
-The sender tells the receiver where to fetch it, and the receiver confirms it. The transport gets torchft's arguments:
+The sender announces where to fetch it, and the receiver confirms it. The transport gets torchft's arguments:
 ranks are places among the members, and the state has the keys ``user`` and ``torchft``.
 """
 
@@ -28,14 +28,21 @@ SLOW_BYTES_PER_S = 1e7
 
 
 class GivenTransport:
-    """``pg``: the group that the transport may use. ``timeout_s``: for a call, besides the time of a slow network."""
+    """The ``Carrier`` that calls the program's transport.
+
+    Args:
+        given: That transport.
+        pg: The group that it may use, which gets the members of the meeting.
+        hand_over: Limits the time of the calls.
+        timeout_s: For one call, besides the time that a slow network needs.
+    """
 
     def __init__(
         self, given: CheckpointTransport[Any], pg: ProcessGroup | None, hand_over: HandOver, timeout_s: float
     ) -> None:
         self._given, self._pg, self._hand_over, self._timeout_s = given, pg, hand_over, timeout_s
         self._failed: set[str] = set()
-        """The lives of the receivers whose last transfer has failed."""
+        """The incarnations of the receivers whose last transfer has failed."""
 
     def send(self, now: ConnectedEpoch, receiver: int, state: Any) -> None:
         """Raises GroupBroken, and another error if that has happened before with this receiver."""
@@ -48,9 +55,9 @@ class GivenTransport:
                 offer = {"metadata": self._given.metadata(), "step": step, "limit_s": limit_s, "rates": rates}
                 transport.send(now.control, receiver, offer, secret)
                 offered.callback(self._given.disallow_checkpoint)
-                whole = {"user": parts, "torchft": counters}
+                sent = {"user": parts, "torchft": counters}
                 self._given.send_checkpoint(
-                    dst_ranks=[receiver], step=step, state_dict=whole, timeout=timedelta(seconds=limit_s)
+                    dst_ranks=[receiver], step=step, state_dict=sent, timeout=timedelta(seconds=limit_s)
                 )
                 transport.receive(now.control, receiver, secret, within_s=limit_s)
         except GroupBroken as error:
@@ -60,17 +67,17 @@ class GivenTransport:
             raise
         self._failed.discard(life)
 
-    def fetch(self, now: ConnectedEpoch, sender: int, offer: Any) -> Any:
+    def fetch(self, now: ConnectedEpoch, sender: int, offer: object) -> object:
         """Return the state. Raises GroupBroken."""
         if not isinstance(offer, dict):  # the sender has no transport, so this is the state
             return offer
         limit = timedelta(seconds=offer["limit_s"])
         with self._calling(now, offer["limit_s"]):
-            whole = self._given.recv_checkpoint(
+            sent = self._given.recv_checkpoint(
                 src_rank=sender, metadata=offer["metadata"], step=offer["step"], timeout=limit
             )
         transport.send(now.control, sender, None, self._hand_over.secret)
-        return whole["torchft"], whole["user"], *offer["rates"]
+        return sent["torchft"], sent["user"], *offer["rates"]
 
     @contextlib.contextmanager
     def _calling(self, now: ConnectedEpoch, limit_s: float) -> Iterator[None]:

@@ -24,10 +24,10 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
         self.manager = manager
         self.optim = optim
 
-    def add_param_group(self, param_group: dict[str, Any]) -> None:
+    def add_param_group(self, param_group: dict[str, object]) -> None:
         self.optim.add_param_group(param_group)
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def load_state_dict(self, state_dict: dict[str, object]) -> None:
         self.optim.load_state_dict(state_dict)
 
     def state_dict(self) -> dict[str, Any]:

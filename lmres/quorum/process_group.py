@@ -26,19 +26,25 @@ from lmres.quorum.collectives.background import BackgroundCollectives
 from lmres.quorum.collectives.device_group import DeviceGroup
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
 from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
-from lmres.quorum.collectives.program_group import refuse_other_collectives
+from lmres.quorum.collectives.program_group import Tensors, refuse_other_collectives
 from lmres.quorum.collectives.works import FutureWork, done
 from lmres.quorum.lighthouse.address import host_and_port
 from lmres.store.address import joined
 
 TIMEOUT = timedelta(seconds=60)
 _Calls = list[tuple[Any, ...]]
+"""The arguments of a collective, for each time that it is called."""
 
 
 @dataclass
 class ReconfigureOptions:
-    """``uuid``: a new number each time. ``handles``: those of all members, by rank. ``timeout``: for meeting them, if
-    not the group's own. The class of this name in torch 2.14 serves too."""
+    """The argument of ``ProcessGroup.reconfigure``. The class of this name in torch 2.14 serves too.
+
+    Attributes:
+        uuid: A new number each time.
+        handles: Those of all members, by rank.
+        timeout: For meeting them, if not the group's own.
+    """
 
     uuid: int = 0
     handles: Collection[str] = ()
@@ -68,7 +74,9 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         super().__init__(rank, size)
         self._name = self._handle = ""
 
-    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
+    def configure(
+        self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
+    ) -> None:
         """Leave the present members, and connect to new ones. All must call this.
 
         Args:
@@ -100,7 +108,7 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         reconfigure_with_store(self, store_addr, handles.index(self._handle), len(handles), opts.timeout)
         return done(None, [])
 
-    def run(self, collective: str, calls: _Calls, result: Any) -> Work:
+    def run(self, collective: str, calls: _Calls, result: object) -> Work:
         """Start a method of torch's ``Backend`` once for each of ``calls``, which are its arguments."""
         raise NotImplementedError(f"{type(self).__name__} does not support {collective}")
 
@@ -114,39 +122,43 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
     def shutdown(self) -> None:
         """Leave the members."""
 
-    def allreduce(self, tensors: Any, opts: Any = None) -> Work:
+    def allreduce(self, tensors: Tensors, opts: object = None) -> Work:
         tensors = [tensors] if isinstance(tensors, torch.Tensor) else tensors  # torch's own method accepts both
-        return self.run("allreduce", [(tensors, _reducing(opts))], tensors)
+        return self.run("allreduce", [(tensors, reducing(opts))], tensors)
 
-    def allreduce_coalesced(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
-        return self.run("allreduce", [([each], _reducing(opts)) for each in tensors], tensors)
+    def allreduce_coalesced(self, tensors: Tensors, opts: object = None) -> Work:
+        return self.run("allreduce", [([each], reducing(opts)) for each in tensors], tensors)
 
-    def allgather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any = None) -> Work:
+    def allgather(self, outputs: list[Tensors], inputs: Tensors, opts: object = None) -> Work:
         return self.run("allgather", [(outputs, inputs)], outputs[0])
 
-    def allgather_into_tensor_coalesced(self, outputs: list[Any], inputs: list[Any], opts: Any = None) -> Work:
+    def allgather_into_tensor_coalesced(self, outputs: Tensors, inputs: Tensors, opts: object = None) -> Work:
         pairs = zip(outputs, inputs, strict=True)
         return self.run("allgather", [([list(all_.view(-1, *own.shape))], [own]) for all_, own in pairs], outputs)
 
-    def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Work:
+    def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: object = None) -> Work:
         return self.allgather_into_tensor_coalesced([output], [own])
 
-    def reduce_scatter(self, outputs: list[torch.Tensor], inputs: list[list[torch.Tensor]], opts: Any = None) -> Work:
+    def reduce_scatter(self, outputs: Tensors, inputs: list[Tensors], opts: object = None) -> Work:
         return self.reduce_scatter_tensor_coalesced(outputs, [torch.stack(each) for each in inputs], opts)
 
-    def reduce_scatter_tensor_coalesced(self, outputs: list[Any], inputs: list[Any], opts: Any = None) -> Work:
+    def reduce_scatter_tensor_coalesced(self, outputs: Tensors, inputs: Tensors, opts: object = None) -> Work:
         options = dist.ReduceScatterOptions()
-        options.reduceOp = _reducing(opts).reduceOp
+        options.reduceOp = reducing(opts).reduceOp
         pairs = zip(outputs, inputs, strict=True)
-        return self.run(
-            "_reduce_scatter_base", [(own.view(-1), all_.reshape(-1), options) for own, all_ in pairs], outputs
-        )
+        calls: _Calls = [(own.view(-1), all_.reshape(-1), options) for own, all_ in pairs]
+        return self.run("_reduce_scatter_base", calls, outputs)
 
-    def _reduce_scatter_base(self, output: torch.Tensor, whole: torch.Tensor, opts: Any = None) -> Work:
+    def _reduce_scatter_base(self, output: torch.Tensor, whole: torch.Tensor, opts: object = None) -> Work:
         return self.reduce_scatter_tensor_coalesced([output], [whole], opts)
 
     def alltoall_base(
-        self, output: Any, own: Any, output_sizes: list[int], own_sizes: list[int], opts: Any = None
+        self,
+        output: torch.Tensor,
+        own: torch.Tensor,
+        output_sizes: list[int],
+        own_sizes: list[int],
+        opts: object = None,
     ) -> Work:
         return self.run("alltoall_base", [(output, own, output_sizes, own_sizes, dist.AllToAllOptions())], [output])
 
@@ -155,10 +167,10 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
     reduce_scatter_single, reduce_scatter_single_coalesced = _reduce_scatter_base, reduce_scatter_tensor_coalesced
     all_to_all_single = alltoall_base
 
-    def barrier(self, opts: Any = None) -> Work:
+    def barrier(self, opts: object = None) -> Work:
         return self.run("barrier", [()], [])
 
-    def broadcast(self, tensors: list[torch.Tensor], opts: Any) -> Work:
+    def broadcast(self, tensors: Tensors, opts: dist.BroadcastOptions) -> Work:
         return self.run("broadcast", [(tensors, opts)], tensors)
 
     def broadcast_one(self, tensor: torch.Tensor, root: int) -> Work:
@@ -166,10 +178,10 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         options.rootRank = root
         return self.broadcast([tensor], options)
 
-    def send(self, tensors: list[torch.Tensor], dst_rank: int, tag: int) -> Work:
+    def send(self, tensors: Tensors, dst_rank: int, tag: int) -> Work:
         return self.run("send", [(tensors, dst_rank, tag)], tensors)
 
-    def recv(self, tensors: list[torch.Tensor], src_rank: int, tag: int) -> Work:
+    def recv(self, tensors: Tensors, src_rank: int, tag: int) -> Work:
         return self.run("recv", [(tensors, src_rank, tag)], tensors)
 
     def register(self, name: str) -> dist.ProcessGroup:
@@ -200,10 +212,6 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
 refuse_other_collectives(ProcessGroup, "the process groups of lmres.quorum do not support {!r}")
 
 
-def _reducing(opts: Any) -> Any:
-    return reducing(dist.ReduceOp.SUM if opts is None else getattr(opts, "reduceOp", opts))
-
-
 class _Patient(DeviceGroup):
     ends_with_member = False
 
@@ -218,7 +226,9 @@ class ProcessGroupGloo(ProcessGroup):
         self._background: BackgroundCollectives | None = None
         self._place = (0, 1)
 
-    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
+    def configure(
+        self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
+    ) -> None:
         self.shutdown()
         limit = more.get("timeout", self.timeout)
         try:
@@ -231,7 +241,7 @@ class ProcessGroupGloo(ProcessGroup):
     def _connect(self, store: dist.Store, rank: int, size: int, connect_s: float) -> GlooGroup:
         return _Patient(store, rank, size, connect_s)
 
-    def run(self, collective: str, calls: _Calls, result: Any) -> Work:
+    def run(self, collective: str, calls: _Calls, result: object) -> Work:
         if self._background is None:
             raise ProgramError("process group not initialized: call configure(), or use the collectives of the Manager")
         return self._background.start(collective, calls, result, self.timeout.total_seconds())
@@ -281,14 +291,16 @@ class ProcessGroupDummy(ProcessGroup):
         super().__init__()
         self.configure_count = 0
 
-    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
+    def configure(
+        self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
+    ) -> None:
         self.configure_count += 1
 
     @property
     def reconfigure_count(self) -> int:
         return self.configure_count
 
-    def run(self, collective: str, calls: _Calls, result: Any) -> Work:
+    def run(self, collective: str, calls: _Calls, result: object) -> Work:
         for arguments in calls:
             if collective == "allgather":
                 arguments[0][0][0].copy_(arguments[1][0])
@@ -308,10 +320,12 @@ class ProcessGroupWrapper(ProcessGroup):
         if timeout is not None:
             self.set_timeout(timeout)
 
-    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
+    def configure(
+        self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
+    ) -> None:
         self.parent.configure(store_addr, replica_id, rank, world_size, *place, **more)
 
-    def run(self, collective: str, calls: _Calls, result: Any) -> Work:
+    def run(self, collective: str, calls: _Calls, result: object) -> Work:
         return self.parent.run(collective, calls, result)
 
     def set_timeout(self, timeout: timedelta) -> None:
@@ -346,7 +360,9 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
         super().__init__(pg=pg)
         self._error: Exception | None = None
 
-    def configure(self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: Any, **more: Any) -> None:
+    def configure(
+        self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
+    ) -> None:
         self._error = None
         super().configure(store_addr, replica_id, rank, world_size, *place, **more)
 
@@ -356,8 +372,8 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
     def error(self) -> Exception | None:
         return self._error
 
-    def run(self, collective: str, calls: _Calls, result: Any) -> Work:
-        def ended(future: torch.futures.Future[Any]) -> Any:
+    def run(self, collective: str, calls: _Calls, result: object) -> Work:
+        def ended(future: torch.futures.Future[object]) -> object:
             try:
                 future.value()
             except Exception as error:
@@ -425,7 +441,7 @@ class ProcessGroupBabyXCCL(_Unavailable):
 class _Manager(Protocol):
     """What ``ManagedProcessGroup`` needs of a ``lmres.quorum.Manager``."""
 
-    def allreduce(self, tensor: torch.Tensor, *, reduce_op: Any) -> Work: ...
+    def allreduce(self, tensor: torch.Tensor, *, reduce_op: dist.ReduceOp) -> Work: ...
 
     def num_participants(self) -> int: ...
 
@@ -438,7 +454,7 @@ class ManagedProcessGroup(ProcessGroup):
         super().__init__()
         self._manager = manager
 
-    def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
+    def allreduce(self, tensors: Tensors, opts: object = None) -> Work:
         (tensor,) = tensors
         return self._manager.allreduce(tensor, reduce_op=getattr(opts, "reduceOp", opts or dist.ReduceOp.SUM))
 

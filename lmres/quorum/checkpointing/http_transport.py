@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import io
 import logging
 import os
 import secrets
@@ -28,7 +29,7 @@ _POLL_S = 0.05
 
 
 class HTTPTransport(CheckpointTransport[T]):
-    """Listens from its first ``metadata`` on. Only those who know that can fetch the state. Tensors arrive on the CPU.
+    """Offers a state over HTTP, from the first ``metadata`` on. A receiver needs that text, and gets CPU tensors.
 
     Args:
         timeout: How long a receiver may wait for the state to be offered, or be silent.
@@ -87,19 +88,19 @@ class HTTPTransport(CheckpointTransport[T]):
         host = advertised_address(local_addr=os.environ.get(ADDRESS), endpoint_host="", connected_address="127.0.0.1")
         answer = self._answer
 
-        class Handler(BaseHTTPRequestHandler):
+        class _Handler(BaseHTTPRequestHandler):
             timeout = self._timeout_s
 
             def do_GET(self) -> None:
                 answer(self)
 
-            def log_message(self, format: str, *args: Any) -> None:
+            def log_message(self, format: str, *args: object) -> None:
                 log.debug("HTTPTransport: %s has asked", self.client_address[0])  # the path has the token
 
-        class Server(ThreadingHTTPServer):
+        class _Server(ThreadingHTTPServer):
             address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
 
-        server = Server((host, 0), Handler)
+        server = _Server((host, 0), _Handler)
         threading.Thread(target=server.serve_forever, args=(_POLL_S,), name="lmres-http", daemon=True).start()
         return server
 
@@ -133,7 +134,7 @@ class HTTPTransport(CheckpointTransport[T]):
 class _Stream:
     """A link in one direction. Nothing confirms what is sent."""
 
-    def __init__(self, file: Any, direction: str) -> None:
+    def __init__(self, file: io.BufferedIOBase, direction: str) -> None:
         self._file, self._direction = file, direction
 
     def start(self, collective: str, *args: Any) -> None:
@@ -145,5 +146,5 @@ class _Stream:
                 raise ConnectionError("the sender has closed the connection before the state was complete")
             left = left[count:]
 
-    def wait(self, works: list[Any], limit: TimeLimit) -> None:
+    def wait(self, works: object, limit: TimeLimit) -> None:
         """Do nothing: ``start`` has waited."""

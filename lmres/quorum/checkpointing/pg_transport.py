@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.utils import _pytree as pytree
 
 from lmres.quorum.checkpointing.transport import CheckpointTransport, T
@@ -28,7 +28,7 @@ class PGTransport(CheckpointTransport[T]):
 
     def __init__(
         self,
-        pg: Any = None,
+        pg: dist.ProcessGroup = None,
         timeout: timedelta | None = None,
         device: torch.device | str = "cpu",
         state_dict: Callable[[], object] | None = None,
@@ -49,10 +49,10 @@ class PGTransport(CheckpointTransport[T]):
             raise RuntimeError(f"rank {src_rank} has sent the state of step {sent}, but step {step} was asked for")
         own = dict(pytree.tree_leaves_with_path(self._own())) if self._own is not None else {}
 
-        def placed(path: Any, found: Any) -> Any:
+        def placed(path: object, found: object) -> object:
             if not isinstance(found, torch.Tensor):
                 return found
-            into: Any = own.get(path)
+            into: torch.Tensor = own.get(path)
             if type(into) is type(found) and (into.shape, into.dtype) == (found.shape, found.dtype):
                 return into.detach().copy_(found)
             return found.to(self._device)
@@ -63,12 +63,14 @@ class PGTransport(CheckpointTransport[T]):
 
 
 class _Link:
-    def __init__(self, pg: Any, whole: timedelta, part: timedelta | None) -> None:
+    """A ``ByteLink`` over a process group, with a limit for the whole transfer and one for each part."""
+
+    def __init__(self, pg: dist.ProcessGroup, whole: timedelta, part: timedelta | None) -> None:
         self._pg, self._end_s, self._part = pg, time.monotonic() + whole.total_seconds(), part or whole
 
-    def start(self, collective: str, *args: Any) -> Any:
+    def start(self, collective: str, *args: object) -> dist.Work:
         return getattr(self._pg, collective)(*args)
 
-    def wait(self, works: list[Any], limit: TimeLimit) -> None:
+    def wait(self, works: Sequence[dist.Work], limit: TimeLimit) -> None:
         for work in works:
             work.wait(min(self._part, timedelta(seconds=max(0.001, self._end_s - time.monotonic()))))

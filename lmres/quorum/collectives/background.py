@@ -7,9 +7,9 @@ import functools
 import queue
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.utils._pytree import tree_leaves
 
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
@@ -21,30 +21,30 @@ _END_S = 10.0
 
 
 class BackgroundCollectives:
-    """Owns ``group``. Collectives run one after the other, as all members must launch them in the same order. Each
-    ``send`` and ``recv`` runs at once. ``error``: the first one; the group is cut then, and all later calls fail."""
+    """Runs the collectives of a group in a thread, one after the other, as all members must launch them in the same
+    order. Each ``send`` and ``recv`` runs at once. After the first ``error`` the group is cut, and all calls fail."""
 
     def __init__(self, group: GlooGroup) -> None:
         self.group = group
         self.error: Exception | None = None
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._open: set[torch.futures.Future[Any]] = set()
+        self._open: set[torch.futures.Future[object]] = set()
         self._thread = threading.Thread(target=self._work, name="lmres-collectives", daemon=True)
         self._thread.start()
 
-    def start(self, collective: str, calls: Sequence[tuple[Any, ...]], result: Any, limit_s: float) -> FutureWork:
+    def start(self, collective: str, calls: Sequence[tuple[object, ...]], result: object, limit_s: float) -> FutureWork:
         """Run a collective once for each of ``calls``, which are its arguments."""
         gpus = list({each.device for each in tree_leaves(calls) if isinstance(each, torch.Tensor) and each.is_cuda})
-        future: torch.futures.Future[Any] = torch.futures.Future(devices=gpus)
+        future: torch.futures.Future[object] = torch.futures.Future(devices=gpus)
         stream, is_launched = torch.cuda.current_stream(gpus[0]) if gpus else None, threading.Event()
 
-        def launch() -> list[Any]:
+        def launch() -> list[dist.Work]:
             try:
                 return [self.group.start(collective, *arguments) for arguments in calls]
             finally:
                 is_launched.set()
 
-        def run(works: list[Any] | None = None) -> None:
+        def run(works: list[dist.Work] | None = None) -> None:
             limit, failure = TimeLimit(limit_s), None
             with torch.cuda.stream(stream) if gpus else contextlib.nullcontext():
                 try:

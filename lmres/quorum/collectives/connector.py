@@ -20,9 +20,10 @@ from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.reconfigure import ConnectedEpoch
+from lmres.quorum.collectives.states import Entering, Finishing, ReplicaRules, ReplicaState, Skipping
 from lmres.quorum.collectives.threads import ReplicaThreads
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import STOPPED_S, HeldState, MemberProgress, has_lost, newcomers
+from lmres.quorum.epoch import STOPPED_S, has_lost, newcomers
 from lmres.quorum.membership.heartbeat import is_alive
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -35,6 +36,10 @@ GROUP_S = CONNECT_S
 """How long a group of the program may take to connect."""
 POLL_S = 0.02
 RETRY_S = 0.5
+RENEW_S = 1.0
+"""A process that waits so long for a newer epoch asks for one."""
+LAST_S = 5.0
+"""How long the members wait for each other at the end of the training."""
 NOT_FIT = 75
 """Exit code of a process that must not continue, because its state may differ from that of the others."""
 RETURNS = 5
@@ -43,95 +48,34 @@ LEFT_OUT_S = 1.5
 """The agents get so long to name a frozen rank, before the exit of a healthy one looks like the cause."""
 
 
-class Member(Protocol):
-    """What the threads here ask of this process, and tell it (see ``Replicas``)."""
+class Outdated(RuntimeError):
+    """The others have gone on without this replica, or another one has a newer state."""
 
-    least: int
-    enters_every: int
-    holds: HeldState
-    local: GlooGroup | None
 
-    @property
-    def is_finishing(self) -> bool: ...
+class LaneMember(Protocol):
+    """What the connector's threads ask of ``Replicas``, which documents the methods."""
+
+    state: ReplicaState
 
     def training_step(self) -> int | None: ...
-
     def on_epoch(self, epoch: Epoch) -> None: ...
-
     def on_connected(self, met: ConnectedEpoch) -> None: ...
 
 
-class Connector:
-    """Has three epochs: ``now``, whose groups the program uses; ``met``, which this process has entered last; and
-    ``newest``, which is connected. At first all are an epoch of this process alone."""
+class WaitDeadline:
+    """The program's own timeout for its waits for other replicas. ``cut`` ends the collectives that wait.
 
-    def __init__(
-        self,
-        member: Member,
-        me: EpochMember,
-        rank: int,
-        *,
-        epochs: Membership,
-        open_store: Callable[[str], RunStore],
-        threads: ReplicaThreads,
-    ) -> None:
-        self._member, self._me, self._rank = member, me, rank
-        self._epochs, self.open_store, self._threads = epochs, open_store, threads
-        self._stores: list[RunStore] = []
-        self.now = self.met = self.newest = _alone(me)
-        self._awaited = self.seen = 0
-        """The number of the newest committed epoch."""
-        self.is_last = False
-        self.gives_up = ""
-        """Why the program waits no longer (see ``within``)."""
-        self.hands_over = False
-        """Whether results or a state are on their way, which has time limits of its own."""
-        self.has_left = False
-        """Whether another rank of this replica has ended the program, and the replica is no member any more."""
-        self.may_return = self.is_out = False
-        """Whether this process keeps its state and joins again if it is removed, and whether it is removed now.
-        Otherwise it ends, as agents expect."""
-        self._returns_left = 0
-        self._deserted: TimeLimit | None = None
+    Attributes:
+        reason: The text of the TimeoutError once the time is over, else empty. ``changed`` guards it.
+    """
 
-    @property
-    def slot(self) -> int:
-        index = self.now.epoch.index(self._me.life)
-        assert index is not None
-        return self.now.epoch.slots[index]
+    def __init__(self, changed: threading.Condition, cut: Callable[[], None]) -> None:
+        self._changed, self._cut = changed, cut
+        self.reason, self._spares = "", False
 
-    def go_aside(self) -> None:
-        """Let the program's groups be those of an epoch of this process alone."""
-        self.now = _alone(replace(self._me, slot=self.slot))
-
-    def note_taking_part(self) -> None:
-        self._returns_left, self._deserted = RETURNS if self.may_return else 0, None
-
-    def awaits_stopped(self, progress: Sequence[MemberProgress]) -> bool:
-        """Return whether the training must not begin again yet, because a replica that was removed may return with a
-        later step. Meanwhile the program would overwrite its checkpoints with older ones."""
-        if not self.may_return or any(each.holds is HeldState.TRAINED for each in progress):
-            return False
-        if not self._epochs.is_left_behind(max(each.step for each in progress), self.met.epoch):
-            return False
-        if self._deserted is None:
-            self._deserted = TimeLimit(STOPPED_S, turn_s=CONNECT_S)
-            log.warning("a stopped replica may have a newer state, so this one waits; end it to go on without it")
-        return not self._deserted.is_over()
-
-    def await_entry(self, limit_s: float) -> None:
-        """Wait, at most so long, until the ranks have agreed on the step at which they enter the newest epoch."""
-
-        def is_settled() -> bool:
-            newest = self.newest
-            if self.seen <= max(self._awaited, self.met.epoch.number) or self.is_last or self.is_out or self.gives_up:
-                return True
-            return newest.epoch.number >= self.seen and newest.entry is not None and newest.entry.is_settled
-
-        with self._threads.changed:
-            if not is_settled():
-                gloo.as_wait(self._threads.changed.wait_for, is_settled, limit_s)
-                self._awaited = self.seen
+    def spare(self, is_transferring: bool) -> None:
+        """Cut nothing while results or a state are on their way, which has time limits of its own."""
+        self._spares = is_transferring
 
     @contextlib.contextmanager
     def within(self, limit_s: float | None, what: str) -> Iterator[None]:
@@ -140,41 +84,210 @@ class Connector:
             yield
             return
 
-        def give_up() -> None:
-            with self._threads.changed:
+        def expire() -> None:
+            with self._changed:
                 if timer.finished.is_set():
                     return
-                self.gives_up = f"timed out after {limit_s:g} s of waiting for {what}"
-                self._threads.changed.notify_all()
-            if not self.hands_over:
-                self.met.cut()
+                self.reason = f"timed out after {limit_s:g} s of waiting for {what}"
+                self._changed.notify_all()
+            if not self._spares:
+                self._cut()
 
-        timer = threading.Timer(limit_s, give_up)
+        timer = threading.Timer(limit_s, expire)
         timer.daemon = True
         timer.start()
         try:
             yield
         finally:
-            with self._threads.changed:
+            with self._changed:
                 timer.cancel()
-                self.gives_up = ""
+                self.reason = ""
+
+
+class Connector:
+    """The epochs of one process. A committed epoch is connected, then entered, and then used by the program.
+
+    Attributes:
+        seen: The number of the newest committed epoch.
+        is_last: A replica had finished the training when that epoch was committed.
+        is_out: That epoch does not have this process, which keeps its state and joins again.
+        newest: The newest connected epoch. At first it is one of this process alone, as ``met`` and ``now`` are.
+        met: The epoch that this process has entered last.
+        now: The epoch whose groups the program uses.
+        expected_after: Set while the members of any newer epoch than this one wait for this newcomer.
+    """
+
+    def __init__(
+        self,
+        member: LaneMember,
+        membership: Membership,
+        rules: ReplicaRules,
+        open_store: Callable[[str], RunStore],
+        threads: ReplicaThreads,
+    ) -> None:
+        self._member, self._membership, self._rules = member, membership, rules
+        self.open_store, self._threads = open_store, threads
+        self.now = self.met = self.newest = _alone(membership.me)
+        self.deadline = WaitDeadline(threads.changed, lambda: self.met.cut())  # noqa: PLW0108
+        self.seen = self._awaited = self._returns_left = 0
+        self.is_last = self.is_out = False
+        self.expected_after: int | None = None
+        self._has_left = False
+        """Whether another rank of this replica has ended the program, and the replica is no member any more."""
+        self._passed: list[ConnectedEpoch] = []
+        """Epochs in which this process did not take part. Their members need its connections."""
+        self._stores: list[RunStore] = []
+        self._deserted: TimeLimit | None = None
+
+    @property
+    def slot(self) -> int:
+        """The slot of this replica."""
+        return self.now.epoch.members[self.now.control.rank].slot
+
+    @property
+    def least(self) -> int:
+        """The number of members that an epoch needs to be connected."""
+        state = self._member.state
+        return state.least if isinstance(state, Entering) and state.least else self._rules.least
 
     def start(self, after: int) -> None:
         """Follow the epochs that are newer than ``after``."""
         self.seen = after
         threading.Thread(target=self._follow, name="lmres-enter", daemon=True).start()
 
-    def stop(self, within_s: float) -> None:
-        """End the threads, and wait for them this long after the time that a connection may take."""
+    def stop(self) -> None:
+        """End the threads, and wait for them a little longer than a connection may take."""
         gloo.stop_connecting(self._threads.leave())
         for store in self._stores:
             store.close()
-        self._threads.join(TimeLimit(CONNECT_S + within_s))
+        self._threads.join(TimeLimit(CONNECT_S + LAST_S))
+
+    def close(self) -> None:
+        """Free all groups. Call ``stop`` before."""
+        for connected in (*self._passed, self.now, self.met, self.newest):
+            connected.leave()
+            connected.free()
+
+    # -- from one epoch to the next ------------------------------------------------------------------------------------
+
+    def await_entry(self, limit_s: float) -> None:
+        """Wait, at most so long, until the ranks have agreed on the step at which they enter the newest epoch."""
+
+        def is_settled() -> bool:
+            newest, is_known = self.newest, self.seen <= max(self._awaited, self.met.epoch.number)
+            if is_known or self.is_last or self.is_out or self.deadline.reason:
+                return True
+            return newest.epoch.number >= self.seen and newest.entry is not None and newest.entry.is_settled
+
+        with self._threads.changed:
+            if not is_settled():
+                gloo.as_wait(self._threads.changed.wait_for, is_settled, limit_s)
+                self._awaited = self.seen
+
+    def leave_met(self) -> None:
+        """Leave the epoch that was entered last, before ``enter_newer``."""
+        if self.met.takes_part:
+            self._leave(self.met)
+        else:
+            self._passed.append(self.met)
+
+    def enter_newer(self, after: int, meanwhile: Callable[[], None]) -> None:
+        """Wait until a newer epoch than ``after`` is connected, and make it ``met``.
+
+        Raises:
+            TimeoutError: The program's deadline is over, or it has ended and the others have too.
+            Outdated: The others have removed this process, which has the training state.
+            SystemExit: The others have finished the training without this newcomer.
+        """
+        changed = self._threads.changed
+        while True:
+            if isinstance(self._member.state, Skipping) and self.is_out:
+                self._membership.join()
+            with changed:
+                changed.wait_for(lambda: self.deadline.reason or self.newest.epoch.number > after, RENEW_S)
+                state = self._member.state
+                if self.deadline.reason:
+                    raise TimeoutError(self.deadline.reason)
+                if self.is_out and not isinstance(state, Entering):
+                    raise Outdated("the other replicas have gone on without this one")
+                if self.newest.epoch.number > after:
+                    self.met = self.newest
+                    return
+            if gloo.on_wait is not None:
+                gloo.on_wait()
+            if isinstance(state, Finishing) and (self.is_last or state.limit.is_over()):
+                raise TimeoutError("the other replicas have ended")
+            if self._has_left:
+                self._end_unfit()
+            if self.is_last and isinstance(state, Entering) and not isinstance(state, Skipping):
+                self.end_with_others()
+            if self.seen <= after:
+                self._membership.renew(after)
+            meanwhile()
+
+    def pass_newest(self) -> bool:
+        """Enter the newest epoch without taking part. Return False instead if its members wait for this newcomer."""
+        with self._threads.changed:
+            if self.expected_after is not None:
+                return False
+            self._passed.append(self.met)
+            self.met = self.newest
+        self.met.stay_out()
+        return True
+
+    def expect_after(self, number: int | None) -> None:
+        """Pass no newer epoch than this one, because the program will enter it. None ends that."""
+        self.expected_after = number
+
+    def use_met(self) -> None:
+        """Let the program use the groups of the epoch that was entered last."""
+        self.now = self.met
+        while self._passed:
+            self._leave(self._passed.pop())
+
+    def step_aside(self) -> None:
+        """Leave the other members, and let the program use the groups of an epoch of this process alone."""
+        self._leave(self.met)
+        self.met.stay_out()
+        self.now = _alone(replace(self._membership.me, slot=self.slot))
+        self._passed.append(self.now)
+
+    def note_taking_part(self, step: int) -> None:
+        """Note that the members of ``met`` train on from this step. The first of them writes that to the store."""
+        self._returns_left, self._deserted = RETURNS if self._rules.may_return else 0, None
+        if self.met.control.rank == self.met.present[0]:
+            members = [self.met.epoch.members[i] for i in self.met.present]
+            self._threads.start(functools.partial(self._membership.note_holders, members, step), "lmres-holders")
+
+    def awaits_stopped(self, step: int) -> bool:
+        """Return whether the training must not begin again at this step yet, because a replica that was removed may
+        return with a later one. Meanwhile the program would overwrite its checkpoints with older ones."""
+        if not self._rules.may_return or not self._membership.is_left_behind(step, self.met.epoch):
+            return False
+        if self._deserted is None:
+            self._deserted = TimeLimit(STOPPED_S, turn_s=CONNECT_S)
+            log.warning("a stopped replica may have a newer state, so this one waits; end it to go on without it")
+        return not self._deserted.is_over()
+
+    def end_with_others(self) -> None:
+        """Raise SystemExit if the others have really finished. One that has failed with an exit code looks like that
+        until its agent starts it again."""
+        with self._threads.changed:
+            if TimeLimit(LAST_S).wait(functools.partial(self._threads.changed.wait_for, lambda: not self.is_last)):
+                return
+        log.warning("the other replicas have finished the training, so this one ends")
+        self._threads.leave()
+        raise SystemExit(0)
+
+    # -- connecting ----------------------------------------------------------------------------------------------------
 
     def connect(
-        self, now: ConnectedEpoch, name: str, create: Callable[..., GlooGroup], rank: int, size: int
+        self, now: ConnectedEpoch, name: str, members: Sequence[int], create: Callable[..., GlooGroup] = GlooGroup
     ) -> GlooGroup:
-        """Connect in a thread, because it blocks if a member dies meanwhile."""
+        """Return a new group of these members of an epoch, which are given by their index. Raises GroupBroken.
+
+        A thread connects it, because that blocks if a member dies meanwhile."""
+        rank, size = members.index(now.control.rank), len(members)
         made: list[GlooGroup | Exception] = []
 
         def work() -> None:
@@ -201,54 +314,54 @@ class Connector:
             raise GroupBroken(str(made[0]))
         return made[0]
 
-    def is_over(self, reconfiguration: ConnectedEpoch) -> bool:
+    def is_over(self, connected: ConnectedEpoch) -> bool:
         """Return whether a member has left this epoch."""
-        return reconfiguration.control.is_broken or has_lost(reconfiguration.epoch, self.newest.epoch)
+        return connected.control.is_broken or has_lost(connected.epoch, self.newest.epoch)
 
-    def leave(self, reconfiguration: ConnectedEpoch) -> None:
-        reconfiguration.leave()
-        self._threads.start(reconfiguration.free, "lmres-free")
+    def _leave(self, connected: ConnectedEpoch) -> None:
+        connected.leave()
+        self._threads.start(connected.free, "lmres-free")
 
     def _follow(self) -> None:
         while True:
-            epoch = self._epochs.next(self.seen)
+            epoch = self._membership.next(self.seen)
             with self._threads.changed:
                 self.seen, self.is_last = epoch.number, epoch.is_last
                 self._threads.changed.notify_all()
             self._member.on_epoch(epoch)
-            if self._threads.leaving.is_set() or (epoch.is_last and self._member.is_finishing):
+            if self._threads.leaving.is_set() or (epoch.is_last and isinstance(self._member.state, Finishing)):
                 return
-            if epoch.index(self._me.life) is None:
-                self.has_left = self.slot in epoch.finished
-                if self.has_left:  # this rank may still save its results, which needs no other replica
+            if epoch.index(self._membership.me.life) is None:
+                self._has_left = self.slot in epoch.finished
+                if self._has_left:  # this rank may still save its results, which needs no other replica
                     self.met.cut()
                     return
                 self._returns_left -= not self.is_out
                 if self._returns_left < 0:
-                    self.end_unfit()
+                    self._end_unfit()
                 with self._threads.changed:
                     self.is_out = True
                     self.met.cut()
                     self.newest.cut()
                 continue
             self.is_out = False
-            if len(epoch.members) >= self._member.least or epoch.is_last:
+            if len(epoch.members) >= self.least or epoch.is_last:
                 self._threads.start(functools.partial(self._prepare, epoch), "lmres-prepare")
 
-    def end_unfit(self) -> NoReturn:
+    def _end_unfit(self) -> NoReturn:
         log.error("the other replicas continue without this one (slot %d), so this process ends", self.slot)
-        if self._member.local is not None:
+        if len(self._membership.me.pulses) > 1:
             time.sleep(LEFT_OUT_S)
         os._exit(NOT_FIT)
 
     def _prepare(self, epoch: Epoch) -> None:
         """Connect an epoch beside the training. If a member was lost, end the collectives that wait for it."""
-        index = epoch.index(self._me.life)
+        index = epoch.index(self._membership.me.life)
         assert index is not None
         with self._threads.changed:
             if self._threads.leaving.is_set():
                 return
-            store, entries = (self.open_store(f"{epoch.number}/{name}/") for name in (self._rank, "entry"))
+            store, entries = (self.open_store(f"{epoch.number}/{name}/") for name in (self._membership.rank, "entry"))
             self._stores = [*(each for each in self._stores if not each.is_closed), store, entries]
         store.set_timeout(timedelta(seconds=CONNECT_S))
         entries.set_timeout(timedelta(seconds=2 * CONNECT_S))  # the other ranks of a replica may connect later
@@ -263,17 +376,17 @@ class Connector:
         store.set_timeout(gloo.FOREVER)  # a member may still compute when another one needs a group of the program
         ranks = sum(len(member.pulses) for member in epoch.members)
         entry = EntryAgreement(
-            entries, ranks, self._threads.changed, self._member.training_step, self._member.enters_every
+            entries, ranks, self._threads.changed, self._member.training_step, self._rules.enters_every
         )
-        reconfiguration = ConnectedEpoch(epoch, store, control, tuple(range(len(epoch.members))), entry=entry)
+        connected = ConnectedEpoch(epoch, store, control, tuple(range(len(epoch.members))), entry=entry)
         with self._threads.changed:
             if self.newest.epoch.number > epoch.number:
-                self.leave(reconfiguration)
+                self._leave(connected)
                 return
-            old, self.newest, met = self.newest, reconfiguration, self.met
+            old, self.newest, met = self.newest, connected, self.met
             self._threads.changed.notify_all()
         if old is not met:  # so the program will never enter it
-            self.leave(old)
+            self._leave(old)
         if has_lost(met.epoch, epoch):
             met.cut()
         self._member.on_connected(met)
@@ -288,20 +401,20 @@ class Connector:
 
         Of two replicas that do not reach each other, the first that asks here stays. One that reaches few others needs
         longer for that."""
-        if self._member.holds is not HeldState.TRAINED or self.newest.epoch.number > epoch.number:
+        if isinstance(self._member.state, Entering) or self.newest.epoch.number > epoch.number:
             return
         try:
             silent = [
                 member
                 for i, member in enumerate(epoch.members)
-                if not (store.check([f"control/0/{i}"]) and is_alive(member.heartbeat(self._rank)))
+                if not (store.check([f"control/0/{i}"]) and is_alive(member.heartbeat(self._membership.rank)))
             ]
-        except RuntimeError as error:  # nobody is to blame if the store fails
+        except RuntimeError as error:  # no member is to blame if the store fails
             log.debug("epoch %d: the store does not tell which members are there: %s", epoch.number, error)
             return
-        if all(member.life != self._me.life for member in silent):
+        if all(member.life != self._membership.me.life for member in silent):
             for member in silent or newcomers(epoch, self.met.epoch)[:1]:
-                self._epochs.remove(member, "the others can not connect with it")
+                self._membership.remove(member, "the others can not connect with it")
 
     def _try_again(self, epoch: Epoch, store: RunStore, error: RuntimeError, *, was_stopped: bool = False) -> None:
         """Ask for a new epoch, because this one could not be entered."""
@@ -312,7 +425,7 @@ class Connector:
         time.sleep(RETRY_S)
         if epoch.number == self.seen:
             log.warning("the replicas can not connect (epoch %d): %s; they try again", epoch.number, error)
-            self._epochs.renew(epoch.number)
+            self._membership.renew(epoch.number)
 
 
 def _alone(me: EpochMember) -> ConnectedEpoch:

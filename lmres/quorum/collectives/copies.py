@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -21,7 +20,7 @@ from lmres.quorum.collectives.reductions import local_part
 BUCKET_BYTES = 1 << 24
 
 
-def equalize_copies(tensors: Iterable[Any]) -> None:
+def equalize_copies(tensors: Iterable[torch.Tensor]) -> None:
     """Broadcast the DTensors among these along each dimension of their mesh that replicates them within this replica.
 
     That uses the program's own process groups. All ranks of a mesh must call this."""

@@ -87,7 +87,13 @@ def deviation(positions: Mapping[int, LanePosition], rank: int) -> str:
 
 
 class DesyncWatch:
-    """``store``: the folder of the epochs' groups. ``end`` ends this process with a reason."""
+    """Compares the position of this process with those of its lane while it waits.
+
+    Args:
+        replicas: This process among the replicas.
+        store: The folder of the epochs' groups.
+        end: Ends this process with a reason.
+    """
 
     def __init__(self, replicas: Replicas, store: RunStore, end: Callable[[str], None]) -> None:
         self._replicas, self._store, self._end = replicas, store, end
@@ -98,12 +104,12 @@ class DesyncWatch:
         self._sizes: WeakKeyDictionary[GlooGroup, SizeHistory] = WeakKeyDictionary()
 
     def before_unit(self, group: GlooGroup, writes: list[torch.Tensor]) -> None:
-        """Call it before a collective of the program starts in this group. Raises GroupBroken."""
+        """Run a barrier if the next collective of the program has an unusual size. Raises GroupBroken."""
         if self._sizes.setdefault(group, SizeHistory()).is_unusual(sum(tensor.numel() for tensor in writes)):
-            group.wait([group.start("barrier")])
+            group.run("barrier")
 
     def look(self) -> None:
-        """Call it again and again during a wait for other replicas."""
+        """Compare the positions if the wait for other replicas is long. Call it again and again during that wait."""
         replicas, now_s = self._replicas, time.monotonic()
         is_program = threading.current_thread() is threading.main_thread() or program_group.in_backward()
         if not is_program or len(replicas.slots) < 2:
@@ -118,14 +124,14 @@ class DesyncWatch:
 
     def _compare(self) -> None:
         replicas, store, mine = self._replicas, self._store, self._position()
-        size = replicas.local.size if replicas.local is not None else 1
+        size = replicas.ranks.size
         lane, rank = [slot * size + replicas.rank for slot in replicas.slots], replicas.slot * size + replicas.rank
         keys = [f"{replicas.epoch}/position/{each}" for each in lane]
         own, following = keys[lane.index(rank)], keys[(lane.index(rank) + 1) % len(lane)]
         if not self._is_written:
             store.set(own, msgspec.json.encode(mine))
             self._is_written = True
-        elif store.check([following]) and not mine.fits(_decoded(store.get(following))):
+        elif (found := store.find(following)) is not None and not mine.fits(_decoded(found)):
             positions = dict(zip(lane, map(_decoded, store.multi_get(keys)), strict=True))
             if why := deviation(positions, rank):
                 self._end(why)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Iterator
-from typing import Any, Literal
+from typing import Literal
 
 import torch
 
@@ -29,7 +29,7 @@ def overwrite(tensor: torch.Tensor, values: torch.Tensor, *, waits: bool = True)
 
 
 @functools.cache
-def _stream(device: torch.device, use: Literal["copies", "free"]) -> Any:
+def _stream(device: torch.device, use: Literal["copies", "free"]) -> torch.cuda.Stream:
     return torch.cuda.Stream(device)
 
 
@@ -44,7 +44,7 @@ def aside(device: torch.device) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def behind(device: torch.device) -> Iterator[Any]:
+def behind(device: torch.device) -> Iterator[torch.cuda.Stream]:
     """Use a stream that continues where the current one is now, and does not hold that one up. Yields the stream."""
     stream = _stream(device, "copies")
     stream.wait_stream(torch.cuda.current_stream(device))

@@ -3,10 +3,10 @@
 A collective is launched only when this process's GPU has computed its inputs. For gloo a thread waits for that, so the
 backward goes on meanwhile. Three things follow:
 
-* *Who waits for whom is known.* To wait for other replicas counts as progress (``gloo.on_wait``), to wait for the own
+* *Each wait has a known cause.* To wait for other replicas counts as progress (``gloo.on_wait``), to wait for the own
   GPU does not. So a GPU that hangs raises the alarm of its own agent, and of no other.
 * *A cut ends every wait.* Neither gloo nor NCCL can end a collective that still waits for a stream.
-* *gloo sees only the host's memory.* Its own copies would run on streams that nobody waits for after a cut. Here a
+* *gloo sees only the host's memory.* Its own copies would run on streams that nothing waits for after a cut. Here a
   result reaches the GPU only in ``wait``, on the caller's stream.
 """
 
@@ -16,9 +16,8 @@ import functools
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -37,11 +36,11 @@ class DeferredCollective:
     """A collective that is launched after ``inputs``, an event of ``device``. ``results``: each tensor of the GPU
     that it writes, with the memory on the host that gloo writes instead."""
 
-    launch: Callable[[], Any] | None
+    launch: Callable[[], dist.Work] | None
     device: torch.device
-    inputs: Any = None
+    inputs: torch.cuda.Event | None = None
     results: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
-    work: Any = None
+    work: dist.Work | None = None
     error: Exception | None = None
     is_launched: threading.Event = field(default_factory=threading.Event)
 
@@ -49,7 +48,7 @@ class DeferredCollective:
         return self.work is not None and bool(self.work.is_completed())
 
 
-def _gpu_of(arguments: Any) -> torch.device | None:
+def _gpu_of(arguments: object) -> torch.device | None:
     """Return the GPU of the first tensor, None if that is on the CPU."""
     while isinstance(arguments, (list, tuple)) and arguments:
         arguments = arguments[0]
@@ -57,14 +56,14 @@ def _gpu_of(arguments: Any) -> torch.device | None:
 
 
 class DeviceGroup(GlooGroup):
-    """See ``GlooGroup``. A collective writes the tensors of its first argument."""
+    """A ``GlooGroup`` that also takes the tensors of a GPU. A collective writes the tensors of its first argument."""
 
     def __init__(self, store: dist.Store, rank: int, size: int, connect_s: float = 30.0) -> None:
         super().__init__(store, rank, size, connect_s)
         self._deferred: deque[DeferredCollective] = deque()
         self._deferring = threading.Lock()
 
-    def start(self, collective: str, *args: Any) -> Any:
+    def start(self, collective: str, *args: object) -> dist.Work:
         device = _gpu_of(args)
         if device is None:
             if not self._deferred:
@@ -81,7 +80,9 @@ class DeviceGroup(GlooGroup):
             results = list(zip(pytree.tree_leaves(args[0]), pytree.tree_leaves(written), strict=True))
             return self._defer(DeferredCollective(launch, device, stream.record_event(), results))
 
-    def wait(self, works: list[Any], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None) -> None:
+    def wait(
+        self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None
+    ) -> None:
         super().wait(works, limit, meanwhile)
         for work in works:
             while isinstance(work, DeferredCollective) and work.results:
@@ -124,7 +125,7 @@ class DeviceGroup(GlooGroup):
                 is_last = not self._deferred
             first.is_launched.set()
 
-    def _wait(self, work: Any, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+    def _wait(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         if not isinstance(work, DeferredCollective):
             super()._wait(work, limit, meanwhile)
             return

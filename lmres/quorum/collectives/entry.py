@@ -8,6 +8,7 @@ before all have answered waits there.
 from __future__ import annotations
 
 import itertools
+import math
 import threading
 from collections.abc import Callable
 
@@ -17,9 +18,15 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
 
 
 class EntryAgreement:
-    """``store`` must be new to this epoch. ``ranks``: the number of processes in all its replicas. ``step`` returns how
-    many steps this process has made, None if it does not train now. It changes only while ``changed`` is held. The step
-    is a multiple of ``every``."""
+    """The agreement of all ranks on the step after which they enter one epoch.
+
+    Args:
+        store: Must be new to this epoch.
+        ranks: The number of processes in all its replicas.
+        changed: Is held whenever the result of ``step`` changes.
+        step: Returns how many steps this process has made, None if it does not train now.
+        every: The agreed step is a multiple of this.
+    """
 
     def __init__(
         self, store: RunStore, ranks: int, changed: threading.Condition, step: Callable[[], int | None], every: int = 1
@@ -67,12 +74,13 @@ class EntryAgreement:
         """Return the step that the first training rank has proposed. At first perhaps none trains, because all meet."""
         pause_s = _FIRST_PAUSE_S  # the others may stand still until this rank has answered
         while (step := self._step()) is None:
-            if self._store.check([key]):
-                return int(self._store.get(key))
+            if (proposed := self._store.find(key)) is not None:
+                return int(proposed)
             with self._changed:
                 self._changed.wait(pause_s)
             pause_s = min(1.5 * pause_s, _LONGEST_PAUSE_S)
-        return int(self._store.compare_set(key, "", str(-(-(step + ahead) // self._every) * self._every)))
+        wanted = math.ceil((step + ahead) / self._every) * self._every
+        return int(self._store.compare_set(key, "", str(wanted)))
 
     @property
     def is_settled(self) -> bool:
@@ -87,7 +95,7 @@ class EntryAgreement:
 
     def forget_if_missed(self, step: int) -> bool:
         """Forget the agreed step if it is before this one, and return whether it was. A rank that was in a
-        reconfiguration has agreed to any step."""
+        meeting has agreed to any step."""
         with self._changed:
             is_missed = self._is_agreed and 0 <= self._promised < step
             if is_missed:

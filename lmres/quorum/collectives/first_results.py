@@ -21,12 +21,22 @@ MAX_OBJECT_BYTES = 1 << 24
 
 
 class FirstResults:
-    """``rank``: that of the program. ``ranks``: those of a replica. ``is_new``: this replica came later. Else it writes
-    the results if it is the first."""
+    """The results of the set-up's collectives. The first replica writes them, and one that comes later reads them.
+
+    Args:
+        store: For what concerns the program of all replicas.
+        rank: The program's rank.
+        ranks: The number of ranks in a replica.
+        is_new: The others have begun without this replica.
+    """
 
     def __init__(self, store: RunStore, rank: int, ranks: int, *, is_new: bool) -> None:
         self._store, self._rank = store, rank % ranks
         self._is_new, self._writes = is_new, rank < ranks and not is_new
+
+    def end(self) -> None:
+        """Neither read nor write from now on, because the set-up is over."""
+        self._is_new = self._writes = False
 
     def take(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> bool:
         """Fill the tensors with the result that the others got. Return False if it is not known."""

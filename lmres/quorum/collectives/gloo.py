@@ -23,11 +23,12 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
+import torch
 import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link
@@ -48,6 +49,7 @@ os.register_at_fork(after_in_child=gc.freeze)
 """Workers of a data loader are forked. They must not collect the groups of this process, whose threads they lack: that
 ends with a segmentation fault."""
 
+_T = TypeVar("_T")
 _NUMBER_BYTES = 8
 _connecting: dict[threading.Thread, tuple[dist.Store, int, int]] = {}
 """Store, rank and size of the group that a thread connects now."""
@@ -59,10 +61,11 @@ on_wait: Callable[[], None] | None = None
 """Called now and then while a collective waits for other replicas, so that this process does not seem to hang."""
 
 
-def as_wait(wait: Callable[..., Any], *args: Any) -> Any:
+def as_wait(wait: Callable[..., _T], *args: object) -> _T:
     """Call a function that waits for other ranks. The agent does not take that time for work of this one."""
     session = agent_link.current()
-    return wait(*args) if session is None or session.watch is None else session.watch.waiting(wait, args)
+    result: _T = wait(*args) if session is None or session.watch is None else session.watch.waiting(wait, args)
+    return result
 
 
 class GroupBroken(Exception):
@@ -70,17 +73,17 @@ class GroupBroken(Exception):
     more."""
 
 
-def reducing(operation: Any) -> Any:
-    """Return the options of an all-reduce with this ``ReduceOp``."""
+def reducing(given: object = None) -> dist.AllreduceOptions:
+    """Return the options of an all-reduce. ``given``: a ``ReduceOp``, torch's options with one, or None for a sum."""
     options = dist.AllreduceOptions()
-    options.reduceOp = operation
+    options.reduceOp = dist.ReduceOp.SUM if given is None else getattr(given, "reduceOp", given)
     return options
 
 
 class _InThread:
     """A ``send`` or ``recv``. gloo closes all connections if one is not over within the time of ``wait``."""
 
-    def __init__(self, work: Any) -> None:
+    def __init__(self, work: dist.Work) -> None:
         self._over = threading.Event()
         self._error: RuntimeError | None = None
 
@@ -126,7 +129,7 @@ class GlooGroup:
         self._is_being_cut = False
         self._is_left_behind = False
         self._told_s = time.monotonic()
-        self._running: list[Any] = []
+        self._running: list[dist.Work] = []
         self._unconfirmed: TimeLimit | None = None
         published = store.multi_get([f"0/{i}" for i in range(size)]) if size > 1 else []
         self._connections = _connections({_address(each) for each in published})
@@ -159,14 +162,25 @@ class GlooGroup:
             self._unconfirmed.restart()
         return self._unconfirmed.is_over()
 
-    def start(self, collective: str, *args: Any) -> Any:
+    def start(self, collective: str, *args: object) -> dist.Work:
         """Start a collective, such as ``allreduce``. Raises GroupBroken if the group can not start any more, and gloo's
         own RuntimeError if it refuses the arguments."""
         work = self._launch(collective, *args)
         self._running.append(work)
         return work
 
-    def _launch(self, collective: str, *args: Any) -> Any:
+    def run(self, collective: str, *args: object, limit: TimeLimit = NO_LIMIT) -> None:
+        """Start a collective and wait for it. Raises what ``start`` and ``wait`` do."""
+        self.wait([self.start(collective, *args)], limit)
+
+    def gather(self, row: Sequence[int], meanwhile: Callable[[], None] | None = None) -> list[list[int]]:
+        """Return the rows of all members, which have the same length. Raises GroupBroken."""
+        mine = torch.tensor(row, dtype=torch.int64, device="cpu")  # the program may have made a GPU the default
+        rows = [torch.zeros_like(mine) for _ in range(self.size)]
+        self.wait([self.start("allgather", [rows], [mine])], meanwhile=meanwhile)
+        return [each.tolist() for each in rows]
+
+    def _launch(self, collective: str, *args: object) -> dist.Work:
         if self._cut.is_set():
             raise GroupBroken("the group was cut")
         try:
@@ -191,12 +205,19 @@ class GlooGroup:
             each.close()
         self.free()
 
+    def close(self) -> None:
+        """Leave the group and free it."""
+        self.leave()
+        self.free()
+
     def free(self) -> None:
         """Free what the group needed. Takes 10 ms or more. Call ``leave`` before."""
         if not self._is_left_behind:
             self._group = None
 
-    def wait(self, works: list[Any], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None) -> None:
+    def wait(
+        self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None
+    ) -> None:
         """Wait until all works have ended, also after one has failed. Raises GroupBroken if one was interrupted.
 
         Raises gloo's RuntimeError if gloo refuses a collective, for example because of a tensor's type: it would refuse
@@ -225,10 +246,10 @@ class GlooGroup:
         finally:
             del problem, refusal  # else a cycle keeps the frames of all callers, with their tensors
 
-    def _wait(self, work: Any, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+    def _wait(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         as_wait(self._poll, work, limit, meanwhile)
 
-    def _poll(self, work: Any, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+    def _poll(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         while not self._cut.is_set():
             try:
                 work.wait(_POLL)
@@ -276,7 +297,7 @@ class GlooGroup:
         return not is_open and before is not None and before == _gloo_threads()
 
 
-def _create(store: dist.Store, rank: int, size: int, timeout: timedelta) -> Any:
+def _create(store: dist.Store, rank: int, size: int, timeout: timedelta) -> dist.ProcessGroupGloo:
     if local_address is None or os.environ.get("GLOO_SOCKET_IFNAME"):
         return dist.ProcessGroupGloo(store, rank, size, timeout=timeout)
     options = dist.ProcessGroupGloo._Options()

@@ -16,11 +16,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch._C._distributed_c10d import Work
 from torch.distributed import distributed_c10d
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmres.quorum.collectives.device import restorer
@@ -37,7 +40,7 @@ class GradientGroup(ProgramGroup):
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
-        self.ddp: Any = None
+        self.ddp: DistributedDataParallel = None
         self._reductions = Reductions(self.replicas, self.units, within=self._local)
         self._buckets = 0
         self._layout: list[list[torch.Tensor]] = []
@@ -47,15 +50,15 @@ class GradientGroup(ProgramGroup):
         self._elements_left = 0
         self._last_weight = self._kept_weight = 1.0
 
-    def serve(self, ddp: Any) -> None:
+    def serve(self, ddp: DistributedDataParallel) -> None:
         """Reduce the gradients of this module, which is complete now."""
-        self.ddp, self.keeps_own = ddp, self.replicas.trains_alone
+        self.ddp, self.keeps_own = ddp, self.replicas.rules.trains_alone
         parameters, are_sparse = ddp._build_params_for_reducer()
         if not any(are_sparse) and not ddp._delay_all_reduce_params and all(map(_is_plain, parameters)):
             self._elements = sum(parameter.numel() for parameter in parameters)
 
-    def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
-        is_ordinary = not self._elements or self.ddp._comm_hooks or self.replicas.trains_alone
+    def allreduce(self, tensors: list[torch.Tensor], opts: dist.AllreduceOptions = None) -> Work:
+        is_ordinary = not self._elements or self.ddp._comm_hooks or self.replicas.rules.trains_alone
         if not in_backward() or is_ordinary or self._uses_join():
             return super().allreduce(tensors, opts)
         if self.ddp.static_graph and self._first_backward < 0:
@@ -74,10 +77,9 @@ class GradientGroup(ProgramGroup):
                 torch.autograd.Variable._execution_engine.queue_callback(self._reductions.finish)
         else:  # the map of used parameters
             restore, scale = restorer(tensor), lambda living: 1.0
+        answer = LaterWork(tensors)
         return self._reductions.start(
-            Reduction(
-                tensor=tensor, options=opts, restore=restore, scale=scale, answer=LaterWork(tensors), value=tensors
-            )
+            Reduction(tensor=tensor, options=opts, restore=restore, scale=scale, answer=answer, value=tensors)
         )
 
     def _uses_join(self) -> bool:
@@ -121,11 +123,17 @@ class GradientGroup(ProgramGroup):
 class _WithoutZeros(TorchDispatchMode):  # type: ignore[misc]
     """The reducer shows its buckets only with new zeros for all gradients. In this mode it allocates none."""
 
-    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self,
+        function: Callable[..., object],
+        types: object,
+        args: tuple[object, ...] = (),
+        kwargs: dict[str, object] | None = None,
+    ) -> object:
         return args[0] if function is torch.ops.aten.zeros_like.default else function(*args, **(kwargs or {}))
 
 
-def make_refillable(module: torch.nn.Module, settings: dict[str, Any]) -> None:
+def make_refillable(module: torch.nn.Module, settings: dict[str, object]) -> None:
     """Change the arguments of a DDP module, so that its buckets can be filled again after a death."""
     if not any(parameter.is_cuda for parameter in module.parameters()):
         settings["gradient_as_bucket_view"] = False
@@ -138,7 +146,7 @@ def _is_plain(parameter: torch.Tensor) -> bool:
     return not parameter.is_complex() and torch.empty_like(parameter, device="meta").stride() == parameter.stride()
 
 
-def ddp_modules() -> dict[int, Any]:
+def ddp_modules() -> dict[int, DistributedDataParallel]:
     """Return the DDP modules that join replicas, by the number of their group. The program may never call them:
     ``replicate()`` hides its one."""
     groups = (group for group in distributed_c10d._world.pg_map if isinstance(group, GradientGroup))

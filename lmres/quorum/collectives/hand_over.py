@@ -9,16 +9,14 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
-from typing import Any, Protocol
-
-import torch
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Protocol
 
 from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.connector import Connector
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.reconfigure import ConnectedEpoch
+from lmres.quorum.collectives.states import Entering
 from lmres.quorum.collectives.threads import ReplicaThreads
 from lmres.quorum.collectives.units import Units
 from lmres.quorum.epoch import Agreement, MemberProgress, PreCopy, is_replaceable, sender_patience_s
@@ -27,57 +25,114 @@ from lmres.rendezvous.protocol.records import Epoch
 from lmres.system.auth import Secret
 from lmres.system.time_limit import TURN_S, TimeLimit
 
-STATE_S = 60.0
-
 
 class Carrier(Protocol):
     """Takes a state to a newcomer on another way than the members' own connections."""
 
-    def send(self, now: ConnectedEpoch, receiver: int, state: Any) -> None: ...
+    def send(self, now: ConnectedEpoch, receiver: int, state: object) -> None: ...
 
-    def fetch(self, now: ConnectedEpoch, sender: int, offer: Any) -> Any: ...
+    def fetch(self, now: ConnectedEpoch, sender: int, offer: object) -> object: ...
+
+
+class ReplicatedProgram:
+    """What the replicas ask of the program that they train. This base is a program without any state.
+
+    Attributes:
+        carrier: Sends and fetches the state, in place of the members' own connections.
+        sends_precopy: Whether it has ``begin_precopy``.
+    """
+
+    carrier: Carrier | None = None
+    sends_precopy = False
+
+    def state(self, digests: Mapping[str, str], *, is_far: bool) -> object:
+        """Return the state for a newcomer that has the tensors with these digests. One that ``is_far`` from entering
+        gets only the variables."""
+        return None
+
+    def begin_precopy(self, link: GlooGroup) -> None:
+        """Begin to send the state over this link, beside the training."""
+
+    def steps_made(self) -> int:
+        """Return the number of optimizer steps, 0 if it is not known. It is ahead of the last boundary's."""
+        return 0
+
+    def call_site(self) -> str:
+        """Return where the program is now, as a text that is the same on all replicas."""
+        return ""
+
+    def before_giving(self, step: int) -> None:
+        """Prepare to meet a newcomer, at the boundary after this step."""
+
+    def before_meeting(self, epoch: int) -> None:
+        """Prepare to wait for the members of this epoch."""
+
+    def before_beginning_again(self) -> None:
+        """Prepare the end of this process, after which all replicas begin together again."""
+
+    def has_skipped(self, error: Exception) -> None:
+        """Note that this process has given up its step, because the others have a newer state."""
 
 
 class HandOver:
-    """Both ends of these transfers. ``secret``: that of the run."""
+    """Both ends of the transfers in a meeting, and the link for a pre-copy.
+
+    Attributes:
+        secret: That of the run.
+        patience_s: The time that this process wants the next sender to get (``sender_patience_s``).
+    """
 
     def __init__(
-        self, connector: Connector, epochs: Membership, threads: ReplicaThreads, secret: Secret | None
+        self,
+        connector: Connector,
+        membership: Membership,
+        threads: ReplicaThreads,
+        secret: Secret | None,
+        state_s: float,
     ) -> None:
-        self.secret = secret
-        self.state: Callable[[MemberProgress, bool], object] = lambda newcomer, far: None
-        """Returns what a newcomer needs, given its progress and whether it is still far behind."""
-        self.state_s, self.patience_s = STATE_S, 0.0
-        """How long ``state`` may take at least, and what this process asks for (see ``sender_patience_s``)."""
-        self.carrier: Carrier | None = None
-        self.on_link: Callable[[GlooGroup], None] | None = None
-        """Begins to send a pre-copy over this link. None: this program sends none."""
-        self.precopy = PreCopy.NONE
-        """What this process asks for as a newcomer (see ``MemberProgress``)."""
-        self.digests: dict[str, str] = {}
-        """See ``MemberProgress``."""
-        self.memory: torch.Tensor | None = None
-        """Where to receive the state of another member, if it fits there."""
-        self._connector, self._epochs, self._threads = connector, epochs, threads
+        self.secret, self.patience_s = secret, 0.0
+        self._connector, self._membership, self._threads = connector, membership, threads
+        self._least_s = self._limit_s = state_s
         self._link: tuple[GlooGroup, str] | None = None
-        self._limit_s = STATE_S
+        """The link, and the incarnation at its other end."""
         self._holders: set[str] = set()
-        """The lives of the other members that have the state, in the present hand-over."""
+        """The other incarnations that have the state, in the present meeting."""
 
-    def offer(self) -> PreCopy:
-        """Return what this process can do for a newcomer that asks for a pre-copy."""
-        if self.on_link is None:
-            return PreCopy.NONE
-        return PreCopy.READY if self.link is None else PreCopy.SENDING
+    def carry_out(
+        self,
+        now: ConnectedEpoch,
+        agreed: Agreement,
+        progress: Sequence[MemberProgress],
+        units: Sequence[Units],
+        program: ReplicatedProgram,
+        request: Entering | None,
+    ) -> object:
+        """Send and receive what the members have agreed on. Return what this newcomer gets. Raises GroupBroken.
 
-    def begin(self, now: ConnectedEpoch, agreed: Agreement, progress: Sequence[MemberProgress]) -> None:
-        """Set the limits for this meeting."""
-        self._limit_s = sender_patience_s(progress, self.state_s)
-        others = set(agreed.present) - {*agreed.receivers, now.control.rank}
-        self._holders = {now.epoch.members[i].life for i in others}
+        Args:
+            now: The epoch of the meeting.
+            agreed: What the members do.
+            progress: That of each member.
+            units: Those of this process, by the number of their group.
+            program: Returns the state for newcomers.
+            request: What this process asks for, None if it has the training state.
+        """
+        rank = now.control.rank
+        self._limit_s = sender_patience_s(progress, self._least_s)
+        self._holders = {now.epoch.members[i].life for i in set(agreed.present) - {*agreed.receivers, rank}}
+        self._connector.deadline.spare(True)
+        try:
+            self._pass_results(now, agreed, units)
+            now.settle(agreed.present)
+            if rank == agreed.sender:
+                self._give(now, agreed, program, request)
+            if request is not None and rank in (*agreed.receivers, *agreed.far):
+                return self._receive(now, agreed, program.carrier, request)
+            return None
+        finally:
+            self._connector.deadline.spare(False)
 
-    def pass_results(self, now: ConnectedEpoch, agreed: Agreement, units: Sequence[Units]) -> None:
-        """Send the results of finished units to those that lack them, or receive them."""
+    def _pass_results(self, now: ConnectedEpoch, agreed: Agreement, units: Sequence[Units]) -> None:
         for order in agreed.hand_overs:
             if order.sender == now.control.rank:
                 for receiver in order.receivers:
@@ -86,50 +141,46 @@ class HandOver:
             elif now.control.rank in order.receivers:
                 units[order.group].take(transport.receive(now.control, order.sender, self.secret))
 
-    def receive(self, now: ConnectedEpoch, agreed: Agreement) -> Any:
-        """Return what the sender gives this newcomer."""
+    def _receive(self, now: ConnectedEpoch, agreed: Agreement, carrier: Carrier | None, request: Entering) -> object:
         assert agreed.sender is not None
-        control = now.control
+        control, deadline = now.control, self._connector.deadline
+        what = "" if control.rank in agreed.far else "the state"
         if control.rank == agreed.linked:
             self._open_link(now, (agreed.sender, control.rank))
         if control.rank in agreed.with_digests:
-            transport.send(control, agreed.sender, self.digests, self.secret)
-        what = "the rest of the state" if control.rank in agreed.with_digests else "the state"
-        what = "" if control.rank in agreed.far else what
+            transport.send(control, agreed.sender, dict(request.digests), self.secret)
+            what = "the rest of the state"
         self.patience_s = 2 * self._limit_s
         # The program's own timeout may end the wait for the sender, but not a transfer to another newcomer.
-        self._connector.hands_over = control.rank != (*agreed.receivers, *agreed.far)[0]
-        received = transport.receive(control, agreed.sender, self.secret, self.memory, what=what, on_begin=self._flows)
-        if self.carrier is not None:
-            received = self.carrier.fetch(now, agreed.sender, received)
+        deadline.spare(control.rank != (*agreed.receivers, *agreed.far)[0])
+        received: object = transport.receive(
+            control, agreed.sender, self.secret, request.memory, what=what, on_begin=lambda: deadline.spare(True)
+        )
+        if carrier is not None:
+            received = carrier.fetch(now, agreed.sender, received)
         self.patience_s = 0.0
         return received
 
-    def _flows(self) -> None:
-        self._connector.hands_over = True
-
-    def give(self, now: ConnectedEpoch, agreed: Agreement, progress: Sequence[MemberProgress]) -> None:
+    def _give(self, now: ConnectedEpoch, agreed: Agreement, program: ReplicatedProgram, own: Entering | None) -> None:
         """Send the newcomers what they need. The states come last: they take long, and all else has a time limit."""
-        control, found = now.control, list(progress)
+        control, stored = now.control, own.stored if own is not None else None
         if agreed.linked is not None:
-            assert self.on_link is not None
-            self.on_link(self._open_link(now, (control.rank, agreed.linked)))
+            program.begin_precopy(self._open_link(now, (control.rank, agreed.linked)))
+        digests: dict[int, Mapping[str, str]] = {}
         for i in agreed.with_digests:
             with self._serving(now, i):
-                found[i] = replace(
-                    found[i], digests=transport.receive(control, i, self.secret, within_s=transport.PART_S)
-                )
+                digests[i] = transport.receive(control, i, self.secret, within_s=transport.PART_S)
         for i in (*agreed.receivers, *agreed.far):
             with self._serving(now, i):
                 began_s = time.monotonic()
                 with self.or_leaving(now, "state_dict") as limit:
-                    state = self.state(found[i], i in agreed.far)
-                    state = transport.pack(state) if self.carrier is None else state
+                    state = stored() if stored else program.state(digests.get(i, {}), is_far=i in agreed.far)
+                    state = transport.pack(state) if program.carrier is None else state
                 took_s = time.monotonic() - began_s - limit.missed_s()
-                if self.carrier is None:
+                if program.carrier is None:
                     transport.send(control, i, state, self.secret)
                 else:
-                    self.carrier.send(now, i, state)
+                    program.carrier.send(now, i, state)
                 self.patience_s = 2 * took_s
                 del state  # before the next one is made
 
@@ -143,11 +194,10 @@ class HandOver:
             while not has_ended.wait(TURN_S) and not self._threads.leaving.is_set():
                 if not now.control.is_broken:
                     after_cut.restart()
-                if (limit.is_over() or after_cut.is_over()) and is_replaceable(
-                    self._holders, self._connector.newest.epoch
-                ):
+                is_late = limit.is_over() or after_cut.is_over()
+                if is_late and is_replaceable(self._holders, self._connector.newest.epoch):
                     why = f"its {what} has not returned within {self._limit_s:.0f} s"
-                    self._epochs.remove(now.epoch.members[now.control.rank], why)
+                    self._membership.remove(now.epoch.members[now.control.rank], why)
                     return
 
         self._threads.start(watch, "lmres-hand-over")
@@ -164,10 +214,16 @@ class HandOver:
         except Exception as error:  # for example, the program has something that can not be pickled
             if isinstance(error, GroupBroken) and not isinstance(error, transport.TooSlow):
                 raise  # a member has died
-            self._epochs.remove(now.epoch.members[receiver], f"it can not get what it needs: {error!r}")
+            self._membership.remove(now.epoch.members[receiver], f"it can not get what it needs: {error!r}")
             raise GroupBroken(str(error)) from error
 
     # -- the link for a pre-copy ---------------------------------------------------------------------------------------
+
+    def offer(self, program: ReplicatedProgram) -> PreCopy:
+        """Return what this process can do for a newcomer that asks for a pre-copy."""
+        if not program.sends_precopy:
+            return PreCopy.NONE
+        return PreCopy.READY if self.link is None else PreCopy.SENDING
 
     @property
     def link(self) -> GlooGroup | None:
@@ -178,16 +234,11 @@ class HandOver:
 
     def end_link(self, link: GlooGroup) -> None:
         """Close a link, which its owner does not use any more."""
-
-        def free() -> None:
-            link.leave()
-            link.free()
-
         link.cut()
         with self._threads.changed:
             if self.link is link:
                 self._link = None
-        self._threads.start(free, "lmres-free")
+        self._threads.start(link.close, "lmres-free")
 
     def cut_link(self, unless_in: Epoch | None = None) -> None:
         """Make the owner of the link end it, unless the other replica is in this epoch."""
@@ -196,9 +247,8 @@ class HandOver:
             link[0].cut()
 
     def _open_link(self, now: ConnectedEpoch, pair: tuple[int, int]) -> GlooGroup:
-        """Connect two members of a reconfiguration, given by their index. Raises GroupBroken."""
-        rank = pair.index(now.control.rank)
-        link = self._connector.connect(now, "link", GlooGroup, rank, 2)
+        """Connect two members, given by their index. Raises GroupBroken."""
+        link = self._connector.connect(now, "link", pair)
         with self._threads.changed:
-            self._link = link, now.epoch.members[pair[1 - rank]].life
+            self._link = link, now.epoch.members[pair[1 - link.rank]].life
         return link

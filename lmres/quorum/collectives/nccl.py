@@ -7,8 +7,8 @@ member that has not aborted yet. So a gloo group of the same members carries eve
   launches, once its GPU has computed the input (``device_group.py`` says why not before).
 * *Abort.* When the gloo group is cut, a thread aborts the communicator, and its kernels end. NCCL allows that at any
   time only if the communicator does not block.
-* *Gate.* The host waits until the kernels have ended, then for a barrier of gloo. A member aborts only after it has cut
-  its connections. So if the barrier ends, no member had aborted, and the optimizer may use the result.
+* *Confirm.* The host waits until the kernels have ended, then for a barrier of gloo. A member aborts only after it has
+  cut its connections. So if the barrier ends, no member had aborted, and the optimizer may use the result.
 * *Stuck.* A GPU may hang within a kernel of NCCL. Then all members wait alike. So if all have launched a kernel and it
   does not end, they abort it and repeat the unit. A member whose kernel does not end even then has the faulty GPU.
 * *New start.* Each epoch has new communicators. If one member can not create its own, all members use gloo.
@@ -21,7 +21,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -87,7 +87,7 @@ class Communicator:
     def accepts(tensor: torch.Tensor) -> bool:
         return bool(tensor.is_cuda and tensor.is_floating_point() and not tensor.is_sparse and tensor.is_contiguous())
 
-    def all_reduce(self, tensor: torch.Tensor, operation: Any) -> Callable[[], bool]:
+    def all_reduce(self, tensor: torch.Tensor, operation: dist.ReduceOp) -> Callable[[], bool]:
         """Start an all-reduce. Return a function that says whether its kernel has ended."""
         with torch.cuda.device(tensor.device):
             work = self._group.allreduce([tensor], reducing(operation))
@@ -125,7 +125,8 @@ def _in_daemon(work: Callable[[], None], name: str) -> None:
 
 
 class NcclGroup(DeviceGroup):
-    """See ``DeviceGroup``. ``in_thread`` runs a function in a thread with the given name."""
+    """A ``DeviceGroup`` whose all-reduces on a GPU use NCCL. ``in_thread`` runs a function in a thread with the given
+    name."""
 
     def __init__(
         self,
@@ -142,12 +143,12 @@ class NcclGroup(DeviceGroup):
         self._device: torch.device | None = None
         self._communicator: Communicator | None = None
         self._launching = threading.Lock()
-        self._kernels: list[Any] = []
+        self._kernels: list[_Kernel] = []
         """The works of kernels that no ``wait`` has had yet."""
-        self._all_launched: Any = None
+        self._all_launched: dist.Work = None
         """A barrier that ends when all members have launched the kernels of the present ``wait``."""
 
-    def start(self, collective: str, *args: Any) -> Any:
+    def start(self, collective: str, *args: Any) -> dist.Work:
         communicator = self._communicator_for(args[0]) if collective == "allreduce" else None
         if communicator is None:
             return super().start(collective, *args)
@@ -164,7 +165,7 @@ class NcclGroup(DeviceGroup):
         self._kernels.append(work)
         return work
 
-    def _all_reduce(self, communicator: Communicator, tensor: torch.Tensor, operation: Any) -> _Kernel:
+    def _all_reduce(self, communicator: Communicator, tensor: torch.Tensor, operation: dist.ReduceOp) -> _Kernel:
         with self._launching:
             if self._cut.is_set():
                 raise GroupBroken("the group was cut")
@@ -174,7 +175,9 @@ class NcclGroup(DeviceGroup):
                 self.cut()
                 raise GroupBroken(str(error)) from error
 
-    def wait(self, works: list[Any], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None) -> None:
+    def wait(
+        self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None
+    ) -> None:
         others = [kernel for kernel in self._kernels if kernel not in works]
         if len(others) == len(self._kernels):
             super().wait(works, limit, meanwhile)
@@ -185,14 +188,13 @@ class NcclGroup(DeviceGroup):
         except GroupBroken:
             self.cut()  # the kernels must end nevertheless
         super().wait(works, limit, meanwhile)
-        gate = self.start("barrier")
-        super().wait([self._all_launched, gate], limit, meanwhile)
+        super().wait([self._all_launched, self.start("barrier")], limit, meanwhile)
 
     def free(self) -> None:
         super().free()
         self._communicator = None
 
-    def _wait(self, work: Any, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+    def _wait(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         if not isinstance(work, _Kernel):
             super()._wait(work, limit, meanwhile)
             return
@@ -269,5 +271,5 @@ class NcclGroup(DeviceGroup):
 
     def _is_true_for_all(self, is_true: bool) -> bool:
         vote = torch.tensor(int(is_true), device="cpu")
-        self.wait([self.start("allreduce", [vote], reducing(dist.ReduceOp.MIN))])
+        self.run("allreduce", [vote], reducing(dist.ReduceOp.MIN))
         return bool(vote)

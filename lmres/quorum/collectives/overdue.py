@@ -12,7 +12,6 @@ from collections.abc import Callable
 
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.units import Units
-from lmres.quorum.epoch import HeldState
 from lmres.system.time_limit import TimeLimit
 
 TURN_S = 0.5
@@ -22,7 +21,7 @@ def watch(replicas: Replicas, units: Units, limit_s: float, skip: Callable[[Exce
     """Call ``skip`` whenever the others have waited for this process for ``limit_s``. Return when it leaves."""
     limit, finished = TimeLimit(limit_s, TURN_S), units.finished
     while not replicas.threads.leaving.wait(TURN_S):
-        if units.finished != finished or replicas.holds is not HeldState.TRAINED or len(replicas.slots) < 2:
+        if units.finished != finished or replicas.is_new or len(replicas.slots) < 2:
             finished = units.finished
             limit.restart()
         elif limit.is_over():

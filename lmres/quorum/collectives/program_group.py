@@ -13,7 +13,7 @@ answer is one that a complete group could have given:
 gradients of DDP    the mean over the living members (``gradients.py``)
 ==================  ==================================================================
 
-Each collective is one unit (``replicas.Units``). It is complete when the call returns, also with ``async_op=True``.
+Each collective is one unit (``units.py``). It is complete when the call returns, also with ``async_op=True``.
 
 A group has the same places of each replica: one, some or all. With more than one, it combines these ranks of this
 replica in a second collective, with the program's backend. That needs no repetition: if one of them dies, so does the
@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 import torch.distributed as dist
@@ -39,6 +39,7 @@ from lmres.adapters.runtime.any_source import may_come_from_any
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import HostCopy, overwrite, writable
 from lmres.quorum.collectives.device_group import DeviceGroup
+from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
 from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
 from lmres.quorum.collectives.replicas import Replicas
@@ -51,26 +52,29 @@ _CONNECT_S = 5 * dist.default_pg_timeout.total_seconds()
 """gloo waits a fifth of this for a rank that is late in its set-up: as long as in a group of torch's own."""
 
 
+Tensors = list[torch.Tensor]
+BeforeUnit = Callable[[GlooGroup, Tensors], None]
+
+
 def in_backward() -> bool:
+    """Return whether this thread runs a backward."""
     return bool(torch._C._current_graph_task_id() != -1)
 
 
 class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     """Takes the place of ``ProcessGroupGloo`` and ``ProcessGroupNCCL``, with the arguments that any version of torch
-    gives them; those after the size have no effect. ``replicas`` is set for the class before torch makes the first
-    group, or given."""
+    gives them; those after the size have no effect. ``replicas``: by default those given to ``serve_all``."""
 
     replicas: Replicas
-    Options: Any = None
+    Options: object = None
     """Those of ``ProcessGroupNCCL``, which torch makes. They have no effect."""
     has_equal_values = False
     """Whether any replica can take the place of a missing source."""
     keeps_own = False
     """Whether each replica keeps its own values in a broadcast."""
-    is_of_nccl: ClassVar[bool] = False
-    """Whether the program has asked for NCCL in the group that torch makes now."""
-    before_unit: ClassVar[Callable[[GlooGroup, list[torch.Tensor]], None] | None] = None
-    """See ``desync.py``."""
+    _is_of_nccl: ClassVar[bool] = False
+    _first_results: ClassVar[FirstResults | None] = None
+    _before_unit: ClassVar[BeforeUnit | None] = None
     _connected_parts: ClassVar[list[GlooGroup]] = []
     """They outlive ``destroy_process_group``: a rank that still waits would take closed connections for a death."""
 
@@ -79,15 +83,15 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         store: dist.Store | None,
         rank: int,
         size: int,
-        *options: Any,
+        *options: object,
         replicas: Replicas | None = None,
-        **settings: Any,
+        **settings: object,
     ) -> None:
         super().__init__(rank, size)
         self._rank, self._size = rank, size
         if replicas is not None:
             self.replicas = replicas
-        self._slots = self.replicas.size
+        self._slots = self.replicas.rules.size
         self._local = self._join_places(store)
         self._ranks = self._local.size if self._local is not None else 1
         self._needs_all: str | None = None
@@ -99,17 +103,34 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
         self.options = placeholder.options
 
+    @staticmethod
+    def serve_all(replicas: Replicas, first_results: FirstResults, before_unit: BeforeUnit | None) -> None:
+        """Prepare the groups that torch creates from now on.
+
+        Args:
+            replicas: This process among the replicas.
+            first_results: Keeps the results of the set-up.
+            before_unit: Called with the group and the written tensors before a collective starts (``desync.py``).
+        """
+        ProgramGroup.replicas, ProgramGroup._first_results = replicas, first_results
+        ProgramGroup._before_unit = before_unit
+
+    @staticmethod
+    def expect(*, is_of_nccl: bool) -> None:
+        """Note whether the program has asked for NCCL in the group that torch creates next."""
+        ProgramGroup._is_of_nccl = is_of_nccl
+        ProgramGroup.Options = getattr(getattr(dist.distributed_c10d, "ProcessGroupNCCL", None), "Options", None)
+
     def _join_places(self, store: dist.Store | None) -> GlooGroup | None:
         """Return a group of the ranks that this one has in this replica, None if it has only one."""
-        local, places = self.replicas.local, self._size // self._slots
+        local, places = self.replicas.ranks.group, self._size // self._slots
         if local is None or places == 1:
             return None
-        if places == local.size and not self.is_of_nccl:
+        if places == local.size and not self._is_of_nccl:
             return local
-        create = partial(NcclGroup, use=NcclUse()) if self.is_of_nccl else DeviceGroup
-        part: GlooGroup = create(
-            dist.PrefixStore(self.replicas.me.life, store), self._rank % places, places, _CONNECT_S
-        )
+        create = partial(NcclGroup, use=NcclUse()) if self._is_of_nccl else DeviceGroup
+        own_store = dist.PrefixStore(self.replicas.membership.me.life, store)
+        part: GlooGroup = create(own_store, self._rank % places, places, _CONNECT_S)
         self._connected_parts.append(part)
         return part
 
@@ -137,16 +158,16 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     # -- collectives --------------------------------------------------------------------------------------------------
 
-    def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
+    def allreduce(self, tensors: Tensors, opts: dist.AllreduceOptions = None) -> Work:
         tensors = [tensors] if isinstance(tensors, torch.Tensor) else tensors  # torch's own method accepts both
-        opts = opts if isinstance(opts, dist.AllreduceOptions) else reducing(opts or dist.ReduceOp.SUM)
+        opts = opts if isinstance(opts, dist.AllreduceOptions) else reducing(opts)
         if opts.reduceOp == dist.ReduceOp.AVG:  # gloo does not have it
             self.allreduce(tensors)
             for tensor in tensors:
                 with writable(tensor) as memory:
                     memory.div_(self.size())
             return done(tensors)
-        if self.replicas.trains_alone and in_backward():
+        if self.replicas.rules.trains_alone and in_backward():
             self._in_replica("allreduce", tensors, opts)
             for tensor in tensors:
                 with writable(tensor) as memory:
@@ -164,41 +185,38 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
                 if weight != 1.0 and tensor.dtype is not torch.bool:
                     with writable(tensor) as memory:
                         memory.mul_(weight)
-            group.wait([group.start("allreduce", tensors, opts)])
+            group.run("allreduce", tensors, opts)
 
         self._run(attempt, tensors)
         self._in_replica("allreduce", tensors, opts)
         return done(tensors)
 
-    def allreduce_coalesced(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
+    def allreduce_coalesced(self, tensors: Tensors, opts: object = None) -> Work:
         for tensor in tensors:
-            self.allreduce([tensor], opts and opts.reduceOp)
+            self.allreduce([tensor], reducing(opts))
         return done(tensors)
 
-    def allgather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any = None) -> Work:
+    def allgather(self, outputs: list[Tensors], inputs: Tensors, opts: object = None) -> Work:
         (own,) = inputs
         of_slots = torch.empty((self._slots, *own.shape), dtype=own.dtype, device=own.device)
 
         def attempt(group: GlooGroup) -> None:
             living = [torch.empty_like(own) for _ in range(group.size)]
-            group.wait([group.start("allgather", [living], inputs)])
-            for output, player in zip(of_slots, self._played(group), strict=True):
+            group.run("allgather", [living], inputs)
+            for output, player in zip(of_slots, self._players(), strict=True):
                 output.copy_(living[player])
 
         self._run(attempt, [of_slots])
-        of_ranks = [torch.empty_like(of_slots) for _ in range(self._ranks)]
-        if self._local is None:
-            of_ranks = [of_slots]
-        else:
-            self._in_replica("allgather", [of_ranks], [of_slots])
+        of_ranks = [of_slots] if self._local is None else [torch.empty_like(of_slots) for _ in range(self._ranks)]
+        self._in_replica("allgather", [of_ranks], [of_slots])
         for i, output in enumerate(outputs[0]):
             overwrite(output, of_ranks[i % self._ranks][i // self._ranks])
         return done(outputs, outputs[0])
 
-    def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: Any = None) -> Work:
+    def _allgather_base(self, output: torch.Tensor, own: torch.Tensor, opts: object = None) -> Work:
         return self.allgather([list(output.view(self.size(), *own.shape).unbind())], [own])
 
-    def all_gather_single_coalesced(self, outputs: list[Any], inputs: list[Any], opts: Any = None) -> Work:
+    def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: object = None) -> Work:
         """Gather for the functional collectives, and so for DTensor."""
         for output, own in zip(outputs, inputs, strict=True):
             self._allgather_base(output, own)
@@ -207,7 +225,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     # The names differ between the versions of torch.
     all_gather_single, allgather_into_tensor_coalesced = _allgather_base, all_gather_single_coalesced
 
-    def broadcast(self, tensors: list[torch.Tensor], opts: Any) -> Work:
+    def broadcast(self, tensors: Tensors, opts: dist.BroadcastOptions) -> Work:
         slot, rank = divmod(opts.rootRank, self._ranks)
         options = dist.BroadcastOptions()
         options.rootTensor = opts.rootTensor
@@ -215,9 +233,9 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         def attempt(group: GlooGroup) -> None:
             if not (self.has_equal_values or may_come_from_any()) and self.replicas.is_missing(slot):
                 self._begin_again(group, f"the program broadcasts from rank {opts.rootRank}, which is missing")
-            options.rootRank = self._played(group)[slot]
-            group.wait([group.start("broadcast", tensors, options)])
-            group.wait([group.start("barrier")])  # else the source could run ahead by more than one unit
+            options.rootRank = self._players()[slot]
+            group.run("broadcast", tensors, options)
+            group.run("barrier")  # else the source could run ahead by more than one unit
 
         if not self.keeps_own and (self._local is None or self._local.rank == rank):
             self._run(attempt, tensors)
@@ -225,7 +243,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._in_replica("broadcast", tensors, options)
         return done(tensors)
 
-    def scatter(self, outputs: list[torch.Tensor], inputs: list[list[torch.Tensor]], opts: Any) -> Work:
+    def scatter(self, outputs: Tensors, inputs: list[Tensors], opts: dist.ScatterOptions) -> Work:
         """Send all parts to all ranks, so that any replica can hand on the result."""
         (own,) = outputs
         parts = torch.stack(inputs[0]) if inputs else own.new_zeros((self.size(), *own.shape))
@@ -235,31 +253,31 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         overwrite(own, parts[self.rank()])
         return done(outputs)
 
-    def reduce(self, tensors: list[torch.Tensor], opts: Any) -> Work:
+    def reduce(self, tensors: Tensors, opts: dist.ReduceOptions) -> Work:
         """Send the result to all ranks, so that any replica can hand it on."""
         is_destination = opts.rootRank == self.rank()
         self.allreduce(tensors if is_destination else [t.detach().clone() for t in tensors], reducing(opts.reduceOp))
         return done(tensors)
 
-    def gather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: Any) -> Work:
+    def gather(self, outputs: list[Tensors], inputs: Tensors, opts: dist.GatherOptions) -> Work:
         places = outputs if outputs else [[torch.empty_like(inputs[0]) for _ in range(self.size())]]
         return self.allgather(places, inputs)
 
-    def gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: Any) -> Work:
+    def gather_single(self, output: torch.Tensor, own: torch.Tensor, opts: dist.GatherOptions) -> Work:
         is_destination = opts.rootRank == self.rank()
         return self._allgather_base(output if is_destination else own.new_empty((self.size(), *own.shape)), own)
 
     gather_into_tensor = gather_single
 
-    def barrier(self, opts: Any = None) -> Work:
+    def barrier(self, opts: object = None) -> Work:
         self._in_replica("barrier")
-        self._run(lambda group: group.wait([group.start("barrier")]), [])
+        self._run(lambda group: group.run("barrier"), [])
         return done([])
 
-    def monitored_barrier(self, *args: Any, **settings: Any) -> Work:
+    def monitored_barrier(self, *args: object, **settings: object) -> Work:
         return self.barrier()
 
-    def _in_replica(self, collective: str, *args: Any) -> None:
+    def _in_replica(self, collective: str, *args: object) -> None:
         """Run a collective of the ranks of this replica, if the group has them."""
         if self._local is not None:
             self.replicas.ranks.run(collective, args, group=self._local)
@@ -269,13 +287,13 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         members count alike."""
         if in_backward() and (tensor.is_floating_point() or tensor.is_complex()):
             return self._slots / group.size
-        return max(1, self._played(group).count(group.rank))  # with the API, most members have no slot to play
+        return max(1, self._players().count(group.rank))  # with the API, most members have no slot to play
 
-    def _played(self, group: GlooGroup) -> tuple[int, ...]:
+    def _players(self) -> tuple[int, ...]:
         return players(self.replicas.slots, self._slots)
 
     def _begin_again(self, group: GlooGroup, why: str) -> None:
-        group.wait([group.start("barrier")])  # end together, so that none gets the state of another one
+        group.run("barrier")  # end together, so that none gets the state of another one
         self.replicas.begin_again(why)
 
     def _connected(self) -> GlooGroup:
@@ -291,16 +309,16 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             self._begin_again(group, f"{self._needs_all}, but slot {missing} is missing")
         return group
 
-    def _run(self, attempt: Callable[[GlooGroup], None], writes: list[torch.Tensor]) -> None:
-        units, first = self.units, self.replicas.first_results
+    def _run(self, attempt: Callable[[GlooGroup], None], writes: Tensors) -> None:
+        units, first = self.units, self._first_results
         units.begin(writes)
         if first is not None and first.take(units.group, units.begun, writes):
-            units.finished = units.begun
+            units.continue_after(units.begun)
 
         def guarded() -> None:
             group = self._connected()
-            if ProgramGroup.before_unit is not None:
-                ProgramGroup.before_unit(group, writes)
+            if ProgramGroup._before_unit is not None:
+                ProgramGroup._before_unit(group, writes)
             attempt(group)
 
         units.finish(guarded)
@@ -317,7 +335,7 @@ def refuse_other_collectives(kind: type, message: str) -> None:
     """Let each collective of this version of torch raise that the class does not define. ``message`` gets its name."""
 
     def refusing(name: str) -> Callable[..., None]:
-        def refuse(self: object, *args: Any, **settings: Any) -> None:
+        def refuse(self: object, *args: object, **settings: object) -> None:
             raise ProgramError(message.format(name))
 
         return refuse

@@ -8,8 +8,6 @@ that is.
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
@@ -22,16 +20,17 @@ _LARGEST = 127
 
 
 class QuantizedSum:
-    """Starts the first exchange. The tensor stays as it is until ``write``. All calls raise GroupBroken."""
+    """One such sum, whose first exchange starts at once. The tensor stays as it is until ``write``. All calls raise
+    GroupBroken."""
 
     def __init__(self, tensor: torch.Tensor, group: GlooGroup) -> None:
         self._tensor, self._group = tensor, group
         numbers = tensor.detach().reshape(-1)
         sent = _quantized(F.pad(numbers, (0, -len(numbers) % (BLOCK * group.size))).view(-1, BLOCK))
         self._blocks = torch.empty_like(sent)
-        self.started: Any = group.start("alltoall_base", self._blocks, sent, [], [], dist.AllToAllOptions())
+        self.started = group.start("alltoall_base", self._blocks, sent, [], [], dist.AllToAllOptions())
 
-    def share(self) -> Any:
+    def share(self) -> dist.Work:
         """Start the second exchange, once the first one is over."""
         size = self._group.size
         own = _quantized(_numbers(self._blocks).view(size, -1, BLOCK).sum(0))

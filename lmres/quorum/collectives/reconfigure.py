@@ -2,102 +2,98 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import HeldState, MemberProgress, PreCopy
+from lmres.quorum.epoch import MemberProgress
 from lmres.rendezvous.protocol.records import Epoch
 
-MAX_GROUPS = 64
-"""Process groups of the program."""
+_REFUSAL = "refusal"
 
 
 @dataclass(slots=True)
 class ConnectedEpoch:
-    """``control`` joins all members. ``present``: the members that take part in collectives, by index. The program's
-    groups are connected when they are first used."""
+    """An epoch whose members are connected. Members are given by their index.
+
+    Attributes:
+        epoch: The members.
+        store: New to this epoch. Python must keep it alive, because gloo holds only its C++ part.
+        control: The group of all members, in which they meet.
+        present: The members that take part in collectives.
+        groups: Those of the program, by their number. Each is connected when it is first used.
+        takes_part: Whether this process is present. If not, the others need its connections nevertheless.
+        entry: The step after which all ranks enter. None in the epoch of a process alone.
+        refusal: Why this process gives its state to no newcomer in this epoch.
+    """
 
     epoch: Epoch
     store: dist.Store
-    """Python must keep it alive, because gloo holds only its C++ part."""
     control: GlooGroup
     present: tuple[int, ...]
     groups: dict[int, GlooGroup] = field(default_factory=dict)
     takes_part: bool = True
-    """Whether this process is present. If not, the others need its connections nevertheless."""
-    is_skipped: bool = False
-    """Whether a member was skipping a step when they met."""
     entry: EntryAgreement | None = None
     refusal: str = ""
-    """Why this process gives its state to no newcomer here, once it has said so."""
 
-    def cut(self) -> None:
-        self.close_entry()
-        for group in [self.control, *self.groups.values()]:
-            group.cut()
+    @property
+    def slots(self) -> tuple[int, ...]:
+        """The slots of the present members."""
+        return tuple(self.epoch.members[i].slot for i in self.present)
+
+    def settle(self, present: tuple[int, ...]) -> None:
+        """Note which members take part, as all have agreed."""
+        self.present, self.takes_part = present, self.control.rank in present
+
+    def stay_out(self) -> None:
+        """Note that this process does not take part."""
+        self.takes_part = False
+
+    def exchange(self, mine: MemberProgress, meanwhile: Callable[[], None] | None = None) -> list[MemberProgress]:
+        """Return the progress of all members. ``meanwhile`` is called again and again during the wait. Raises
+        GroupBroken."""
+        return [MemberProgress.of(row) for row in self.control.gather(mine.as_row(), meanwhile)]
+
+    def refuse(self, why: str, in_thread: Callable[[Callable[[], None], str], None]) -> None:
+        """Publish why this process gives its state to no newcomer."""
+
+        def publish() -> None:
+            with contextlib.suppress(RuntimeError):  # the epoch is over; the next one gets its own report
+                self.store.set(_REFUSAL, why)
+
+        self.refusal = why
+        in_thread(publish, "lmres-refuse")
+
+    def published_refusal(self) -> str:
+        """Return why a member gives its state to no newcomer, or an empty string."""
+        with contextlib.suppress(RuntimeError):  # the store is lost, which is reported elsewhere
+            return str((self.store.find(_REFUSAL) or b"").decode())
+        return ""
 
     def close_entry(self) -> None:
         if self.entry is not None:
             self.entry.close()
 
+    def cut(self) -> None:
+        """End all collectives of all members. Any thread may call it."""
+        self.close_entry()
+        for group in [self.control, *self.groups.values()]:
+            group.cut()
+
     def leave(self) -> None:
+        """Cut the groups, and wait until nothing writes to the tensors of their collectives."""
         self.cut()
         for group in [self.control, *self.groups.values()]:
             group.leave()
 
     def free(self) -> None:
-        """See ``GlooGroup.free``."""
+        """Free the groups and the store, which takes 10 ms or more. Call ``leave`` before."""
         for group in [self.control, *self.groups.values()]:
             group.free()
         if isinstance(self.store, RunStore):
             self.store.close()
-
-
-@dataclass(frozen=True, slots=True)
-class ReconfigurationResult:
-    """How a reconfiguration has ended for this process. ``has_joined``: it takes part, or has got what brings it
-    nearer. ``place``: the progress of the member whose state it continues from."""
-
-    has_joined: bool
-    received: Any = None
-    place: MemberProgress | None = None
-
-
-def exchange(
-    control: GlooGroup, mine: MemberProgress, meanwhile: Callable[[], None] | None = None
-) -> tuple[MemberProgress, ...]:
-    """Return the progress of all members. Raises GroupBroken. ``meanwhile``: see ``GlooGroup.wait``."""
-    counts = [mine.batches, mine.missed, *mine.finished, *([0] * (MAX_GROUPS - len(mine.finished)))]
-    place = mine.holds, mine.can_give, mine.step, mine.is_in_loop
-    row = torch.tensor(
-        [*place, mine.is_far, mine.precopy, mine.compares_every, mine.patience_ms, *counts],
-        dtype=torch.int64,
-        device="cpu",  # the program may have made a GPU the default
-    )
-    everyone = [torch.zeros_like(row) for _ in range(control.size)]
-    control.wait([control.start("allgather", [everyone], [row])], meanwhile=meanwhile)
-    return tuple(
-        MemberProgress(
-            holds=HeldState(holds),
-            can_give=bool(can_give),
-            step=step,
-            is_in_loop=bool(is_in_loop),
-            is_far=bool(is_far),
-            precopy=PreCopy(precopy),
-            compares_every=every,
-            patience_ms=patience,
-            batches=counts[0],
-            missed=counts[1],
-            finished=tuple(counts[2:]),
-        )
-        for holds, can_give, step, is_in_loop, is_far, precopy, every, patience, *counts in torch.stack(
-            everyone
-        ).tolist()
-    )

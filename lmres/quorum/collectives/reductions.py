@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, field
 
 import torch
+import torch.distributed as dist
 
-from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, reducing
 from lmres.quorum.collectives.quantized import QuantizedSum
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.units import Units
@@ -27,21 +27,28 @@ def local_part(parameter: torch.Tensor) -> torch.Tensor:
 
 @dataclass(slots=True, kw_only=True)
 class Reduction:
-    """``tensor``: reduced in place, and the result of ``answer`` is ``value``. ``restore`` puts the local value into it
-    again. ``scale``: by what the result is multiplied, given the number of living replicas. ``is_quantized``: only
-    for a sum; see ``quantized.py``."""
+    """One all-reduce in place.
+
+    Attributes:
+        tensor: Has the local value first, and the result at the end.
+        restore: Puts the local value into the tensor again.
+        options: A sum by default.
+        scale: Returns the factor for the result, given the number of living replicas.
+        answer: Is complete when the unit is finished, with ``value`` as its result.
+        is_quantized: Only for a sum (``quantized.py``).
+    """
 
     tensor: torch.Tensor
-    options: Any
     restore: Callable[[], None]
-    scale: Callable[[int], float]
-    answer: LaterWork
-    value: Any
+    options: dist.AllreduceOptions = field(default_factory=reducing)
+    scale: Callable[[int], float] = lambda living: 1.0
+    answer: LaterWork = field(default_factory=LaterWork)
+    value: object = None
     is_quantized: bool = False
     quantized: QuantizedSum | None = None
     group: GlooGroup | None = None
     """In which group it was started, None if it must be started again."""
-    started: Any = None
+    started: dist.Work = None
 
 
 class Reductions:
@@ -49,7 +56,7 @@ class Reductions:
     they join too."""
 
     def __init__(self, replicas: Replicas, units: Units, *, within: GlooGroup | None = None) -> None:
-        self._replicas, self._units, self._within = replicas, units, within
+        self._replicas, self.units, self._within = replicas, units, within
         self._open: list[Reduction] = []
 
     def __bool__(self) -> bool:
@@ -58,12 +65,12 @@ class Reductions:
     def start(self, reduction: Reduction) -> LaterWork:
         """Start to reduce a tensor at once."""
         if not self._open:
-            self._units.begin([])
-        self._units.writes.append(reduction.tensor)
+            self.units.begin([])
+        self.units.writes.append(reduction.tensor)
         before = self._open[-1:]
         self._open.append(reduction)
         with self._replicas.presence, contextlib.suppress(GroupBroken):  # done again in ``finish``
-            group = self._replicas.connected(self._units)
+            group = self._replicas.connected(self.units)
             if all(each.group is group for each in before):  # else the order would not be that of the other replicas
                 self._start(reduction, group)
         return reduction.answer
@@ -73,18 +80,16 @@ class Reductions:
             reduction.quantized = QuantizedSum(reduction.tensor, group)
             reduction.started = reduction.quantized.started
         else:
-            reduction.quantized, reduction.started = (
-                None,
-                group.start("allreduce", [reduction.tensor], reduction.options),
-            )
+            reduction.quantized = None
+            reduction.started = group.start("allreduce", [reduction.tensor], reduction.options)
         reduction.group = group
 
     def finish(self) -> None:
-        """Finish all of them. Afterwards the tensors have the same values on all replicas."""
+        """Finish all started all-reduces. Afterwards the tensors have the same values on all replicas."""
         reductions, self._open = self._open, []
 
         def attempt() -> None:
-            group = self._replicas.connected(self._units)
+            group = self._replicas.connected(self.units)
             for each in reductions:
                 if each.group is not group:
                     each.restore()
@@ -100,7 +105,7 @@ class Reductions:
                     each.tensor.mul_(factor)
 
         if reductions:
-            self._units.finish(attempt)
+            self.units.finish(attempt)
         if self._within is not None:  # last, see ``program_group.py``
             calls = (([each.tensor], each.options) for each in reductions)
             self._replicas.ranks.run("allreduce", *calls, group=self._within)

@@ -9,7 +9,12 @@ from lmres.system.time_limit import TimeLimit
 
 
 class ReplicaThreads:
-    """``changed`` guards what the threads share, and tells of each change. Once ``leaving`` is set, none starts."""
+    """The threads of one process that work beside the training.
+
+    Attributes:
+        changed: Guards what they share with the training, and is notified of each change.
+        leaving: Once it is set, no thread starts.
+    """
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
@@ -31,6 +36,7 @@ class ReplicaThreads:
             return self._started
 
     def join(self, limit: TimeLimit) -> None:
+        """Wait until all threads have ended, or the limit is over."""
         for thread in self._started:
             while thread.is_alive() and not limit.is_over():
                 thread.join(limit.next_turn_s())

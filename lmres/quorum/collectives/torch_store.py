@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import TypeVar
@@ -23,8 +23,8 @@ _T = TypeVar("_T")
 
 
 class RunStore(dist.Store):  # type: ignore[misc]
-    """``prefix``: the folder of all keys. Raises RuntimeError where torch's own stores do, also if the store is
-    lost."""
+    """The keys of the run's store that begin with ``prefix``. It raises RuntimeError where torch's own stores do, and
+    also if the store is lost."""
 
     def __init__(self, store: Store, prefix: str, wait_s: float = 300.0) -> None:
         super().__init__()
@@ -44,10 +44,14 @@ class RunStore(dist.Store):  # type: ignore[misc]
         return timedelta(seconds=self._wait_s)
 
     def set(self, key: str, value: bytes | str) -> None:
-        self._transact(Txn(success=(Put(key=self._prefix + key, value=_text(value)),)))
+        self.multi_set([key], [value])
 
     def get(self, key: str) -> bytes:
         return self.multi_get([key])[0]
+
+    def find(self, key: str) -> bytes | None:
+        """Return the value of a key, None if it does not exist. Unlike ``get``, this does not wait."""
+        return next((entry.value.encode("latin-1") for entry in self._entries([key])), None)
 
     def has_extended_api(self) -> bool:
         return True
@@ -55,7 +59,7 @@ class RunStore(dist.Store):  # type: ignore[misc]
     def multi_get(self, keys: list[str]) -> list[bytes]:
         return [entry.value.encode("latin-1") for entry in self._await(keys, self._wait_s)]
 
-    def multi_set(self, keys: list[str], values: list[bytes]) -> None:
+    def multi_set(self, keys: list[str], values: Sequence[bytes | str]) -> None:
         pairs = zip(keys, values, strict=True)
         self._transact(Txn(success=tuple(Put(key=self._prefix + key, value=_text(value)) for key, value in pairs)))
 
@@ -64,22 +68,25 @@ class RunStore(dist.Store):  # type: ignore[misc]
 
     def add(self, key: str, amount: int) -> int:
         while True:
-            entry = next(iter(self._entries([key])), None)
-            total = (int(entry.value) if entry is not None else 0) + amount
-            before = Compare(key=self._prefix + key, mod_revision=entry.mod_revision if entry is not None else 0)
-            txn = Txn(compares=(before,), success=(Put(key=self._prefix + key, value=str(total)),))
+            value, unchanged = self._read(key)
+            total = int(value or 0) + amount
+            txn = Txn(compares=(unchanged,), success=(Put(key=self._prefix + key, value=str(total)),))
             if _ask(partial(self._store.transact, txn), _REQUEST_MS, may_repeat=False).succeeded:  # it would add twice
                 return total
 
     def compare_set(self, key: str, expected: bytes | str, desired: bytes | str) -> bytes:
         while True:
-            entry = next(iter(self._entries([key])), None)
-            if (entry.value if entry is not None else "") != _text(expected):
-                return entry.value.encode("latin-1") if entry is not None else _text(expected).encode("latin-1")
-            before = Compare(key=self._prefix + key, mod_revision=entry.mod_revision if entry is not None else 0)
+            value, unchanged = self._read(key)
+            if (value or "") != _text(expected):
+                return (_text(expected) if value is None else value).encode("latin-1")
             change = Put(key=self._prefix + key, value=_text(desired))
-            if self._transact(Txn(compares=(before,), success=(change,)))[0]:
+            if self._transact(Txn(compares=(unchanged,), success=(change,)))[0]:
                 return _text(desired).encode("latin-1")
+
+    def _read(self, key: str) -> tuple[str | None, Compare]:
+        """Return the value of a key, and the condition that it has not changed since."""
+        value, revision = next(((each.value, each.mod_revision) for each in self._entries([key])), (None, 0))
+        return value, Compare(key=self._prefix + key, mod_revision=revision)
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Wait until all keys exist. Raises RuntimeError after ``timeout``."""

@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeAlias
 
 import torch
+import torch.distributed as dist
 
 from lmres.adapters.capture.tensors import as_bytes, bytes_of, quiet
 from lmres.errors import NotTrusted
@@ -50,9 +51,8 @@ _Place: TypeAlias = tuple[int, Sequence[int], torch.dtype]
 class ByteLink(Protocol):
     """What carries the bytes: a ``GlooGroup``, or anything else with its ``send`` and ``recv``."""
 
-    def start(self, collective: str, *args: Any) -> Any: ...
-
-    def wait(self, works: list[Any], limit: TimeLimit) -> None: ...
+    def start(self, collective: str, *args: Any) -> dist.Work: ...
+    def wait(self, works: Sequence[dist.Work], limit: TimeLimit) -> None: ...
 
 
 class TooSlow(GroupBroken):
@@ -109,7 +109,7 @@ class _Packer(pickle.Pickler):
             self._add(found)
         return self._known[id(found)]
 
-    def _add(self, found: Any) -> None:
+    def _add(self, found: torch.Tensor | JoinedTensors) -> None:
         start = self.size
         for tensor in found.tensors if isinstance(found, JoinedTensors) else [found]:
             is_strided = tensor.is_cuda and not tensor.is_contiguous()  # a GPU may have no room for copies of all those
@@ -141,8 +141,8 @@ def _blocks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
         yield small
 
 
-def _digest(secret: Secret | None, head: bytes) -> bytes:
-    return b"" if secret is None else secret.digest(b"parcel", head)
+def _digest(secret: Secret | None, header: bytes) -> bytes:
+    return b"" if secret is None else secret.digest(b"parcel", header)
 
 
 def allocate(size: int) -> torch.Tensor:
@@ -161,7 +161,7 @@ def _fitting(memory: torch.Tensor | None, size: int) -> torch.Tensor:
     return torch.empty(size, dtype=torch.uint8, device="cpu")
 
 
-def _wait(group: ByteLink, work: Any, limit_s: float) -> None:
+def _wait(group: ByteLink, work: dist.Work, limit_s: float) -> None:
     limit = TimeLimit(limit_s)
     try:
         group.wait([work], limit)
@@ -191,9 +191,9 @@ def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None 
     with quiet():
         blocks = list(_blocks(packed.pieces))
         sizes = [sum(piece.numel() for piece in block) for block in blocks]
-        head = pickle.dumps((packed.body, packed.places, sizes))
-        head = _digest(secret, head) + head
-        first = torch.tensor([len(head)]), torch.frombuffer(bytearray(head), dtype=torch.uint8)
+        header = pickle.dumps((packed.body, packed.places, sizes))
+        header = _digest(secret, header) + header
+        first = torch.tensor([len(header)]), torch.frombuffer(bytearray(header), dtype=torch.uint8)
         for block in (*([each] for each in first), *blocks):
             joined = block[0] if len(block) == 1 else torch.cat([piece.cpu() for piece in block])
             transfer("send", joined.cpu())
@@ -218,15 +218,15 @@ class IncomingObject:
         self._group, self._sender, self._within_s = group, sender, within_s
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
         _wait(group, group.start("recv", [size], sender, 0), within_s)
-        head = as_bytes(self._transfer("recv", torch.empty(int(size), dtype=torch.uint8, device="cpu")))
-        digest, head = head[: len(_digest(secret, b""))], head[len(_digest(secret, b"")) :]
-        if not hmac.compare_digest(digest, _digest(secret, head)):
+        header = as_bytes(self._transfer("recv", torch.empty(int(size), dtype=torch.uint8, device="cpu")))
+        digest, header = header[: len(_digest(secret, b""))], header[len(_digest(secret, b"")) :]
+        if not hmac.compare_digest(digest, _digest(secret, header)):
             raise NotTrusted("a state was sent by a process that does not know the secret of this run (secret_file)")
-        self._body, self._places, sizes = unpickling.loads(head)
+        self._body, self._places, sizes = unpickling.loads(header)
         self.size: int = sum(sizes)
         self._memory = _fitting(memory, self.size)
         self._parts: deque[torch.Tensor] = deque(self._memory.split(sizes))
-        self._works: deque[Any] = deque()
+        self._works: deque[dist.Work] = deque()
         self._is_complete = False
 
     def content(self, *, copied_below: int = 0) -> Any:
@@ -254,7 +254,7 @@ class IncomingObject:
         self._wait(self._group.start(direction, [tensor], self._sender, 0))
         return tensor
 
-    def _wait(self, work: Any) -> None:
+    def _wait(self, work: dist.Work) -> None:
         """Wait longer than the sender does, so that the sender finds out whom it can not reach."""
         _wait(self._group, work, min(self._within_s, 2 * PART_S))
 

@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 
@@ -20,7 +20,10 @@ class Contributors:
     """The replicas that have taken part in the units of a step.
 
     All replicas note the same ones for a unit, although they notice a death at different places of their program.
-    ``slots``: those of the last unit. ``changes``: since which unit of the step which slots have taken part.
+
+    Attributes:
+        slots: Those of the last unit, or those with which the step has begun.
+        changes: Since which unit of the step which slots have taken part.
     """
 
     def __init__(self) -> None:
@@ -33,8 +36,12 @@ class Contributors:
         self.changes.clear()
         self._units = 0
 
+    def expect(self, slots: tuple[int, ...]) -> None:
+        """Note the slots with which a step begins."""
+        self.slots = slots
+
     def note(self, slots: tuple[int, ...]) -> None:
-        """Note who has taken part in a unit that is finished now."""
+        """Note the slots that have taken part in a unit that is finished now."""
         if not self.changes or slots != self.slots:
             self.changes.append((self._units, slots))
         self.slots = slots
@@ -42,7 +49,7 @@ class Contributors:
 
 
 class ProgramPresence:
-    """Tells whether the program is inside a call that may need the other replicas. Several of its threads may be.
+    """Knows whether the program is inside a call that may need the other replicas. Several of its threads may be.
 
     The program enters it with ``with``, and waits there while another thread stands in for it."""
 
@@ -76,58 +83,63 @@ class ProgramPresence:
 
 
 class UnitOwner(Protocol):
-    """What units need of this process among its replicas (see ``Replicas``)."""
+    """What units need of ``Replicas``, which documents the methods."""
 
     presence: ProgramPresence
-    contributors: Contributors
-    can_give: bool
 
-    @property
-    def slots(self) -> tuple[int, ...]:
-        """The slots of the replicas that take part now."""
-
-    def meet_within_step(self) -> None:
-        """Enter a newer epoch, because the last one is over."""
+    def note_unit(self) -> None: ...
+    def meet_within_step(self) -> None: ...
 
 
 class Units:
-    """The units of one process group of the program. ``writes``: the tensors that the present unit fills.
-    ``origin``: the calls that have created the group."""
+    """Counts the units of one process group of the program, and keeps the result of the last one.
 
-    def __init__(self, replicas: UnitOwner, group: int, origin: str = "") -> None:
-        self.replicas = replicas
-        self.group, self.origin = group, origin
+    Attributes:
+        group: The number of the process group, which is the same on all replicas.
+        call_site: Where the program has created it.
+        writes: The tensors that the present unit fills.
+    """
+
+    def __init__(self, replicas: UnitOwner, group: int, call_site: str = "") -> None:
+        self._replicas = replicas
+        self.group, self.call_site = group, call_site
         self.begun = 0
         self.finished = 0
         self.writes: list[torch.Tensor] = []
         self._kept: list[HostCopy] = []
 
+    def renumber(self, group: int) -> None:
+        self.group = group
+
+    def continue_after(self, unit: int) -> None:
+        """Count this unit and all earlier ones as finished, because other replicas have finished them."""
+        self.begun = self.finished = unit
+
     def begin(self, writes: list[torch.Tensor]) -> None:
+        """Begin a unit that fills these tensors."""
         self.begun += 1
         self.writes = writes
 
     def finish(self, attempt: Callable[[], None]) -> None:
         """Finish the unit that has begun. ``attempt`` computes it, and raises GroupBroken if it was interrupted. It may
         be called again, so it must restore its inputs. It is not called if another replica has handed on the result."""
-        with self.replicas.presence:
+        with self._replicas.presence:
             while self.finished < self.begun:
                 try:
                     attempt()
-                    self.end()
+                    self._end()
                 except GroupBroken as error:
                     log.debug("unit %d of group %d was interrupted: %s", self.begun, self.group, error)
-                    self.replicas.meet_within_step()
+                    self._replicas.meet_within_step()
                 except Exception:  # gloo refuses the collective, on all replicas alike
                     self.begun = self.finished
                     raise
             self._keep()
             self.writes = []  # the program may free them
 
-    def end(self) -> None:
-        """Note that the unit that has begun is finished."""
+    def _end(self) -> None:
         self.finished += 1
-        self.replicas.can_give = False  # a newcomer would begin with an earlier unit than the others
-        self.replicas.contributors.note(self.replicas.slots)
+        self._replicas.note_unit()
 
     def result(self) -> list[torch.Tensor]:
         """Return the result of the last finished unit, in the host's memory."""
@@ -139,7 +151,7 @@ class Units:
         with aside(self.writes[0].device) if self.writes else nullcontext():
             for written, result in zip(self.writes, results, strict=True):
                 overwrite(written, result)
-            self.end()
+            self._end()
             self._keep()
             self.result()
 
@@ -154,5 +166,5 @@ class Units:
         self._kept = [HostCopy(*pair) for pair in zip(self.writes, memories, strict=True)]
 
 
-def _kinds(tensors: Sequence[Any]) -> list[tuple[object, ...]]:
+def _kinds(tensors: Sequence[torch.Tensor]) -> list[tuple[object, ...]]:
     return [(each.shape, each.dtype, each.layout) for each in tensors]

@@ -12,9 +12,9 @@ from torch._C._distributed_c10d import Work
 
 
 class FutureWork(Work):
-    """``on_timeout`` is called if a ``wait`` with a limit is in vain."""
+    """A work that is complete when its future is. ``on_timeout`` is called if a ``wait`` with a limit is in vain."""
 
-    def __init__(self, future: torch.futures.Future[Any], on_timeout: Callable[[float], None] | None = None) -> None:
+    def __init__(self, future: torch.futures.Future[object], on_timeout: Callable[[float], None] | None = None) -> None:
         super().__init__()
         self.future, self._on_timeout = future, on_timeout
 
@@ -33,7 +33,7 @@ class FutureWork(Work):
     def result(self) -> Any:
         return self.future.value()
 
-    def get_future(self) -> torch.futures.Future[Any]:
+    def get_future(self) -> torch.futures.Future[object]:
         return self.future
 
 
@@ -59,10 +59,10 @@ def done(result: Any, tensors: Iterable[torch.Tensor] | None = None) -> FutureWo
 
 
 def with_default(
-    future: torch.futures.Future[Any], default: Any, limit_s: float, on_error: Callable[[Exception], None]
-) -> torch.futures.Future[Any]:
+    future: torch.futures.Future[object], default: object, limit_s: float, on_error: Callable[[Exception], None]
+) -> torch.futures.Future[object]:
     """Return a future with the same value, or with ``default`` if that one fails or takes longer than ``limit_s``."""
-    wrapped: torch.futures.Future[Any] = torch.futures.Future()
+    wrapped: torch.futures.Future[object] = torch.futures.Future()
     is_first = threading.Lock()
 
     def end(_: object = None) -> None:

@@ -20,6 +20,7 @@ import torch
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.reconfigure import ConnectedEpoch
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.epoch import has_lost
 
 log = logging.getLogger("lmres")
 
@@ -28,14 +29,14 @@ _POLL = timedelta(milliseconds=20)
 
 @dataclass(slots=True)
 class Gathering:
-    """``rows``: by slot, once it is ``over``. Empty if the epoch has ended before."""
+    """One exchange. Once it is ``over``, it has the ``rows`` by slot, or none if the epoch has ended before."""
 
     over: threading.Event = field(default_factory=threading.Event)
     rows: dict[int, list[int]] = field(default_factory=dict)
 
 
 class LaneExchange:
-    """Has a group of its own in each epoch. The next gathering may start when the last one is over."""
+    """Gathers rows in a thread, over a group of its own in each epoch. A gathering starts after the last is over."""
 
     def __init__(self, replicas: Replicas) -> None:
         self._replicas = replicas
@@ -44,7 +45,7 @@ class LaneExchange:
 
     def start(self, row: Sequence[int]) -> Gathering:
         gathering, mine = Gathering(), torch.tensor(row, dtype=torch.int64, device="cpu")
-        gather = functools.partial(self._gather, self._replicas.current, mine, gathering)
+        gather = functools.partial(self._gather, self._replicas.connector.now, mine, gathering)
         self._replicas.threads.start(gather, "lmres-compare")
         return gathering
 
@@ -53,23 +54,28 @@ class LaneExchange:
             if self._connected_in is not now:
                 self._drop()
                 self._connected_in = now
-                self._group = self._replicas.connect_beside(now, "compare")
+                self._group = self._replicas.connector.connect(now, "compare", now.present)
             if (group := self._group) is not None:
                 rows = [torch.zeros_like(mine) for _ in range(group.size)]
                 work = group.start("allgather", [rows], [mine])
                 while not work.is_completed():  # ``wait`` would count as progress, and could hide a hang
-                    if group.is_broken or self._replicas.has_ended(now):
+                    if group.is_broken or self._has_ended(now):
                         group.cut()
                         break
                     with contextlib.suppress(RuntimeError):  # not over yet; ``wait`` below raises a real error
                         work.wait(_POLL)
                 group.wait([work])
-                gathering.rows = {now.epoch.slots[i]: row.tolist() for i, row in zip(now.present, rows, strict=True)}
+                gathering.rows = {slot: row.tolist() for slot, row in zip(now.slots, rows, strict=True)}
         except (GroupBroken, RuntimeError) as error:
             log.debug("a comparison in epoch %d was interrupted: %s", now.epoch.number, error)
             self._drop()
         finally:
             gathering.over.set()
+
+    def _has_ended(self, now: ConnectedEpoch) -> bool:
+        """Return whether this process has left the epoch, or another member has."""
+        connector, is_leaving = self._replicas.connector, self._replicas.threads.leaving.is_set()
+        return connector.now is not now or has_lost(now.epoch, connector.newest.epoch) or is_leaving
 
     def _drop(self) -> None:
         group, self._group = self._group, None

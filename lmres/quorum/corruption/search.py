@@ -9,26 +9,20 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import time
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
+import torch
 import xxhash
 
-from lmres.adapters.capture.collect import collect
-from lmres.adapters.capture.layout import equals
-from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.capture.tensors import quiet
-from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.replay import machine
-from lmres.adapters.replay.digests import LateDigest
-from lmres.adapters.replay.player import Player
+from lmres.adapters.replica.checks import TimedPlayer, digest_state
+from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.checkpointer import Checkpointer
 from lmres.gemini.protocol.certify import Replayed, part_name
 from lmres.gemini.protocol.pace import FADES, RECENT
 from lmres.link.messages import Difference
@@ -52,8 +46,14 @@ FEW_DIGESTS = 4
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SearchSettings:
-    """``budget``: ``checkpoint.overhead_budget``. ``capture_steps``: a fixed interval of captures, 0 if the intervals
-    are measured. ``timeout_s``: how long a replica may be silent."""
+    """What the search needs of the policy.
+
+    Attributes:
+        policy: Its section about corruption.
+        budget: ``checkpoint.overhead_budget``.
+        capture_steps: A fixed interval of snapshots, 0 if the intervals are measured.
+        timeout_s: How long a replica may be silent.
+    """
 
     policy: Corruption
     budget: float
@@ -85,7 +85,7 @@ class _Row(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Check:
-    """``what``: see ``Replayed``; empty for the state."""
+    """One digest of this rank. ``what``: the replayed part as ``Replayed`` names it, empty for the state."""
 
     step: int = 0
     what: str = ""
@@ -97,139 +97,186 @@ class _Check:
         return part_name(self.what) if self.what else STATE
 
 
-@dataclass(slots=True)
-class _Costs:
-    """Seconds for the last comparisons and for a replay, and the step and time of the last boundary that was timed."""
+class _Pace:
+    """Chooses the intervals of comparisons and replays from their costs. Both count the boundaries at which the
+    replicas are equal. ``is_fixed``: the policy's intervals count instead."""
 
-    compared_s: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
-    replay_s: float = 0.0
-    since: tuple[int, float] | None = None
+    def __init__(self, settings: SearchSettings, replicas: Replicas, *, is_fixed: bool) -> None:
+        self._settings, self._replicas, self._is_fixed = settings, replicas, is_fixed
+        self._round = replicas.rules.enters_every
+        self._least = math.ceil(settings.policy.interval_steps / self._round)
+        self._player: TimedPlayer | None = None
+        self._compared_s: deque[float] = deque(maxlen=RECENT)
+        self._replay_s = 0.0
+        self._since: tuple[int, float] | None = None
+        """The step and the time of the last boundary that was timed."""
+
+    def start_replays(self, engine: ReplicaEngine, tell: Callable[..., None]) -> None:
+        every = self._least if self._is_fixed else interval_for(0.0, 1.0, 1.0, self._least)
+        self._player = engine.start_replays(every * self._round, tell)
+
+    def is_due(self, step: int) -> bool:
+        if self._since is None:
+            self._since = step, time.perf_counter()
+        return step % (self._replicas.compares_every * self._round) == 0 or (self._is_fixed and step % self._least == 0)
+
+    def note_comparison(self, took_s: float) -> None:
+        self._compared_s.append(took_s)
+
+    def wanted(self, step: int, now_s: float, snapshot_interval: int | None) -> tuple[int, int]:
+        """Return the intervals of comparisons and of replays that this rank can afford, 0 if it does not know yet."""
+        if self._is_fixed:
+            return self._settings.capture_steps, 0
+        (then, then_s), self._since = self._since or (step, now_s), (step, now_s)
+        if then == step:
+            return 0, 0
+        if self._player is not None:  # most spans have no replay
+            self._replay_s = max(self._player.take_spent_s(), FADES * self._replay_s)
+        round_s, budget = (now_s - then_s) / (step - then) * self._round, self._settings.budget
+        least = self._least if snapshot_interval is None else min(self._least, snapshot_interval)
+        every = interval_for(min(self._compared_s, default=0.0), round_s, STATE_SHARE * budget, least)
+        return every, interval_for(self._replay_s, round_s, REPLAY_SHARE * budget, self._least)
+
+    def agree(self, rows: Collection[_Row]) -> None:
+        """Take the shortest intervals that a rank asks for: the costs of the others include their wait for it."""
+        every = min((row.every for row in rows if row.every), default=self._replicas.compares_every)
+        self._replicas.compare_every(every)
+        replays = min((row.replays for row in rows if row.replays), default=0)
+        if replays and self._player is not None:
+            self._player.play_every(max(replays, every) * self._round)
 
 
-class _TimedPlayer(Player):
-    spent_s = 0.0
+class _Removals:
+    """The subjects for which earlier workers of this rank were removed. The store keeps them under ``key``."""
 
-    def at_boundary(self, step: int, roots: list[Any], arguments: tuple[Any, Any]) -> None:
-        began = time.perf_counter()
-        super().at_boundary(step, roots, arguments)
-        self.spent_s += time.perf_counter() - began + self.take_device_s()
+    def __init__(self, store: RunStore, key: str) -> None:
+        self._store, self._key, self._node_id = store, key, os.environ["LMRES_NODE_ID"]
+        noted = json.loads(store.find(key) or "{}")
+        self._removals = {subject: RankRemoval(*removal) for subject, removal in noted.items()}
+
+    def excuse(self, check: _Check) -> bool:
+        return check.subject in self._removals and self._removals[check.subject].excuses(self._node_id)
+
+    def add(self, check: _Check, *, is_accused: bool) -> None:
+        self._removals[check.subject] = RankRemoval(check.step, self._node_id if is_accused else "")
+
+    def clear(self, check: _Check) -> bool:
+        """Forget a removal, because the replicas have agreed since. Return whether there was one."""
+        is_cleared = check.subject in self._removals and check.step >= self._removals[check.subject].step
+        if is_cleared:
+            del self._removals[check.subject]
+        return is_cleared
+
+    def store(self) -> None:
+        try:
+            self._store.set(self._key, json.dumps(dict(self._removals)))
+        except RuntimeError as error:
+            log.warning("later workers of this rank will not know whether it has differed from the others: %s", error)
 
 
 class CorruptionSearch:
-    """``program``: the store for what concerns the program of all replicas. ``leave`` ends this replica. ``averaged``
-    returns the models that were averaged last, if the replicas are equal only then."""
+    """One rank's part in the comparisons of its lane.
+
+    Args:
+        engine: Has the program's state.
+        replicas: This process among the replicas.
+        program: The store for what concerns the program of all replicas.
+        settings: Those of the policy.
+        leave: Ends this replica.
+        averaged: Returns the models that were averaged last, if the replicas are equal only then.
+    """
 
     def __init__(
         self,
-        engine: ProgramEngine,
-        checkpointer: Checkpointer,
+        engine: ReplicaEngine,
         replicas: Replicas,
         program: RunStore,
-        report: Reporter,
         settings: SearchSettings,
         *,
         leave: Callable[[], None],
-        averaged: Callable[[], list[Any]] | None = None,
+        averaged: Callable[[], list[torch.nn.Module]] | None = None,
     ) -> None:
-        self._engine, self._replicas, self._program, self._report = engine, replicas, program, report
-        self._protection = checkpointer
+        self._engine, self._replicas, self._report = engine, replicas, engine.report
         self._settings, self._leave, self._averaged = settings, leave, averaged
-        self._is_fixed = settings.capture_steps > 0 and averaged is None
-        self._node_id = os.environ["LMRES_NODE_ID"]
+        self._pace = _Pace(settings, replicas, is_fixed=settings.capture_steps > 0 and averaged is None)
+        self._removals = _Removals(program, f"removed/{self._rank(replicas.membership.me.slot)}")
         self._exchange = LaneExchange(replicas)
         self._open: tuple[Gathering, tuple[_Check, _Check]] | None = None
         self._compared_step = 0
         """The newest step for which any rank of the lane has sent its digests."""
         self._agreed_step: int | None = None
         self._wait_s = WAIT_S
-        self._costs = _Costs()
         self._states: deque[_Check] = deque(maxlen=FEW_DIGESTS)
         self._replayed: Replayed | None = None
         self._equal: set[str] = set()
         self._reported: set[tuple[str, str]] = set()
-        """What was reported of a subject since the replicas last agreed on it."""
-        self._is_armed = self._has_failed = False
-        self._key = f"removed/{self._rank(replicas.me.slot)}"
-        noted = json.loads(program.get(self._key)) if program.check([self._key]) else {}
-        self._removals = {subject: RankRemoval(*removal) for subject, removal in noted.items()}
-        self._player: _TimedPlayer | None = None
+        """What was reported of a subject. Differences are forgotten when the replicas agree on it."""
         if settings.policy.replay and engine.is_protected:
-            every = self._least if self._is_fixed else interval_for(0.0, 1.0, 1.0, self._least)
-            self._player = _TimedPlayer(
-                every * replicas.enters_every, learns=False, tell=self._note_replay, covered=report.replays
-            )
-            checkpointer.replay_with(self._player)
-        if settings.policy.action == "replace":
-            replicas.before_giving = lambda step: self._compare(step, settings.timeout_s)
-
-    @property
-    def _least(self) -> int:
-        """The policy's interval. Here all intervals count the boundaries at which the replicas are equal."""
-        return -(-self._settings.policy.interval_steps // self._replicas.enters_every)
+            self._pace.start_replays(engine, self._note_replay)
 
     def _rank(self, slot: int) -> int:
         """Return the program's rank of the process that this lane has in a slot."""
-        return slot * len(self._replicas.me.pulses) + self._replicas.rank
+        return slot * self._replicas.ranks.size + self._replicas.rank
 
-    @property
-    def _checkpointer(self) -> Checkpointer | None:
-        return self._protection if self._engine.is_protected else None
+    def _is_news(self, subject: str, finding: str) -> bool:
+        """Note a finding as reported, and return whether it was not before."""
+        is_news = (subject, finding) not in self._reported
+        self._reported.add((subject, finding))
+        return is_news
 
     def at_boundary(self, step: int) -> None:
         """Compare if that is due. ``step`` steps are over."""
-        replicas = self._replicas
-        if self._costs.since is None:
-            self._costs.since = step, time.perf_counter()
         if self._agreed_step is None:  # the state with which this process began is that of the others
             self._agreed_step = max(0, step - 1)
         if self._open is not None:
             self._finish(0.0)
-        is_due = step % (replicas.compares_every * replicas.enters_every) == 0
-        if is_due or (self._is_fixed and step % self._least == 0):
+        if self._pace.is_due(step):
             self._compare(step, self._wait_s)
+
+    def before_giving(self, step: int) -> None:
+        """Compare before a newcomer gets the state, so that it does not get a wrong one."""
+        if self._settings.policy.action == "replace":
+            self._compare(step, self._settings.timeout_s)
 
     # -- a comparison --------------------------------------------------------------------------------------------------
 
     def _compare(self, step: int, wait_s: float) -> None:
-        checkpointer = self._checkpointer
-        if self._open is not None or step <= self._compared_step or not self._engine.attempts:
+        engine = self._engine
+        if self._open is not None or step <= self._compared_step or not engine.has_stepped:
             return
-        began = time.perf_counter()
+        began_s = time.perf_counter()
         # Without protection this replica could heal no other one, and its steps may not be those of the others.
-        is_able = checkpointer is not None and len(self._replicas.slots) > 1
+        is_able = engine.is_protected and len(self._replicas.slots) > 1
         checks = (self._state(step), self._replay()) if is_able else (_Check(), _Check())
-        can_go_back = checkpointer is not None and 0 <= checkpointer.saved_step <= (self._agreed_step or 0)
-        row = _Row(step, *self._wanted(step, began), can_go_back)
+        can_go_back = 0 <= engine.saved_step <= (self._agreed_step or 0)
+        row = _Row(step, *self._pace.wanted(step, began_s, engine.snapshot_interval), can_go_back)
         ballots = (number for check in checks for number in self._ballot(check))
         self._open, self._compared_step = (self._exchange.start([*row, *ballots]), checks), step
         is_in_time = self._finish(wait_s)
         self._wait_s = WAIT_S if is_in_time else self._wait_s / 2  # the program may keep its ranks apart each time
         if is_able and len(self._states) > 1:  # the first one also loads code and connects
-            self._costs.compared_s.append(time.perf_counter() - began)
+            self._pace.note_comparison(time.perf_counter() - began_s)
 
     def _state(self, step: int) -> _Check:
-        """Digest the state. The host waits for its device, which reads the state once."""
-        engine, averaged = self._engine, self._averaged
-        state = TrainingState(roots=tuple(engine.objects.roots), optimizers=tuple(engine.objects.optimizers))
         try:
-            snapshot = collect(TrainingState(roots=tuple(averaged())) if averaged is not None else state)
-            with quiet():
-                digest = str(LateDigest([item.tensor for item in snapshot.shared]))
+            if self._averaged is not None:
+                layout, digest = digest_state(self._averaged(), ())
+            else:
+                layout, digest = digest_state(self._engine.roots, self._engine.optimizers)
         except Exception as error:  # the training goes on without this comparison
             pass_on(error)
-            if not self._has_failed:
-                self._has_failed = True
+            if self._is_news(STATE, "failed"):
                 self._report.compared(f"its state cannot be digested: {describe(error):.300}", armed=False)
             return _Check()
         # Ranks that have finished other collectives are at another place of the program.
-        kind = step, [units.finished for units in self._replicas.units], equals(snapshot, machine.kind())
+        kind = step, [units.finished for units in self._replicas.units], layout
         self._states.append(_Check(step, "", _number(kind), _number(digest)))
         return self._states[-1]
 
     def _note_replay(self, **fields: Any) -> None:
         self._replayed = replayed = Replayed(**fields)
         if not replayed.steady:
-            self._tell("once", _Check(replayed.step, replayed.what), (), leaves=False)
+            self._tell(_Check(replayed.step, replayed.what), (), leaves=False)
 
     def _replay(self) -> _Check:
         """Return the newest replay. It is compared only between ranks whose states were equal at its step."""
@@ -242,24 +289,7 @@ class CorruptionSearch:
         return _Check(replayed.step, replayed.what, _number((state, replayed.what)), _number(replayed.digest))
 
     def _ballot(self, check: _Check) -> Ballot:
-        removal = self._removals.get(check.subject)
-        is_excused = removal is not None and removal.excuses(self._node_id)
-        return Ballot(check.kind, check.digest, check.subject in self._equal, is_excused)
-
-    def _wanted(self, step: int, now_s: float) -> tuple[int, int]:
-        """Return the intervals of comparisons and of replays that this rank can afford, 0 if it does not know yet."""
-        costs, checkpointer, budget = self._costs, self._checkpointer, self._settings.budget
-        if self._is_fixed:
-            return self._settings.capture_steps, 0
-        (then, then_s), costs.since = costs.since or (step, now_s), (step, now_s)
-        if then == step:
-            return 0, 0
-        if self._player is not None:  # most spans have no replay
-            costs.replay_s, self._player.spent_s = max(self._player.spent_s, FADES * costs.replay_s), 0.0
-        round_s = (now_s - then_s) / (step - then) * self._replicas.enters_every
-        least = min(self._least, checkpointer.interval if checkpointer is not None else self._least)
-        every = interval_for(min(costs.compared_s, default=0.0), round_s, STATE_SHARE * budget, least)
-        return every, interval_for(costs.replay_s, round_s, REPLAY_SHARE * budget, self._least)
+        return Ballot(check.kind, check.digest, check.subject in self._equal, self._removals.excuse(check))
 
     def _finish(self, wait_s: float) -> bool:
         """Act on the digests of the others, if they come within this time. Return whether the exchange is over."""
@@ -270,19 +300,11 @@ class CorruptionSearch:
         self._open, size, fields = None, len(_Row._fields), len(Ballot._fields)
         rows = {slot: _Row(*row[:size]) for slot, row in gathering.rows.items()}
         if rows:
-            self._apply(list(rows.values()))
+            self._compared_step = max(self._compared_step, *(row.step for row in rows.values()))
+            self._pace.agree(rows.values())
             for at, check in zip((size, size + fields), checks, strict=True):
                 self._judge(check, {slot: Ballot(*row[at : at + fields]) for slot, row in gathering.rows.items()}, rows)
         return True
-
-    def _apply(self, rows: list[_Row]) -> None:
-        """Take the shortest intervals that a rank asks for: the costs of the others include their wait for it."""
-        replicas = self._replicas
-        self._compared_step = max(self._compared_step, *(row.step for row in rows))
-        replicas.compares_every = min((row.every for row in rows if row.every), default=replicas.compares_every)
-        replays = min((row.replays for row in rows if row.replays), default=0)
-        if replays and self._player is not None:
-            self._player.every = max(replays, replicas.compares_every) * replicas.enters_every
 
     # -- what follows --------------------------------------------------------------------------------------------------
 
@@ -294,11 +316,9 @@ class CorruptionSearch:
         if found.result in ("alone", "equal"):
             return
         if found.result == "program":
-            if (subject, "program") in self._reported:
-                return
-            self._equal.discard(subject)
-            self._reported.add((subject, "program"))
-            self._report.compared(f"the program makes {subject} differ between replicas", armed=False)
+            if self._is_news(subject, "program"):
+                self._equal.discard(subject)
+                self._report.compared(f"the program makes {subject} differ between replicas", armed=False)
             return
         voters = [each for group in found.groups for each in group]
         if check.what and found.result == "tie" and len(voters) < len(rows):
@@ -309,11 +329,9 @@ class CorruptionSearch:
             self._open = self._exchange.start([0] * len(_Row._fields + 2 * Ballot._fields)), (_Check(), _Check())
             self._finish(WAIT_S)
             if slot in gone:
-                self._give_up(check, found.groups, is_accused=bool(found.wrong) and found.was_equal)
-        elif (subject, "differs") not in self._reported:
-            self._reported.add((subject, "differs"))
-            if slot in (found.wrong or voters[:1]):
-                self._tell("replay" if check.what else "state", check, found.groups, leaves=False)
+                self._withdraw(check, found.groups, is_accused=bool(found.wrong) and found.was_equal)
+        elif self._is_news(subject, "differs") and slot in (found.wrong or voters[:1]):
+            self._tell(check, found.groups, leaves=False)
 
     def _note_equal(self, check: _Check) -> None:
         subject = check.subject
@@ -321,42 +339,26 @@ class CorruptionSearch:
         self._reported -= {(subject, "program"), (subject, "differs")}
         if not check.what:
             self._agreed_step = check.step
-            if not self._is_armed:
-                self._is_armed = True
+            if self._is_news(subject, "armed"):
                 self._report.compared("the state is compared with that of the other replicas", armed=True)
-        if subject in self._removals and check.step >= self._removals[subject].step:
-            del self._removals[subject]
-            self._replicas.threads.start(self._store_removals, "lmres-note")
+        if self._removals.clear(check):
+            self._replicas.threads.start(self._removals.store, "lmres-note")
 
-    def _give_up(self, check: _Check, groups: tuple[tuple[int, ...], ...], *, is_accused: bool) -> None:
+    def _withdraw(self, check: _Check, groups: tuple[tuple[int, ...], ...], *, is_accused: bool) -> None:
         """Leave the training, and let no later process restore what this one has captured since it last agreed."""
-        if self._engine.checkpointer is not None:
-            self._engine.checkpointer.before_step(range((self._agreed_step or 0) + 1, self._engine.steps + 1))
-        self._removals[check.subject] = RankRemoval(check.step, self._node_id if is_accused else "")
-        self._store_removals()
-        self._tell("replay" if check.what else "state", check, groups, leaves=True)
+        self._engine.withdraw_snapshots(after=self._agreed_step or 0)
+        self._removals.add(check, is_accused=is_accused)
+        self._removals.store()
+        self._tell(check, groups, leaves=True)
         log.error("the replicas differ in %s after step %d, so this one leaves the training", check.subject, check.step)
         self._leave()
 
-    def _store_removals(self) -> None:
-        try:
-            self._program.set(self._key, json.dumps(dict(self._removals)))
-        except RuntimeError as error:
-            log.warning("later workers of this rank will not know whether it has differed from the others: %s", error)
-
-    def _tell(
-        self,
-        name: Literal["state", "replay", "once"],
-        check: _Check,
-        groups: tuple[tuple[int, ...], ...],
-        *,
-        leaves: bool,
-    ) -> None:
-        ranks = tuple(tuple(map(self._rank, group)) for group in groups)
-        rank = self._rank(self._replicas.slot)
-        self._report.differs(
-            Difference(check=name, step=check.step, what=check.what, groups=ranks, rank=rank, leaves=leaves)
-        )
+    def _tell(self, check: _Check, groups: tuple[tuple[int, ...], ...], *, leaves: bool) -> None:
+        """Report a difference. Without ``groups``, two replays of this rank have differed from each other."""
+        name: Literal["state", "replay", "once"] = "once" if not groups else "replay" if check.what else "state"
+        ranks, rank = tuple(tuple(map(self._rank, group)) for group in groups), self._rank(self._replicas.slot)
+        found = Difference(check=name, step=check.step, what=check.what, groups=ranks, rank=rank, leaves=leaves)
+        self._report.differs(found)
 
 
 def _number(value: object) -> int:

@@ -18,7 +18,7 @@ from typing import Literal, NamedTuple
 from lmres.scout.consensus import judge
 
 STATE_SHARE, REPLAY_SHARE = 0.5, 0.25
-"""The parts of the overhead budget for digests and for replays. Captures take a tenth."""
+"""The parts of the overhead budget for digests and for replays. Snapshots take a tenth."""
 
 
 class Ballot(NamedTuple):
@@ -91,5 +91,5 @@ class RankRemoval(NamedTuple):
 
 def interval_for(cost_s: float, step_s: float, share: float, least: int) -> int:
     """Return the shortest interval of at least ``least`` steps in which work of ``cost_s`` takes at most ``share`` of
-    the time. It is a power of two, as that of the captures, so captured steps are compared steps."""
+    the time. It is a power of two, as that of the snapshots, so each snapshot is compared."""
     return 1 << math.ceil(math.log2(max(cost_s / (share * step_s), least, 1)))

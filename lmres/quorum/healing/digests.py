@@ -3,31 +3,19 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 
 import torch
 
-from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.capture.tensors import bits, bytes_of, memory_of, quiet
 from lmres.gemini.memory import digest_of
 
-LEAST_TENSOR_BYTES = 1 << 14
-"""Smaller tensors are sent anyway."""
 MAX_THREADS = 8
 BLOCK = 1 << 22
 """The most elements that a GPU folds at once."""
 LEAST_BLOCK = 1 << 10
 _STATE_BYTES_PER_ELEMENT = 2400
 """A GPU needs 24 bytes for each element of a block. That shall be at most a hundredth of the state."""
-
-
-def large_tensors(snapshot: CollectedState) -> dict[str, torch.Tensor]:
-    """Return the tensors that are worth comparing, by name."""
-    return {
-        item.name: item.tensor for item in (*snapshot.shared, *snapshot.own) if item.tensor.nbytes >= LEAST_TENSOR_BYTES
-    }
 
 
 def digests(tensors: dict[str, torch.Tensor]) -> dict[str, str]:
@@ -50,12 +38,6 @@ def digests(tensors: dict[str, torch.Tensor]) -> dict[str, str]:
 def _block_for(state_bytes: int) -> int:
     """Return a power of two, so that two replicas choose the same. If they do not, all tensors are sent."""
     return max(LEAST_BLOCK, min(BLOCK, 1 << (state_bytes // _STATE_BYTES_PER_ELEMENT).bit_length() >> 1))
-
-
-def without_items(snapshot: CollectedState, names: Collection[str]) -> CollectedState:
-    """Return a snapshot that describes these tensors, but does not have them."""
-    shared, own = (tuple(item for item in part if item.name not in names) for part in (snapshot.shared, snapshot.own))
-    return replace(snapshot, shared=shared, own=own)
 
 
 def folded(tensor: torch.Tensor, random: torch.Tensor) -> torch.Tensor:

@@ -3,7 +3,7 @@
 The newcomer follows one replica step by step, over a link of their own::
 
     replica that trains                     newcomer
-    before an optimizer steps   Update   ──▶ makes the same step (``updates.py``)
+    before an optimizer steps   update   ──▶ makes the same step (``updates.py``)
     after the step              StepOver ──▶ counts the step
     ...                                     once it has all parameters, it asks for a new epoch
     when the members meet       Meets    ──▶ comes too, and gets only the tensors that differ (``digests.py``)
@@ -20,14 +20,14 @@ import os
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 import torch
 
-from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.capture.tensors import memory_of
-from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.replica.boundary import StepBoundary
+from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.memory import host_room
 from lmres.gemini.populate import forget
@@ -36,10 +36,10 @@ from lmres.quorum.collectives.connector import POLL_S
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.epoch import PreCopy
-from lmres.quorum.healing.digests import digests, large_tensors
+from lmres.quorum.healing.digests import digests
 from lmres.quorum.healing.records import ForNewcomer
 from lmres.quorum.healing.updates import (
-    Update,
+    OptimizerUpdate,
     UpdateSource,
     UpdateTarget,
     largest_update,
@@ -52,7 +52,7 @@ log = logging.getLogger("lmres")
 LEAST_STATE_BYTES = 1 << 25
 """A smaller state is sent at once: that takes only some hundredths of a second."""
 PATIENCE_S, PATIENCE_BYTES_PER_S = 0.5, 1e9
-"""Training waits for a slow newcomer as long as a fast network needs for the whole state, at least ``PATIENCE_S``."""
+"""Training waits for a slow newcomer as long as a fast network needs for the state, at least ``PATIENCE_S``."""
 MAX_WAITING = 1000
 """Messages that the newcomer has not taken."""
 MAX_STEPS = 50
@@ -60,7 +60,8 @@ MAX_STEPS = 50
 
 
 class StepOver(NamedTuple):
-    """``is_complete``: all parameters have been sent. ``has_gradients``: the program has not dropped them."""
+    """The sender has made ``step``. ``is_complete``: it has sent all parameters. ``has_gradients``: its program has not
+    dropped them."""
 
     step: int
     is_complete: bool
@@ -88,7 +89,7 @@ class PreCopySender:
     """Sends the steps of this replica over ``link``, from the present boundary on. Nothing here raises into the
     program: a failure ends the pre-copy."""
 
-    def __init__(self, engine: ProgramEngine, replicas: Replicas, link: GlooGroup) -> None:
+    def __init__(self, engine: ReplicaEngine, replicas: Replicas, link: GlooGroup) -> None:
         self._engine, self._replicas, self._link = engine, replicas, link
         self._step = replicas.step
         self._source = UpdateSource()
@@ -101,8 +102,8 @@ class PreCopySender:
         self.is_over = self.is_complete = False
         size, self._patience_s = 0, PATIENCE_S
         with self.guarded():
-            size = largest_update(engine.objects.optimizers)
-            self._patience_s = max(PATIENCE_S, repeatable_bytes(engine.objects.optimizers) / PATIENCE_BYTES_PER_S)
+            size = largest_update(engine.optimizers)
+            self._patience_s = max(PATIENCE_S, repeatable_bytes(engine.optimizers) / PATIENCE_BYTES_PER_S)
         replicas.threads.start(lambda: self._run(size), "lmres-precopy")
 
     def _run(self, size: int) -> None:
@@ -135,21 +136,19 @@ class PreCopySender:
             if self._waiting.qsize() > MAX_WAITING:
                 raise TimeoutError(f"the new replica is more than {MAX_WAITING} steps behind")
             self._step = step
-            parameters = (
-                each for one in self._engine.objects.optimizers for g in one.param_groups for each in g["params"]
-            )
-            has_gradients = any(each.grad is not None for each in parameters)
+            groups = (group for optimizer in self._engine.optimizers for group in optimizer.param_groups)
+            has_gradients = any(each.grad is not None for group in groups for each in group["params"])
             self.is_complete = self._updated_steps > (0 if self._source.is_complete else MAX_STEPS)
             self._waiting.put_nowait(StepOver(step, self.is_complete, has_gradients))
             if self._updated_steps or self._is_free.is_set():
                 self._updated_steps += 1
 
-    def before_step(self, optimizer: Any) -> None:
+    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Send the step that this optimizer makes next."""
         if self.is_over or not self._updated_steps:
             return
         with self.guarded(), self._engine.ours:
-            for number, part in repeatable_parts(optimizer, self._engine.objects.optimizers).items():
+            for number, part in repeatable_parts(optimizer, self._engine.optimizers).items():
                 began_s = time.monotonic()
                 if not self._is_free.wait(self._patience_s):
                     raise TimeoutError("the new replica, or the network to it, is slower than the training")
@@ -159,7 +158,7 @@ class PreCopySender:
                     self._is_free.clear()
                     self._waiting.put_nowait(transport.pack(self._source.update(number, part)).copied(memory))
 
-    def at_reconfiguration(self, epoch: int) -> None:
+    def before_meeting(self, epoch: int) -> None:
         """Report that this replica enters an epoch. Call it within ``guarded``."""
         self._waiting.put_nowait(Meets(epoch))
 
@@ -186,45 +185,52 @@ class PreCopySender:
 
 
 class PreCopyReceiver:
-    """A newcomer's side of the pre-copy. All ranks of its replica must make the same calls. They get one pre-copy at
-    most. ``tensors``: those whose digests the next reconfiguration compares."""
+    """A newcomer's side of the pre-copy. All ranks of its replica must make the same calls. They get one at most.
 
-    def __init__(self, engine: ProgramEngine, replicas: Replicas) -> None:
+    Attributes:
+        wish: What this process asks for in the next meeting.
+        tensors: Those that the next meeting compares, by name.
+        digests: Theirs.
+    """
+
+    def __init__(self, engine: ReplicaEngine, replicas: Replicas) -> None:
         self._engine, self._replicas = engine, replicas
         self._link: GlooGroup | None = None
         self._target: UpdateTarget | None = None
         self._memory: torch.Tensor | None = None
         self._has_gradients = self._has_decided = False
         self._steps = 0
+        self.wish = PreCopy.NONE
+        self.digests: dict[str, str] = {}
         self.tensors: dict[str, torch.Tensor] = {}
 
     @property
     def is_running(self) -> bool:
         return self._link is not None
 
-    def before_reconfiguration(self, last: ForNewcomer, snapshot: Callable[[], CollectedState]) -> None:
-        """Decide what to ask of the others. ``last``: their last answer. ``snapshot`` returns this program's state."""
+    def before_meeting(self, last: ForNewcomer, boundary: StepBoundary) -> None:
+        """Decide what to ask of the others. ``last``: their last answer."""
         replicas = self._replicas
         if not self._has_decided:
             self._has_decided = True
             size = last.update_bytes
-            is_small = replicas.trains_alone or last.repeatable_bytes < LEAST_STATE_BYTES
+            is_small = replicas.rules.trains_alone or last.repeatable_bytes < LEAST_STATE_BYTES
             are_small, have_room = replicas.ranks.for_all(is_small, _has_room(size))
             if not are_small and have_room:
-                replicas.hand_over.precopy, self._memory = PreCopy.READY, transport.allocate(size)
+                self.wish, self._memory = PreCopy.READY, transport.allocate(size)
             elif not are_small:
                 log.warning("too little memory is free to receive the state beside the training, so the others wait")
-        elif replicas.hand_over.precopy is PreCopy.RECEIVED:
-            self.tensors = large_tensors(snapshot())
-            replicas.hand_over.digests = digests(self.tensors)
+        elif self.wish is PreCopy.RECEIVED:
+            self.tensors = boundary.snapshot().large_tensors()
+            self.digests = digests(self.tensors)
 
-    def after_reconfiguration(self, *, has_state: bool) -> None:
-        """Follow the link that the reconfiguration has made, if all ranks have one."""
+    def after_meeting(self, *, has_state: bool) -> None:
+        """Follow the link that the meeting has made, if all ranks have one."""
         replicas = self._replicas
-        if has_state or replicas.hand_over.precopy is not PreCopy.READY:
+        if has_state or self.wish is not PreCopy.READY:
             self._end(PreCopy.NONE)
             return
-        self._link, self._target = replicas.hand_over.link, UpdateTarget(self._engine.objects.optimizers)
+        self._link, self._target = replicas.hand_over.link, UpdateTarget(self._engine.optimizers)
         all_have, none_has = replicas.ranks.for_all(self.is_running, not self.is_running)
         if not all_have and not none_has:
             self._end(PreCopy.NONE)
@@ -234,7 +240,7 @@ class PreCopyReceiver:
         ended instead: then this process must meet the others."""
         assert self._target is not None
         found = self._receive(self._target)
-        is_expected = self._replicas.expected_after is not None
+        is_expected = self._replicas.connector.expected_after is not None
         # The ranks follow the same steps. A rank that must meet does not wait here.
         all_go_on, are_complete = self._replicas.ranks.for_all(found is not None, bool(found and found.is_complete))
         if found is None or not all_go_on:
@@ -253,8 +259,8 @@ class PreCopyReceiver:
         try:
             while True:
                 incoming = transport.IncomingObject(link, 1 - link.rank, self._replicas.hand_over.secret, self._memory)
-                message, after = incoming.content(), self._replicas.expected_after
-                if isinstance(message, Update):
+                message, after = incoming.content(), self._replicas.connector.expected_after
+                if isinstance(message, OptimizerUpdate):
                     target.apply(message, incoming.wait)
                 incoming.wait()
                 if isinstance(message, StepOver):
@@ -274,4 +280,4 @@ class PreCopyReceiver:
         if self._link is not None:
             self._replicas.hand_over.end_link(self._link)
         self._link = self._target = self._memory = None
-        self._replicas.hand_over.precopy, self._replicas.hand_over.digests, self.tensors = wish, {}, {}
+        self.wish, self.digests, self.tensors = wish, {}, {}

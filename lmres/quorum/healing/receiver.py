@@ -1,7 +1,7 @@
 """Ask the other replicas for their state, in rounds, until this one takes part.
 
 Each answer but the last has only the program's variables. The newcomer moves its loaders by them, which may take long,
-while the others train. Once that is fast, it asks for the whole state, and the others wait until it is in place. A
+while the others train. Once that is fast, it asks for the complete state, and the others wait until it is in place. A
 large state is sent before, beside the training (``precopy.py``).
 """
 
@@ -9,118 +9,154 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NoReturn
 
 import torch
 
-from lmres.adapters.capture.state import CollectedState
+from lmres.adapters.replica import buckets
+from lmres.adapters.replica.boundary import DonorState, StepBoundary
+from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.gemini.client.mapped import Restored
 from lmres.quorum.collectives.connector import NOT_FIT
+from lmres.quorum.collectives.first_results import FirstResults
+from lmres.quorum.collectives.gradients import ddp_modules
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.states import Entering
 from lmres.quorum.collectives.transport import allocate
 from lmres.quorum.epoch import HeldState, PreCopy, StateLost
+from lmres.quorum.healing import groups
 from lmres.quorum.healing.precopy import PreCopyReceiver
-from lmres.quorum.healing.records import Begun, ForNewcomer
-from lmres.quorum.healing.sender import stored_state
-from lmres.quorum.membership.membership import Membership
+from lmres.quorum.healing.records import ForNewcomer, TrainingRecords
 
 log = logging.getLogger("lmres")
 
 ROOM_BYTES = 1 << 20
 BUSY_S = 0.5
 """How long a newcomer waits if all replicas send their state to other ones."""
+FAST_S, SHRINKS, MAX_ROUNDS = 0.2, 0.8, 16
+"""A newcomer asks for the complete state after a round that is so fast, or that has taken this share of the time of the
+one before, or after so many rounds."""
 
 
 class HealReceiver:
-    """``stored``: the state that the vault has for this process, None if it has none. It is used if no replica has the
-    training state any more, and this one is the newest. If there is none either, all replicas begin again.
+    """The other replicas as the ``Donors`` of a new process. That protocol documents the methods.
 
-    All ranks of a replica must make the same calls. The methods that ask raise StateLost, and SystemExit if the others
-    have finished."""
+    The snapshot in this process's vault is used if no replica has the training state any more, and it is the newest."""
+
+    passed_on: tuple[type[BaseException], ...] = (SystemExit, StateLost)
 
     def __init__(
-        self,
-        replicas: Replicas,
-        membership: Membership,
-        begun: Begun,
-        precopy: PreCopyReceiver,
-        stored: Restored | None,
+        self, engine: ReplicaEngine, replicas: Replicas, records: TrainingRecords, first_results: FirstResults
     ) -> None:
-        self.equal: Mapping[str, torch.Tensor] = {}
-        """The tensors of this process that a whole answer has left out."""
-        self._replicas, self._membership, self._begun = replicas, membership, begun
-        self._precopy, self._stored = precopy, stored
-        replicas.on_begin_again = functools.partial(begun.note, has_begun=False)
+        self._engine, self._replicas, self._records, self._first_results = engine, replicas, records, first_results
+        self._stored, self._precopy = engine.stored, PreCopyReceiver(engine, replicas)
+        self._last: ForNewcomer | None = None
+        self._memory: torch.Tensor | None = None
+        self._rounds, self._took_s, self._is_ready = 0, math.inf, False
 
-    def begin_together(self) -> ForNewcomer | None:
-        """Join the others before the program of any replica has begun. If a vault has a state of an earlier run, all
-        continue from the newest one. Return that, unless it is this replica's own."""
-        received = self._enter(HeldState.ALIKE, least=self._replicas.size)
-        self._begun.note(has_begun=True)
+    def begin_together(self) -> None:
+        """Join the others before the program of any replica has begun. If a vault has a snapshot of an earlier run, all
+        continue from the newest one."""
+        received = self._enter(Entering(holds=HeldState.ALIKE, least=self._replicas.rules.size))
+        self._records.note_begun(True)
         if self._replicas.is_late:
             log.warning("the other replicas train already, so this worker starts once more, to come back to their step")
             os._exit(NOT_FIT)
-        self._replicas.can_give = False  # the program has no state yet
-        return received
+        self._replicas.stop_giving()  # the program has no state yet
+        self._engine.begin_together(self, received)
 
-    def first(self) -> ForNewcomer | None:
-        """Join the others, which have begun. Return None if none trains, and the stored state is the newest."""
-        replicas = self._replicas
-        if not self._begun:  # the others wait for this replica to begin together
+    def come_later(self) -> None:
+        """Let the program run its set-up alone, and then join the others, which have begun."""
+        try:
+            self._engine.catch_up(self)
+        except StateLost as error:
+            log.warning("%s", error)
+            os._exit(NOT_FIT)
+
+    def route(self) -> object:
+        return self._records.route()
+
+    def start_again(self, route: object) -> NoReturn:
+        log.warning("the other replicas train in another loop now, so this worker starts once more")
+        self._records.write_route(route)
+        os._exit(NOT_FIT)
+
+    def first(self) -> DonorState | None:
+        if not self._records.has_begun():  # the others wait for this replica to begin together
             raise StateLost("all replicas begin again, because the training state was lost during this one's set-up")
-        replicas.step, replicas.is_in_loop, replicas.is_far = 0, True, True
-        received = self._asked(lambda: self._enter(HeldState.NOTHING, least=replicas.least))
+        received = self._enter(Entering(is_in_loop=True, is_far=True))
         if received is None:
-            self._begun.note(has_begun=True)  # a replica that waits to begin together must come back instead
-        elif not received.is_whole:
-            replicas.note_lost_state()
+            self._records.note_begun(True)  # a replica that waits to begin together must come back instead
         return received
 
-    def next(self, last: ForNewcomer, snapshot: Callable[[], CollectedState], *, is_ready: bool) -> ForNewcomer:
-        """Return the answer after ``last``. ``is_ready``: the others would not wait long for this program's loaders.
-        ``snapshot`` returns its state."""
-        replicas, precopy, step = self._replicas, self._precopy, last.step
-        if replicas.hand_over.precopy is PreCopy.READY and not precopy.is_running:
+    def end_set_up(self) -> None:
+        self._first_results.end()
+
+    def next(self, boundary: StepBoundary, took_s: float | None) -> DonorState:
+        assert self._last is not None
+        precopy, step = self._precopy, self._last.step
+        if took_s is not None and not self._is_ready:
+            self._rounds += 1
+            is_fast = took_s < FAST_S or took_s > self._took_s * SHRINKS or self._rounds >= MAX_ROUNDS
+            self._is_ready, self._took_s = self._replicas.ranks.for_all(is_fast)[0], took_s
+        if precopy.wish is PreCopy.READY and not precopy.is_running:
             time.sleep(BUSY_S)
         while precopy.is_running and (over := precopy.next_step()) is not None:
             step = over.step
-        if is_ready:
-            if replicas.hand_over.memory is None:
-                replicas.hand_over.memory = self._allocate(last.state_bytes)
-            precopy.before_reconfiguration(last, snapshot)
-        received = self._asked(functools.partial(replicas.catch_up, step, is_far=not is_ready))
+        if self._is_ready:
+            if self._memory is None:
+                self._memory = allocate(self._last.state_bytes + self._last.state_bytes // 8 + ROOM_BYTES)
+            precopy.before_meeting(self._last, boundary)
+        request = Entering(is_in_loop=True, is_far=not self._is_ready, memory=self._memory)
+        request = replace(request, precopy=precopy.wish, digests=precopy.digests)
+        received = self._asked(lambda: self._replicas.catch_up(request, step))
         assert received is not None
-        self.equal = {name: precopy.tensors[name] for name in received.left_out} if received.is_whole else {}
-        precopy.after_reconfiguration(has_state=received.is_whole)
+        precopy.after_meeting(has_state=received.is_complete)
         return received
+
+    def ddp_modules(self) -> buckets.DdpModules:
+        return ddp_modules()
+
+    def adopt_groups(self) -> None:
+        if self._last is not None and self._last.orders is not None:
+            groups.renumber(self._replicas, self._last.groups)
+            buckets.put_orders(ddp_modules(), self._last.orders)
 
     def take_part(self) -> None:
-        """Use the groups of the others from now on. Their state is in place."""
-        replicas = self._replicas
-        self.equal, self._stored, replicas.hand_over.memory, replicas.can_give = {}, None, None, False
-        if replicas.is_in_loop:
-            replicas.take_part()
+        self._last = self._stored = self._memory = None
+        self._replicas.stop_giving()
+        self._replicas.take_part()
 
-    def _allocate(self, size: int) -> torch.Tensor:
-        return allocate(size + size // 8 + ROOM_BYTES)
-
-    def _enter(self, holds: HeldState, *, least: int) -> ForNewcomer | None:
-        """Join the others with the stored state. ``holds``: what this process has without one."""
-        replicas, stored, state = self._replicas, self._stored, self._replicas.hand_over.state
+    def _enter(self, request: Entering) -> DonorState | None:
+        """Join the others with the stored snapshot. ``request``: for the case that there is none."""
+        stored, step = self._stored, 0
         if stored is not None:
-            holds, replicas.step = HeldState.STORED, stored.step
-            replicas.hand_over.state = functools.partial(stored_state, stored)
-        try:
-            received: ForNewcomer | None = replicas.enter(self._membership.join().number, holds, least=least)
-        finally:
-            replicas.hand_over.state = state
-        return received
+            request = replace(request, holds=HeldState.STORED, stored=functools.partial(_stored_answer, stored))
+            step = stored.step
+        return self._asked(lambda: self._replicas.enter(request, step))
 
-    def _asked(self, ask: Callable[[], ForNewcomer | None]) -> ForNewcomer | None:
+    def _asked(self, ask: Callable[[], object]) -> DonorState | None:
         try:
-            return ask()
+            answer = ask()
         except StateLost:
-            self._begun.note(has_begun=False)
+            self._records.note_begun(False)
             raise
+        if not isinstance(answer, ForNewcomer):
+            return None
+        self._last, nothing = answer, torch.empty(0, device="cpu")
+        lacking = {name: self._precopy.tensors[name] if answer.is_complete else nothing for name in answer.left_out}
+        return DonorState(step=answer.step, parts=answer.parts, is_complete=answer.is_complete, lacking=lacking)
+
+
+def _stored_answer(stored: Restored) -> ForNewcomer:
+    """Return what another replica needs to continue from a stored snapshot."""
+    parts = (
+        torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0, device="cpu")
+        for memory in (stored.own, stored.shared)
+    )
+    return ForNewcomer(stored.step, tuple(parts))

@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
+from torch.optim import Optimizer
 from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture.tensors import quiet
-from lmres.adapters.program.registry import WeakRegistry
 from lmres.quorum.collectives.reductions import local_part
 
 EXTRA_SHARE = 0.25
@@ -29,23 +29,25 @@ _OF_WHOLE_MATRICES = (torch.optim.Adafactor, torch.optim.Muon)
 _OF_SCALER = ("grad_scale", "found_inf")
 """Attributes that a gradient scaler sets for a fused optimizer."""
 
+_Values: TypeAlias = dict[str, Any]
+"""The settings of a parameter group, or the optimizer state of a parameter."""
 _Place: TypeAlias = tuple[int, int]
 """The group of a parameter in its optimizer, and its position there."""
 
 
-class Update(NamedTuple):
+class OptimizerUpdate(NamedTuple):
     """One step of the optimizer with this number. ``added``: parameters that were not sent before, each with its
     optimizer state before this step. ``gradients``: those of all parameters that were sent. Tensors are local shards.
     """
 
     optimizer: int
-    settings: list[dict[str, Any]]
-    of_scaler: dict[str, Any]
-    added: dict[_Place, tuple[torch.Tensor, dict[str, Any]]]
+    settings: list[_Values]
+    of_scaler: _Values
+    added: dict[_Place, tuple[torch.Tensor, _Values]]
     gradients: dict[_Place, torch.Tensor]
 
 
-def is_repeatable(optimizer: Any) -> bool:
+def is_repeatable(optimizer: Optimizer) -> bool:
     """Return whether this optimizer is known to change each local shard by itself."""
     if isinstance(optimizer, _OF_WHOLE_MATRICES) and any(hasattr(p, "to_local") for p in _trained(optimizer).values()):
         return False
@@ -53,7 +55,7 @@ def is_repeatable(optimizer: Any) -> bool:
     return is_of_torch and not isinstance(optimizer, (torch.optim.LBFGS, torch.optim.SparseAdam))
 
 
-def repeatable_parts(optimizer: Any, known: WeakRegistry) -> dict[int, Any]:
+def repeatable_parts(optimizer: Optimizer, known: Iterable[Optimizer]) -> dict[int, Optimizer]:
     """Return the repeatable optimizers that make this one's step, by their places from 1 on: itself, or those
     that have its parameters, as in TorchTitan's container."""
     if is_repeatable(optimizer):
@@ -63,27 +65,27 @@ def repeatable_parts(optimizer: Any, known: WeakRegistry) -> dict[int, Any]:
     return {number: each for number, each in inner.items() if is_repeatable(each)}
 
 
-def repeatable_bytes(optimizers: Iterable[Any]) -> int:
+def repeatable_bytes(optimizers: Iterable[Optimizer]) -> int:
     """Return the size of the parameters and their optimizer state that updates can bring to a newcomer."""
     return sum(sum(_sizes(each)) for each in optimizers if is_repeatable(each))
 
 
-def largest_update(optimizers: Iterable[Any]) -> int:
+def largest_update(optimizers: Iterable[Optimizer]) -> int:
     """Return how many bytes the tensors of an update need at most."""
     return _SLACK_BYTES + max((_room(each) for each in optimizers if is_repeatable(each)), default=0)
 
 
-def _room(optimizer: Any) -> int:
+def _room(optimizer: Optimizer) -> int:
     gradients = _bytes(list(_trained(optimizer).values()))
     return gradients + max([int(gradients * EXTRA_SHARE), *_sizes(optimizer)])
 
 
-def _trained(optimizer: Any) -> dict[_Place, torch.Tensor]:
+def _trained(optimizer: Optimizer) -> dict[_Place, torch.Tensor]:
     groups = enumerate(optimizer.param_groups)
     return {(g, i): each for g, group in groups for i, each in enumerate(group["params"]) if each.requires_grad}
 
 
-def _sizes(optimizer: Any) -> list[int]:
+def _sizes(optimizer: Optimizer) -> list[int]:
     return [_bytes((each, optimizer.state.get(each))) for each in _trained(optimizer).values()]
 
 
@@ -115,12 +117,12 @@ class UpdateSource:
         """Whether the updates so far had all parameters of their optimizers."""
         return not any(self._has_unsent.values())
 
-    def update(self, number: int, optimizer: Any) -> Update:
+    def update(self, number: int, optimizer: Optimizer) -> OptimizerUpdate:
         """Return the step that this optimizer makes next. The tensors are the program's own memory."""
         parameters, sent = _trained(optimizer), self._sent[number]
         gradients = {place: local_part(each.grad) for place, each in parameters.items() if _is_dense(each.grad)}
         room = _room(optimizer) - _bytes([gradients.get(place) for place in sent])
-        added: dict[_Place, tuple[torch.Tensor, dict[str, Any]]] = {}
+        added: dict[_Place, tuple[torch.Tensor, _Values]] = {}
         for place, parameter in parameters.items():
             if place not in sent:
                 values = _local((parameter, dict(optimizer.state.get(parameter, {}))))
@@ -129,7 +131,7 @@ class UpdateSource:
                     added[place], room = values, room - size
         sent.update(added)
         self._has_unsent[number] = not sent.issuperset(parameters)
-        return Update(
+        return OptimizerUpdate(
             optimizer=number,
             gradients={place: each for place, each in gradients.items() if place in sent},
             added=added,
@@ -143,12 +145,12 @@ class UpdateTarget:
 
     A copy of the optimizer makes them, so that the program's hooks and schedulers do not notice."""
 
-    def __init__(self, optimizers: WeakRegistry) -> None:
+    def __init__(self, optimizers: Iterable[Optimizer]) -> None:
         self._optimizers = optimizers
-        self._states: dict[tuple[int, _Place], dict[str, Any]] = {}
+        self._states: dict[tuple[int, _Place], _Values] = {}
         self._last: list[tuple[torch.Tensor, torch.Tensor]] = []
 
-    def apply(self, update: Update, wait: Callable[[list[torch.Tensor]], None]) -> None:
+    def apply(self, update: OptimizerUpdate, wait: Callable[[list[torch.Tensor]], None]) -> None:
         """Make one step, in parts while the update arrives. ``wait`` returns once these tensors of it are there.
 
         Raises KeyError or torch's errors if this program's optimizers are not those of the other replica."""
@@ -169,7 +171,9 @@ class UpdateTarget:
                 wait(list(part.values()))
                 self._step(optimizer, update, {place: (parameters[place], each) for place, each in part.items()})
 
-    def _step(self, optimizer: Any, update: Update, part: Mapping[_Place, tuple[torch.Tensor, torch.Tensor]]) -> None:
+    def _step(
+        self, optimizer: Optimizer, update: OptimizerUpdate, part: Mapping[_Place, tuple[torch.Tensor, torch.Tensor]]
+    ) -> None:
         """Step for some parameters, each of which is given with its gradient."""
         groups = [{**settings, "params": []} for settings in update.settings]
         states = {}
@@ -209,9 +213,7 @@ def _parts(gradients: Mapping[_Place, torch.Tensor]) -> Iterator[dict[_Place, to
         yield part
 
 
-def _put_state(
-    state: dict[str, Any], received: Mapping[str, Any], parameter: torch.Tensor, counts_on: torch.device | str
-) -> dict[str, Any]:
+def _put_state(state: _Values, received: _Values, parameter: torch.Tensor, counts_on: torch.device | str) -> _Values:
     """Write the received optimizer state of a parameter into its ``state``, and return the local shards. Tensors may
     be missing there, since the optimizer has made no step. ``counts_on``: the device on
     which this optimizer keeps its scalars."""
@@ -229,7 +231,7 @@ def _put_state(
     return {key: _local(state[key]) for key in received}
 
 
-def _like(parameter: Any, shard: torch.Tensor) -> torch.Tensor:
+def _like(parameter: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
     """Return a local gradient as a DTensor, if its parameter is one."""
     if not hasattr(parameter, "to_local"):
         return shard

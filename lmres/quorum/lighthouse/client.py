@@ -91,7 +91,7 @@ class LighthouseClient:
         step: int | None = None,
         world_size: int | None = None,
         shrink_only: bool | None = None,
-        data: dict[Any, Any] | None = None,
+        data: dict[str, Any] | None = None,
     ) -> Quorum:
         """Wait for the next quorum that has this replica. The arguments are those of ``QuorumMember``.
 

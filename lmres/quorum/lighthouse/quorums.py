@@ -1,4 +1,4 @@
-"""What a lighthouse and its clients tell each other, and the rule by which it forms a quorum.
+"""What a lighthouse and its clients send each other, and the rule by which it forms a quorum.
 
 A ``Manager`` reads only the settings: its replicas commit their epochs themselves. The quorums are for programs with a
 strategy of their own.
@@ -21,7 +21,7 @@ MOST_MS = 86_400_000
 
 
 class LighthouseSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """See ``LighthouseServer``."""
+    """The arguments of ``LighthouseServer``, as its clients read them."""
 
     min_replicas: int
     join_timeout_ms: int
@@ -73,7 +73,7 @@ class Quorum(msgspec.Struct, frozen=True):
 
 
 class QuorumAnswer(msgspec.Struct, frozen=True):
-    """``requests``: the revisions of those that it answers. ``quorum``: None if it is too large for the store."""
+    """The answer to the ``requests`` with these revisions. ``quorum``: None if it is too large for the store."""
 
     requests: list[int]
     quorum: Quorum | None

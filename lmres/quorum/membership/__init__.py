@@ -1,1 +1,1 @@
-"""Who is a member of the current epoch, and who is alive."""
+"""Commit the epochs, and notice dead replicas."""

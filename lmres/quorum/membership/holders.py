@@ -21,6 +21,8 @@ _REQUEST_MS = 5_000
 
 
 class StateHolders:
+    """Reads and writes the key of one lane."""
+
     def __init__(self, store: Store, key: str) -> None:
         self._store, self._key = store, key
 

@@ -12,7 +12,8 @@ import logging
 import math
 import os
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NoReturn
 
@@ -35,10 +36,19 @@ KEPT_EPOCHS = 16
 
 
 class Membership:
-    """One rank's view of the epochs. ``rank``: its place within the replica. ``key``: where the epochs are. ``leave``
-    closes the ``store``.
+    """One rank's view of the epochs. While the store does not answer, training continues with the same members.
 
-    While the store does not answer, training continues, but the members can not change.
+    Args:
+        store: The run's store. ``leave`` and ``close`` close it.
+        key: Where the newest epoch is.
+        me: This replica.
+        rank: The place of this process within it.
+        timeout_s: How long the watched replica may be silent.
+        takes_over: A replica that still runs in this slot is replaced.
+        deletes: A folder of records that the last member deletes when it leaves. Needed if the store outlives the run.
+        groups: A folder with one folder for each epoch, of which only the newest are kept.
+        lost_after_s: How long a change of the members waits for the store before that counts as lost. Needed if no
+            agent ends this process then.
     """
 
     def __init__(
@@ -54,19 +64,14 @@ class Membership:
         groups: str = "",
         lost_after_s: float = math.inf,
     ) -> None:
-        """``takes_over``: a replica that still runs in this slot is replaced. ``deletes``: a folder of records that the
-        last member deletes when it leaves. Needed if the store outlives the run. ``groups``: a folder with one folder
-        for each epoch, of which only the newest are kept. ``lost_after_s``: how long a change of the members waits for
-        the store before it counts as lost. Needed if no agent ends this process then."""
         self._store, self._key = store, key
-        self._me, self._rank = me, rank
+        self.me, self.rank = me, rank
         self._timeout_s = timeout_s
         self._takes_over = takes_over
         self._deletes, self._groups = deletes, groups
         self._lost_after_s = lost_after_s
-        self.is_new = False
-        """Whether this replica does not take part in the training now."""
-        self.holders = StateHolders(store, f"{groups}holders/{rank}")
+        self._is_new = False
+        self._holders = StateHolders(store, f"{groups}holders/{rank}")
         self._watch: HeartbeatWatch | None = None
         self._watched: EpochMember | None = None
         self._changed = threading.Condition()
@@ -75,7 +80,7 @@ class Membership:
         """The newest epoch that was read or committed here, to restore it if others write there."""
         self._over = threading.Event()
         self._followed = store.clone()
-        threading.Thread(target=self._follow, args=(self._followed,), name="lmres-epochs", daemon=True).start()
+        threading.Thread(target=self._follow, name="lmres-epochs", daemon=True).start()
 
     def join(self, *, may_begin_anew: bool = False) -> Epoch:
         """Take part from the next epoch on. Return that epoch. Raises StoreLost, and ConfigError if another living
@@ -84,54 +89,64 @@ class Membership:
 
         def change(newest: Epoch | None) -> Epoch | None:
             members = newest.members if newest is not None else ()
-            if any(member.life == self._me.life for member in members):  # by another rank of this replica
+            if any(member.life == self.me.life for member in members):  # by another rank of this replica
                 return None
-            holder = next((member for member in members if member.slot == self._me.slot), None)
-            if holder is not None and not self._takes_over and is_alive(holder.heartbeat(self._rank)):
+            holder = next((member for member in members if member.slot == self.me.slot), None)
+            if holder is not None and not self._takes_over and self._lives(holder):
                 raise ConfigError(
                     f"slot {holder.slot} belongs to a replica that runs: give each replica another number at the end of"
                     " its replica_id"
                 )
             for other in members:
-                sizes = len(self._me.pulses), len(other.pulses)
-                if other is not holder and sizes[0] != sizes[1] and is_alive(other.heartbeat(self._rank)):
+                sizes = len(self.me.pulses), len(other.pulses)
+                if other is not holder and sizes[0] != sizes[1] and self._lives(other):
                     raise ConfigError(
                         f"number of processes: {sizes[0]} in this replica, but {sizes[1]} in replica {other.slot}."
                         " Start all replicas with the same --nproc-per-node"
                     )
-            is_over = may_begin_anew and newest is not None and newest.is_last
-            if is_over and newest is not None and not any(is_alive(each.heartbeat(self._rank)) for each in members):
+            if may_begin_anew and newest is not None and newest.is_last and not any(map(self._lives, members)):
                 newest = Epoch(number=newest.number, members=())
-            return joined(newest, self._me)
+            return joined(newest, self.me)
 
         epoch = self._commit_patiently(change)
         assert epoch is not None
         return epoch
 
+    def note_taking_part(self, takes_part: bool) -> None:
+        """Note whether this replica has the training state. Without it, it waits longer for a silent member."""
+        self._is_new = not takes_part
+
+    def note_holders(self, members: Iterable[EpochMember], step: int) -> None:
+        """Write to the store that these replicas train on from this step."""
+        self._holders.note([each.heartbeat(self.rank) for each in members], step)
+
     def is_deserted(self) -> bool:
-        """Return whether no replica of another slot lives. False if the store does not tell."""
+        """Return whether no replica of another slot lives. False if the store does not answer."""
         try:
             epoch, _ = self._read()
         except StoreError:
             return False
-        others = (each for each in (epoch.members if epoch is not None else ()) if each.slot != self._me.slot)
-        return not any(is_alive(each.heartbeat(self._rank)) for each in others)
+        others = (each for each in (epoch.members if epoch is not None else ()) if each.slot != self.me.slot)
+        return not any(self._lives(each) for each in others)
 
     def is_left_behind(self, step: int, epoch: Epoch) -> bool:
         """Return whether a process exists that is not in this epoch, and has reached this step. It comes back when it
-        runs again. True if the store does not tell."""
-        members = {each.heartbeat(self._rank) for each in epoch.members}
+        runs again. True if the store does not answer."""
+        members = {each.heartbeat(self.rank) for each in epoch.members}
         try:
-            return any(at >= step and each not in members and exists(each) for each, at in self.holders.read().items())
+            return any(at >= step and each not in members and exists(each) for each, at in self._holders.read().items())
         except StoreError:
             return True
+
+    def _lives(self, member: EpochMember) -> bool:
+        return is_alive(member.heartbeat(self.rank))
 
     def leave(self, *, has_finished: bool) -> None:
         """End this replica's part. ``has_finished``: it has completed the training, and newcomers have nothing to do.
         Else the others continue without it."""
         self._stop_watching()
         with contextlib.suppress(StoreError):
-            self._commit(lambda newest: newest and without(newest, self._me.life, has_finished=has_finished))
+            self._commit(lambda newest: newest and without(newest, self.me.life, has_finished=has_finished))
             epoch, revision = self._read() if self._deletes else (None, 0)
             if epoch is not None and not epoch.members:
                 unchanged = (Compare(key=self._key, mod_revision=revision),)
@@ -164,13 +179,13 @@ class Membership:
     def remove(self, replica: EpochMember, reason: str) -> None:
         """Continue without a replica. Waits for the store."""
         log.warning("replica %d is lost: %s", replica.slot, reason)
-        me = self._me.life
-        # If the others have removed this replica, it must not remove them.
-        self._commit_surely(
-            lambda newest: (
-                newest and (without(newest, replica.life, has_finished=False) if newest.index(me) is not None else None)
-            )
-        )
+
+        def change(newest: Epoch | None) -> Epoch | None:
+            if newest is None or newest.index(self.me.life) is None:  # a removed replica must not remove the others
+                return None
+            return without(newest, replica.life, has_finished=False)
+
+        self._commit_surely(change)
 
     # -- the store -----------------------------------------------------------------------------------------------------
 
@@ -211,8 +226,8 @@ class Membership:
     def _ask(self, store: Store) -> TxnResult:
         return store.transact(Txn(success=(Get(key=self._key),)), timeout_ms=_REQUEST_MS)
 
-    def _follow(self, store: Store) -> None:
-        pause = threading.Event()
+    def _follow(self) -> None:
+        store = self._followed
         while not self._over.is_set():
             try:
                 known = self._known  # before the read: a commit of another thread must not make the answer look old
@@ -231,39 +246,39 @@ class Membership:
                 log.warning("others have written where the members of this run are noted: %s", error)
                 if self._known is not None:
                     self.renew(self._known.number)
-                pause.wait(_RETRY_S)
+                time.sleep(_RETRY_S)
             except StoreError as error:
                 if isinstance(error, StoreLost) and self._lost_after_s < math.inf:
                     self._end(error)  # no agent does that, and newcomers would begin a second training
                 log.debug("the epochs can not be read: %s", error)
-                pause.wait(_RETRY_S)
+                time.sleep(_RETRY_S)
 
     def _learn(self, epoch: Epoch) -> None:
         self._note(epoch)
         with self._changed:
             self._newest = epoch
             self._changed.notify_all()
-        neighbour = watched_by(epoch, self._me.life)
+        neighbour = watched_by(epoch, self.me.life)
         if neighbour == self._watched:
             return
         if self._watch is not None:
             self._watch.close()
         self._watch, self._watched = None, neighbour
         if neighbour is not None:
-            heartbeat, on_death = neighbour.heartbeat(self._rank), partial(self.remove, neighbour)
+            heartbeat, on_death = neighbour.heartbeat(self.rank), partial(self.remove, neighbour)
             self._watch = HeartbeatWatch(heartbeat, self._timeout_s, on_death, partial(self._patience_s, heartbeat))
             if self._over.is_set():  # ``leave`` has not seen this watch
                 self._watch.close()
 
     def _patience_s(self, silent: str) -> float:
-        if not self.is_new:
+        if not self._is_new:
             return 0.0
         assert self._newest is not None
         try:
-            holders = self.holders.read()
+            holders = self._holders.read()
         except StoreError:  # nor could the members change
             return STOPPED_S
-        members = (each.heartbeat(self._rank) for each in self._newest.members if each.life != self._me.life)
+        members = (each.heartbeat(self.rank) for each in self._newest.members if each.life != self.me.life)
         return newcomer_patience_s(
             has_state=silent in holders,
             is_reached=exists(silent),
@@ -284,7 +299,7 @@ class Membership:
 
     def _commit_patiently(self, change: Callable[[Epoch | None], Epoch | None]) -> Epoch | None:
         """Commit a change as soon as the store answers, and return the newest epoch. Raises StoreLost."""
-        pause, limit = threading.Event(), None
+        limit = None
         while not self._over.is_set():
             try:
                 return self._commit(change)
@@ -296,7 +311,7 @@ class Membership:
                     log.warning("the members can not change yet, because the store does not answer: %s", error)
                 if limit.is_over():
                     raise StoreLost(f"the store has not answered for {self._lost_after_s:g} s: {error}") from error
-                pause.wait(_RETRY_S)
+                time.sleep(_RETRY_S)
         return None
 
 

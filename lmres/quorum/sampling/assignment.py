@@ -2,7 +2,7 @@
 
 All replicas draw from the same pool, as at a card table: with three members, the first gets the samples 0, 3, 6 … of
 the pool. A sample leaves the pool when a step has used it. With the gradients of each step the replicas sum up a
-*tally*: who took part, and with how many samples. It has the same fate as the gradients. So if a replica dies, and the
+*tally*: the number of samples from each replica. It has the same fate as the gradients. So if a replica dies, and the
 others finish the step without it, its samples are missing in the tally, stay in the pool, and are assigned again.
 
 A new replica gets the pool with the training state. It is assigned no samples until a tally names it, because the

@@ -1,9 +1,7 @@
-"""Assigns samples to this process, and counts with the gradients which samples have been used (see
-``assignment.py``)."""
+"""Assign samples to this process, and count with the gradients which ones were used (``assignment.py``)."""
 
 from __future__ import annotations
 
-import functools
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -11,6 +9,7 @@ import torch
 import torch.distributed as dist
 
 from lmres.errors import ConfigError, ProgramError
+from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.reductions import Reduction
 from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.manager import Manager
@@ -22,14 +21,14 @@ _IDLE_SAMPLES = 2
 
 
 class SampleAssigner:
-    """``size``: the number of samples in the dataset.
+    """Draws the samples of one replica from a dataset with ``size`` samples.
 
     A replica for which there is no sample is *idle*: it computes a step with any samples, and its gradients do not
     count.
     """
 
     def __init__(self, manager: Manager, size: int) -> None:
-        if manager.replicas.local is not None:
+        if manager.replicas.ranks.size > 1:
             raise ConfigError("DistributedSampler(manager=...) supports only replicas of one process")
         self._manager = manager
         self._pass = (-1, 0)
@@ -40,12 +39,12 @@ class SampleAssigner:
         self._tally = torch.zeros(MAX_SLOTS, dtype=torch.int64, device="cpu")
         self._counted: LaterWork | None = None
         manager.register_state_dict_fn("sampler", self._load, self._state)
-        manager.assigner = self
+        manager.assign_with(self)
 
     def _load(self, state: tuple[tuple[int, int], dict[str, Any]]) -> None:
         self._pass, self._pool = state[0], SamplePool(**state[1])
 
-    def _state(self) -> tuple[tuple[int, int], dict[str, Any]]:
+    def _state(self) -> object:
         self._settle()
         return self._pass, asdict(self._pool)
 
@@ -98,7 +97,7 @@ class SampleAssigner:
                 raise ConfigError(f"DistributedSampler(manager=...) supports slots below {MAX_SLOTS}")
 
     def _call_roll(self) -> None:
-        """Find out who begins the first step."""
+        """Find out which replicas begin the first step."""
         present = torch.zeros(MAX_SLOTS, dtype=torch.int64, device="cpu")
         present[self._manager.replicas.slot] = 1
         self._manager.allreduce(present, reduce_op=dist.ReduceOp.SUM).wait()
@@ -112,13 +111,7 @@ class SampleAssigner:
         self._tally.zero_()
         self._tally[self._manager.replicas.slot] = 1 if self.is_idle else 2 + self._drawn
         self._counted = LaterWork()
-        options = dist.AllreduceOptions()
-        options.reduceOp = dist.ReduceOp.SUM
-        restore = functools.partial(self._tally.copy_, self._tally.clone())
-        value: Any = self._tally
-        return Reduction(
-            tensor=value, options=options, restore=restore, scale=lambda living: 1.0, answer=self._counted, value=value
-        )
+        return Reduction(tensor=self._tally, restore=restorer(self._tally), answer=self._counted)
 
     def contributors(self) -> int:
         """Return how many gradients are in the sum that has just been computed."""

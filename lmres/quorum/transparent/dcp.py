@@ -13,7 +13,7 @@ import inspect
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import nullcontext
-from typing import Any
+from types import ModuleType
 
 import torch.distributed as dist
 
@@ -31,11 +31,11 @@ def install() -> None:
     when_imported(f"{_PACKAGE}.state_dict_loader", _load_alone, "a new replica cannot load a checkpoint")
 
 
-def _save_together(saver: Any) -> None:
+def _save_together(saver: ModuleType) -> None:
     original = saver._save_state_dict
 
     @functools.wraps(original)
-    def save(*args: Any, **settings: Any) -> Any:
+    def save(*args: object, **settings: object) -> object:
         given = inspect.signature(original).bind(*args, **settings).arguments
         group = given.get("process_group") or dist.group.WORLD
         if given.get("no_dist") or not isinstance(group, ProgramGroup):
@@ -47,8 +47,8 @@ def _save_together(saver: Any) -> None:
     class BlockingExecutor:
         """Runs ``async_save`` at once, because only one thread at a time may meet the other replicas."""
 
-        def execute_save(self, staged: Any, **settings: Any) -> Future[Any]:
-            saved: Future[Any] = Future()
+        def execute_save(self, staged: object, **settings: object) -> Future[object]:
+            saved: Future[object] = Future()
             try:
                 saved.set_result(saver.save(staged.result() if isinstance(staged, Future) else staged, **settings))
             except (Exception, dist.checkpoint.CheckpointException) as error:
@@ -62,9 +62,9 @@ def _save_together(saver: Any) -> None:
         patches.put(table.ELASTIC_FILES, saver, name, BlockingExecutor)
 
 
-def _needing_all(collective: Callable[..., Any]) -> Callable[..., Any]:
+def _needing_all(collective: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(collective)
-    def call(self: Any, *args: Any, **settings: Any) -> Any:
+    def call(self: dist.checkpoint.utils._DistWrapper, *args: object, **settings: object) -> object:
         group = self.group or dist.group.WORLD
         with group.needing_all(_SAVES) if isinstance(group, ProgramGroup) else nullcontext():
             return collective(self, *args, **settings)
@@ -72,10 +72,10 @@ def _needing_all(collective: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _load_alone(loader: Any) -> None:
+def _load_alone(loader: ModuleType) -> None:
     original = loader._DistWrapper
 
-    def without_collectives(*args: Any, **settings: Any) -> Any:
+    def without_collectives(*args: object, **settings: object) -> object:
         ranks = original(*args, **settings)
         if isinstance(ranks.group or dist.group.WORLD, ProgramGroup):
             ranks.use_dist, ranks.is_coordinator = False, True  # its rank stays: files may be named by it

@@ -6,15 +6,13 @@ the step of another rank does not show where its own loop would be.
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
 import torch.distributed as dist
-from torch.distributed.algorithms.join import Join
+from torch.distributed.algorithms.join import Join, Joinable
 from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup
 from lmres.quorum.collectives.replicas import Replicas
@@ -25,66 +23,50 @@ UNEVEN = (
 )
 
 
-class JoinBlock:
-    """The ``with model.join()`` blocks of this process."""
-
-    def __init__(self, engine: ProgramEngine, replicas: Replicas) -> None:
-        self._engine, self._replicas = engine, replicas
-        self._idle = 0
-        """How many forwards of other ranks this one has only answered."""
-
-    def begin(self) -> None:
-        """Raises RuntimeError if the policy needs collectives between two steps, which idle ranks do not answer."""
-        replicas = self._replicas
-        if replicas.trains_alone or (replicas.local is not None and replicas.least > 1):
-            raise ProgramError(
-                "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or give"
-                " all ranks the same number of batches, for example with DistributedSampler"
-            )
-        self._idle, replicas.uneven = 0, UNEVEN
-
-    def note_uneven(self, *, is_idle: bool) -> None:
-        self._idle += is_idle
-        if self._engine.checkpointer is not None:
-            self._engine.give_up(UNEVEN)
-
-    def newest_rank(self, ddp: Any) -> int:
-        """Return the living rank that has trained longest. torch's own choice fails if the last one has died."""
-        group = ddp.process_group
-        order = torch.tensor([group.rank() - self._idle * group.size()], device="cpu")
-        dist.all_reduce(order, dist.ReduceOp.MAX, group)
-        with self._engine.ours:
-            return int(order) % int(group.size())
-
-
-def install(engine: ProgramEngine, replicas: Replicas) -> None:
+def install(engine: ReplicaEngine, replicas: Replicas) -> None:
     """Adapt ``join()`` of those DDP modules that join replicas."""
-    block = JoinBlock(engine, replicas)
     enter, notify = Join.__enter__, Join.notify_join_context
     answer, find_rank = _DDPJoinHook.main_hook, DistributedDataParallel._find_common_rank
+    idle = 0  # how many forwards of other ranks this one has only answered, in the present block
 
-    def begin(self: Any) -> Any:
+    def begin(self: Join) -> object:
+        nonlocal idle
         if self._enable and isinstance(self._process_group, GradientGroup):
-            block.begin()
+            # Idle ranks do not answer the collectives between two steps.
+            if replicas.rules.trains_alone or (replicas.ranks.size > 1 and replicas.rules.least > 1):
+                raise ProgramError(
+                    "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or"
+                    " give all ranks the same number of batches, for example with DistributedSampler"
+                )
+            idle = 0
+            engine.require_even(UNEVEN)
         return enter(self)
 
-    def answer_others(self: Any) -> None:
+    def answer_others(self: _DDPJoinHook) -> None:
+        nonlocal idle
         if isinstance(self.ddp.process_group, GradientGroup):
-            block.note_uneven(is_idle=True)
+            idle += 1
+            engine.end_protection(UNEVEN)
         answer(self)
 
-    def find_living(self: Any, rank: int, is_candidate: bool) -> Any:
-        is_ours = isinstance(self.process_group, GradientGroup)
-        return block.newest_rank(self) if is_ours else find_rank(self, rank, is_candidate)
+    def find_living(self: DistributedDataParallel, rank: int, is_candidate: bool) -> object:
+        """Return the living rank that has trained longest. torch's own choice fails if the last one has died."""
+        group = self.process_group
+        if not isinstance(group, GradientGroup):
+            return find_rank(self, rank, is_candidate)
+        order = torch.tensor([group.rank() - idle * group.size()], device="cpu")
+        dist.all_reduce(order, dist.ReduceOp.MAX, group)
+        with engine.ours:
+            return int(order) % int(group.size())
 
-    def count_training(joinable: Any) -> Any:
+    def count_training(joinable: Joinable) -> dist.Work:
         work = notify(joinable)
         if work is None or not isinstance(joinable.join_process_group, GradientGroup):
             return work
         joinable.join_process_group.keep_weight()
         with engine.ours:
             if int(work.result()[0]) < joinable.join_process_group.size():
-                block.note_uneven(is_idle=False)
+                engine.end_protection(UNEVEN)
         # The reducer can not read the result of a work that is written in Python.
         return torch._C._distributed_c10d._create_work_from_future(work.get_future())
 

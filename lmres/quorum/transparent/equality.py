@@ -1,6 +1,6 @@
 """Check that all replicas hold the same state after the first step.
 
-ZeRO and similar methods divide the optimizer's state among all ranks. If one of them is lost, nobody can continue
+ZeRO and similar methods divide the optimizer's state among all ranks. If one of them is lost, no other can continue
 without its part, and the parameters would silently be wrong.
 """
 
@@ -12,7 +12,7 @@ from datetime import timedelta
 import msgspec
 import torch
 
-from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.errors import ConfigError
 from lmres.quorum.collectives.reductions import local_part
 from lmres.quorum.collectives.replicas import Replicas
@@ -25,15 +25,15 @@ WAIT_S = 5.0
 
 
 class EqualityCheck:
-    """``program``: the store for what concerns the program of all replicas."""
+    """Compares samples of the replicas' states through ``program``, the store for what concerns all of them."""
 
-    def __init__(self, engine: ProgramEngine, replicas: Replicas, program: RunStore) -> None:
+    def __init__(self, engine: ReplicaEngine, replicas: Replicas, program: RunStore) -> None:
         self._engine, self._replicas, self._program = engine, replicas, program
         self._is_checked = False
 
     def at_boundary(self, step: int) -> None:
         """Compare the optimizers and their parameters once. Raises ConfigError if they differ."""
-        if self._is_checked or not self._engine.attempts:
+        if self._is_checked or not self._engine.has_stepped:
             return
         self._is_checked = True
         replicas, store = self._replicas, self._program
@@ -53,20 +53,16 @@ class EqualityCheck:
 
     def _samples(self) -> list[float]:
         """Return the size and the middle element of some of the optimizers' tensors."""
-        found = list(self._tensors())
+        found = [each for each in self._tensors() if each.numel()]
         some = found[:: -(-len(found) // MAX_SAMPLES) or 1]
         middle = [each[tuple(size // 2 for size in each.shape)].float() for each in some]
         return [float(each.numel()) for each in some] + [value.item() for value in middle]
 
     def _tensors(self) -> Iterator[torch.Tensor]:
-        for optimizer in self._engine.objects.optimizers:
-            for group in optimizer.param_groups:
-                for parameter in group["params"]:
-                    for tensor in (parameter, *optimizer.state.get(parameter, {}).values()):
-                        if isinstance(tensor, torch.Tensor):
-                            local = local_part(tensor)
-                            if local.numel():
-                                yield local
+        for optimizer in self._engine.optimizers:
+            for parameter in (each for group in optimizer.param_groups for each in group["params"]):
+                values = parameter, *optimizer.state.get(parameter, {}).values()
+                yield from (local_part(each) for each in values if isinstance(each, torch.Tensor))
 
 
 def _are_close(some: list[float], others: list[float]) -> bool:

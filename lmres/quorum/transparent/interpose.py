@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import importlib
 import inspect
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable
 from urllib.parse import parse_qs, urlparse
 
 import torch
@@ -17,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
 from lmres.quorum.collectives.program_group import ProgramGroup
@@ -35,7 +33,7 @@ def _allow_copies() -> None:
     """Let the program copy or pickle a DDP module of all ranks. torch gives the copy the default group."""
     check = DistributedDataParallel._check_default_group
 
-    def check_ranks(self: Any) -> None:
+    def check_ranks(self: DistributedDataParallel) -> None:
         if not isinstance(self.process_group, GradientGroup) or self.process_group.size() != dist.get_world_size():
             check(self)
 
@@ -45,7 +43,7 @@ def _allow_copies() -> None:
 def _replace_builtin_hooks() -> None:
     """Use Python for DDP's built-in hooks. Those in C++ can not read the result of a work that is written in Python."""
 
-    def register(self: Any, kind: Any) -> None:
+    def register(self: DistributedDataParallel, kind: dist.BuiltinCommHookType) -> None:
         from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
         compresses = kind == dist.BuiltinCommHookType.FP16_COMPRESS
@@ -66,7 +64,7 @@ def _use_store(store: dist.Store, rank: int, size: int) -> None:
     """Lead each ``init_method`` for all ranks to this store. In another one a new replica would wait for the others."""
     handlers = rendezvous._rendezvous_handlers
 
-    def connect(original: Callable[..., Any], url: str, **settings: Any) -> Any:
+    def connect(original: Callable[..., object], url: str, **settings: object) -> object:
         parts = urlparse(url)
         is_for_all = parts.scheme == "env" or parse_qs(parts.query).get("world_size") == [str(size)]
         return iter([(store, rank, size)]) if is_for_all else original(url, **settings)
@@ -75,26 +73,20 @@ def _use_store(store: dist.Store, rank: int, size: int) -> None:
     patches.put(table.ELASTIC_GROUPS, rendezvous, "_rendezvous_handlers", handlers | led)
 
 
-def _unpickle_whole(unpickle: Callable[..., Any], data: torch.Tensor, size: Any, *args: Any, **settings: Any) -> Any:
+def _unpickle_unsized(
+    unpickle: Callable[..., object], data: torch.Tensor, size: torch.Tensor, *args: object, **settings: object
+) -> object:
     """Ignore the size of a gathered object. torch gathers the sizes first. If a replica dies then, its size comes with
     the bytes of its player, which may be more. A pickle marks its own end. With ``weights_only`` the object is an
     archive, which is read from its end."""
-    whole = data.numpy().tobytes() if any(each is True for each in (*args, *settings.values())) else b""
-    if whole.startswith(b"PK"):
-        is_right = whole[: int(size)][-_ARCHIVE_END_BYTES:].startswith(_ARCHIVE_END)
-        return unpickle(data, size if is_right else whole.find(_ARCHIVE_END) + _ARCHIVE_END_BYTES, *args, **settings)
+    sent = data.numpy().tobytes() if any(each is True for each in (*args, *settings.values())) else b""
+    if sent.startswith(b"PK"):
+        is_right = sent[: int(size)][-_ARCHIVE_END_BYTES:].startswith(_ARCHIVE_END)
+        return unpickle(data, size if is_right else sent.find(_ARCHIVE_END) + _ARCHIVE_END_BYTES, *args, **settings)
     return unpickle(data, data.numel(), *args, **settings)
 
 
-@contextlib.contextmanager
-def _as_backends(kind: type[ProgramGroup]) -> Iterator[None]:
-    """Let torch create this class in place of its backends. The program may have replaced those since ``install``."""
-    ProgramGroup.Options = getattr(getattr(distributed_c10d, "ProcessGroupNCCL", None), "Options", None)
-    with patches.Within(table.BACKENDS, distributed_c10d, dict.fromkeys(_BACKENDS, kind)):
-        yield
-
-
-def install(engine: ProgramEngine, store: dist.Store, rank: int, size: int) -> None:
+def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> None:
     """From now on the program gets groups that outlive their replicas. ``store``: what ``init_method`` leads to.
 
     Their backend is that of the policy. Groups within a replica are what the program wants."""
@@ -106,16 +98,18 @@ def install(engine: ProgramEngine, store: dist.Store, rank: int, size: int) -> N
 
     @functools.wraps(create_group)
     def create_fitting(
-        size: int, rank: int, ranks: list[int], backend: Any, store: Any, *args: Any, **more: Any
-    ) -> Any:
+        size: int, rank: int, ranks: list[int], backend: str, store: dist.Store, *args: object, **more: object
+    ) -> object:
         if backend == "fake" or is_within_replica(ranks, replicas):  # a fake group sends nothing
-            return create_group(size, rank, ranks, backend, dist.PrefixStore(replicas.me.life, store), *args, **more)
-        ProgramGroup.is_of_nccl = "nccl" in str(backend) or (backend == "undefined" and torch.cuda.is_available())
-        with _as_backends(elastic):
+            return create_group(
+                size, rank, ranks, backend, dist.PrefixStore(replicas.membership.me.life, store), *args, **more
+            )
+        ProgramGroup.expect(is_of_nccl="nccl" in str(backend) or (backend == "undefined" and torch.cuda.is_available()))
+        with patches.Within(table.BACKENDS, distributed_c10d, dict.fromkeys(_BACKENDS, elastic)):
             return create_group(size, rank, ranks, backend, store, *args, **more)
 
     @functools.wraps(create_ddp)
-    def create_elastic(self: Any, *args: Any, **settings: Any) -> None:
+    def create_elastic(self: DistributedDataParallel, *args: object, **settings: object) -> None:
         nonlocal elastic
         call = inspect.signature(create_ddp).bind(self, *args, **settings)
         mesh = call.arguments.get("device_mesh")
@@ -142,7 +136,7 @@ def install(engine: ProgramEngine, store: dist.Store, rank: int, size: int) -> N
 
     patches.put(table.ELASTIC_GROUPS, distributed_c10d, "_new_process_group_helper", create_fitting)
     patches.put(table.ELASTIC_DDP, DistributedDataParallel, "__init__", create_elastic)
-    unpickle = functools.partial(_unpickle_whole, distributed_c10d._tensor_to_object)
+    unpickle = functools.partial(_unpickle_unsized, distributed_c10d._tensor_to_object)
     patches.put(table.ELASTIC_GROUPS, distributed_c10d, "_tensor_to_object", unpickle)
     _allow_copies()
     _replace_builtin_hooks()
@@ -156,16 +150,16 @@ def is_within_replica(ranks: list[int], replicas: Replicas) -> bool:
 
     Raises ProgramError if it joins several replicas, but not the same places of each.
     """
-    size = replicas.local.size if replicas.local is not None else 1
-    if not ranks or list(ranks) == list(range(size * replicas.size)):
+    size, slots = replicas.ranks.size, replicas.rules.size
+    if not ranks or list(ranks) == list(range(size * slots)):
         return False
     if len({rank // size for rank in ranks}) == 1:
         return True
     places = [rank for rank in ranks if rank < size]
-    if list(ranks) == [slot * size + place for slot in range(replicas.size) for place in places]:
+    if list(ranks) == [slot * size + place for slot in range(slots) for place in places]:
         return False
     raise ProgramError(
-        f"mode: quorum does not support a process group of the ranks {ranks}. There are {replicas.size} replicas with"
+        f"mode: quorum does not support a process group of the ranks {ranks}. There are {slots} replicas with"
         f" {size} consecutive ranks each, and a group must have ranks of one replica, or the same places of every"
         " replica in order. Make replication the first dimension of the mesh, and set quorum.replica_nodes to the"
         " number of nodes that hold one copy of the model"

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -20,13 +20,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from lmres.adapters.capture.tensors import bits
-from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.reductions import Reduction, Reductions, local_part
 from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.outer_step import outer_step
 
 Algorithm: TypeAlias = Literal["ddp", "local_sgd", "diloco"]
@@ -40,20 +39,19 @@ STATE = "lmres.outer"
 class LocalSteps:
     """Averages the models of a program. DiLoCo's own state is the last common parameters and the outer momentum."""
 
-    def __init__(self, engine: ProgramEngine, replicas: Replicas, algorithm: Algorithm, every: int) -> None:
+    def __init__(self, engine: ReplicaEngine, replicas: Replicas, algorithm: Algorithm) -> None:
         self._engine, self._replicas = engine, replicas
         self._reductions = Reductions(replicas, replicas.new_group())
-        self._is_diloco, self._every = algorithm == "diloco", every
-        self._outer: Any = WeakTensorKeyDictionary()
+        self._is_diloco, self._every = algorithm == "diloco", replicas.rules.enters_every
+        self._outer = WeakTensorKeyDictionary()
         """For each parameter its last common value, and its momentum. They are on the host: a GPU may have no room."""
         self._ages: tuple[int, ...] = ()
-        replicas.trains_alone, replicas.enters_every = True, every
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, list[torch.Tensor]]:
         parameters = _tensors("parameters", self._models())
         return {place: list(self._outer[each]) for place, each in parameters.items() if each in self._outer}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, list[torch.Tensor]]) -> None:
         for place, parameter in _tensors("parameters", self._models()).items():
             if place in state:
                 self._outer[parameter] = tuple(state[place])
@@ -64,12 +62,11 @@ class LocalSteps:
 
     def at_boundary(self, step: int) -> None:
         """Average if it is time to. ``step`` steps are over."""
-        with torch.no_grad():
-            self._at_boundary(step)
+        if step and not step % self._every:
+            with torch.no_grad():
+                self._average()
 
-    def _at_boundary(self, step: int) -> None:
-        if step == 0 or step % self._every:
-            return
+    def _average(self) -> None:
         models = self._trained()
         self._ages = tuple(models)
         parameters = list(_tensors("parameters", models).values())
@@ -83,7 +80,7 @@ class LocalSteps:
     def _models(self) -> dict[int, torch.nn.Module]:
         """Return the models that the program has used, by their age: 0 for the newest. So a model has the same number
         on all ranks, also if one of them has called another one before, for example to print a summary."""
-        roots = self._engine.objects.roots
+        roots = self._engine.roots
         models = {roots.count - n: root for n, _, root in roots.all() if isinstance(root, torch.nn.Module)}
         return {age: models[age] for age in sorted(models) if age < MAX_MODELS}
 
@@ -106,25 +103,19 @@ class LocalSteps:
         )
 
     def _reduce(
-        self, tensors: Sequence[torch.Tensor], options: Any, scale: Callable[[int], float] = lambda living: 1.0
+        self,
+        tensors: Sequence[torch.Tensor],
+        options: dist.AllreduceOptions,
+        scale: Callable[[int], float] = lambda living: 1.0,
     ) -> None:
         for tensor in tensors:
-            self._reductions.start(
-                Reduction(
-                    tensor=tensor,
-                    options=options,
-                    restore=restorer(tensor),
-                    scale=scale,
-                    answer=LaterWork(),
-                    value=None,
-                )
-            )
+            self._reductions.start(Reduction(tensor=tensor, restore=restorer(tensor), options=options, scale=scale))
         self._reductions.finish()
 
     def _join_ranks(self, models: Collection[torch.nn.Module]) -> None:
         """Give the ranks of this replica the same parameters, if they had the same before. A replica that has died
         meanwhile may be in the mean of one rank and not in that of another."""
-        if self._replicas.local is not None:
+        if self._replicas.ranks.size > 1:
             copies = [part for model in models for part in model.modules() if isinstance(part, DistributedDataParallel)]
             parameters = _tensors("parameters", dict(enumerate(copies))).values()
             options = dist.BroadcastOptions()  # from rank 0

@@ -222,10 +222,10 @@ def program_line(stack: Sequence[str]) -> str:
 
 
 def _is_in_lmres(stack: Sequence[str]) -> bool:
-    """Return whether the innermost line outside other libraries is one of quorum mode. The adapters do not count: they
-    wrap calls of the program."""
+    """Return whether the innermost line outside other libraries is one of quorum mode. The other adapters do not count:
+    they wrap calls of the program."""
     lines = [line for line in stack if OURS.search(line) or not any(mark in line for mark in LIBRARIES)]
-    return bool(lines) and "/lmres/quorum/" in lines[-1]
+    return bool(lines) and any(folder in lines[-1] for folder in ("/lmres/quorum/", "/lmres/adapters/replica/"))
 
 
 def silent_nodes_text(graph: WaitGraph) -> str:

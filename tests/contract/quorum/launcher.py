@@ -17,6 +17,7 @@ import select
 import signal
 import sys
 import uuid
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -26,20 +27,20 @@ import torch._dynamo  # optimizers import it, and then each replica would need s
 from torch.distributed import distributed_c10d
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from lmres.adapters.bootstrap.assemble import build
+from lmres.adapters.replica.engine import WITHOUT_VAULT, ReplicaEngine
 from lmres.drill.cluster import free_port
 from lmres.gemini.client.worker import NoVault
 from lmres.quorum.collectives import nccl, transport
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.states import ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.endpoint import ENDPOINT, RankPlace, join_replicas, leave
-from lmres.quorum.healing.precopy import PreCopyReceiver
-from lmres.quorum.healing.receiver import HealReceiver
-from lmres.quorum.healing.records import Begun, SharedRoute
-from lmres.quorum.healing.sender import give
+from lmres.quorum.healing import receiver
+from lmres.quorum.healing.records import TrainingRecords
+from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.transparent import interpose
-from lmres.quorum.transparent.worker import WITHOUT_VAULT, lead, set_up_log
+from lmres.quorum.transparent.worker import set_up_log
 from lmres.rendezvous.protocol.records import Keys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
@@ -56,38 +57,34 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     """Run ``program`` as a worker does. ``is_new``: the others have begun without this replica."""
     store = TcpStore(("127.0.0.1", port), client_id=uuid.uuid4().hex)
     place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
-    membership, replicas = join_replicas(place, store, Keys(run="test"), "127.0.0.1", size=slots, timeout_s=30.0)
-    report: Any = SimpleNamespace(off=print, restored=print, returned=print, unsought=print, pause_at=lambda: 0)
-    report.alive = report.saves = report.loads = lambda *_, **__: None
-    attachment = build(WITHOUT_VAULT, NoVault(), None, report, lambda step: None, on_failure=fail)
-    engine, attachment.end.has_vault = attachment.engine, False
-    set_up_log(os.environ.get("LOG_LEVEL", "debug"))
-    trouble.install(out, slot)
-    shared = RunStore(store.clone(), "/lmres/test/program/")
-    replicas.first_results = FirstResults(shared, slot, 1, is_new=is_new)
-    route = SharedRoute(RunStore(store.clone(), "/lmres/test/program/"), 0)
-    give(engine, replicas, attachment.checkpointer.snapshot, route)
-    begun = Begun(store.clone(), Keys(run="test"))
-    receiver = HealReceiver(replicas, membership, begun, PreCopyReceiver(engine, replicas), None)
-    received: list[StorageWeakRef] = []
-    allocate = receiver._allocate
-
-    def allocate_and_note(size: int) -> torch.Tensor:
-        state = allocate(size)
-        received.append(StorageWeakRef(state.untyped_storage()))
-        return state
-
-    receiver._allocate = allocate_and_note
-    transport.SMALL_BYTES = 1 << 16  # else the whole state would be copied out of that memory
-    lead(attachment, replicas, receiver, route, WITHOUT_VAULT, report, stored=None, is_new=is_new, fail=fail)
-    replicas.least = int(os.environ.get("LEAST", "1"))
-    ProgramGroup.replicas = replicas
+    rules = ReplicaRules(size=slots, least=int(os.environ.get("LEAST", "1")))
     if os.environ.get("BACKEND") == "nccl":  # torch must not refuse it on a host without a GPU
         distributed_c10d.is_nccl_available = lambda: True
         distributed_c10d.ProcessGroupNCCL = SimpleNamespace(Options=SimpleNamespace)
-        nccl.Communicator, replicas.nccl = CpuCommunicator, nccl.NcclUse()
+        nccl.Communicator, rules = CpuCommunicator, replace(rules, nccl=nccl.NcclUse())
+    replicas = join_replicas(place, store, Keys(run="test"), "127.0.0.1", rules, timeout_s=30.0)
+    report: Any = SimpleNamespace(off=print, restored=print, returned=print, unsought=print, pause_at=lambda: 0)
+    report.alive = report.saves = report.loads = report.began = lambda *_, **__: None
+    engine = ReplicaEngine(WITHOUT_VAULT, NoVault(), None, report, on_step=lambda step: None, fail=fail)
+    set_up_log(os.environ.get("LOG_LEVEL", "debug"))
+    trouble.install(out, slot)
+    shared = RunStore(store.clone(), "/lmres/test/program/")
+    first, records = FirstResults(shared, slot, 1, is_new=is_new), TrainingRecords(store, Keys(run="test"), 0)
+    HealSender(engine, replicas, records, first)
+    received: list[StorageWeakRef] = []
+
+    def allocate_and_note(size: int) -> torch.Tensor:
+        state = transport.allocate(size)
+        received.append(StorageWeakRef(state.untyped_storage()))
+        return state
+
+    receiver.allocate = allocate_and_note
+    transport.SMALL_BYTES = 1 << 16  # else the whole state would be copied out of that memory
+    joining = receiver.HealReceiver(engine, replicas, records, first)
+    joining.come_later() if is_new else joining.begin_together()
+    ProgramGroup.serve_all(replicas, first, None)
     interpose.install(engine, shared, slot, slots)
-    atexit.register(leave, replicas, membership)
+    atexit.register(leave, replicas)
     os.environ["RANK"] = str(slot)
     sys.argv = [str(program), str(out), str(PAUSE_S)]
     runpy.run_path(str(program), run_name="__main__")

@@ -16,6 +16,7 @@ import torch
 
 from lmres.quorum.collectives import connector, gloo
 from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.states import Entering, ReplicaRules
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.epoch import HeldState
 from lmres.rendezvous.protocol.records import Keys
@@ -36,9 +37,8 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
     store = TcpStore((addresses[STORE], PORT), client_id=uuid.uuid4().hex)
     place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
     size = len(addresses)
-    members, here = join_replicas(place, store, Keys(run="test"), addresses[slot], size=size, timeout_s=2.0)
-    here.enter(members.join().number, HeldState.ALIKE, least=size)
-    here.least = 1
+    here = join_replicas(place, store, Keys(run="test"), addresses[slot], ReplicaRules(size=size), timeout_s=2.0)
+    here.enter(Entering(holds=HeldState.ALIKE, least=size))
     group, step = ProgramGroup(None, slot, size, replicas=here), 0
     with open(folder / f"{slot}.steps", "w", buffering=1) as notes:
         ends = torch.zeros(1)
@@ -50,7 +50,7 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
             here.at_boundary(step)
             notes.write(f"{' '.join(map(str, here.slots))}\n")
             time.sleep(0.01)
-    leave(here, members)
+    leave(here)
     if server is not None:
         server.wait()  # it ends when no replica is left
 

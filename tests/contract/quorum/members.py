@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 
+from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.quorum.collectives.gloo import GlooGroup
+from lmres.quorum.collectives.hand_over import ReplicatedProgram
 from lmres.quorum.collectives.own_ranks import OwnRanks
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.states import ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Contributors, ProgramPresence, Units
 from lmres.quorum.membership.heartbeat import Heartbeat
@@ -36,23 +40,39 @@ class Lane:
         for tensor in tensors:
             tensor.mul_(self._total)
 
+    run = start
+
     def wait(self, works: list[Any]) -> None:
         """Do nothing: the collective is over."""
 
 
-def replicas_in(lane: Any, local: GlooGroup | None = None) -> Any:
+class Giving(ReplicatedProgram):
+    """A program whose state is what a function returns, given whether the newcomer is far."""
+
+    def __init__(self, state: Callable[[bool], object]) -> None:
+        self._state = state
+
+    def state(self, digests: Mapping[str, str], *, is_far: bool) -> object:
+        return self._state(is_far)
+
+
+def following(engine: ProgramEngine) -> ReplicaEngine:
+    """Return the engine of quorum mode around this one, without the patches and the snapshots of a worker."""
+    found: Any = object.__new__(ReplicaEngine)
+    vars(found).update(_engine=engine, _parts=None, _variables=None)
+    return cast(ReplicaEngine, found)
+
+
+def replicas_in(lane: Any, local: GlooGroup | None = None, **rules: Any) -> Any:
     """Return three replicas, as a rank sees them whose lane is this group. ``local`` joins the ranks of this one."""
     replicas: Any = SimpleNamespace(
-        size=3,
+        rules=ReplicaRules(**{"size": 3, **rules}),
         slots=tuple(range(lane.size)),
-        local=local,
         contributors=Contributors(),
         presence=ProgramPresence(),
-        first_results=None,
-        trains_alone=False,
-        hand_over=SimpleNamespace(),
         connected=lambda units: lane,
     )
+    replicas.note_unit = lambda: replicas.contributors.note(replicas.slots)
     replicas.new_group = lambda: Units(replicas, 0)
     replicas.ranks = OwnRanks(local, replicas.presence, lambda: None)
     return replicas
@@ -64,28 +84,29 @@ class Members:
     def __init__(self, ranks: int = 1) -> None:
         self.ranks = ranks
         self.store, self.heartbeat = MemoryStore(), Heartbeat("127.0.0.1")
-        self._created: list[tuple[Membership, Replicas]] = []
+        self._created: list[Replicas] = []
 
     def __enter__(self) -> Members:
         return self
 
     def __exit__(self, *error: object) -> None:
-        for _, replicas in self._created:
+        for replicas in self._created:
             replicas.stop()
-        for members, _ in self._created:
-            members.leave(has_finished=False)
+        for replicas in self._created:
+            replicas.membership.leave(has_finished=False)
         self.heartbeat.close()
 
-    def create(self, slot: int, rank: int = 0) -> tuple[Membership, Replicas]:
+    def create(self, slot: int, rank: int = 0, **rules: Any) -> Replicas:
         """Return what a process has of its replicas. Waits for the other ranks of this one."""
         me = EpochMember(slot=slot, life=str(slot), pulses=(self.heartbeat.address,) * self.ranks)
         members = Membership(self.store.clone(), "/epoch", me, rank=rank, timeout_s=30.0)
         local = self.group(f"local/{slot}", rank) if self.ranks > 1 else None
-        replicas = Replicas(
-            me, 2, members, lambda prefix: RunStore(self.store.clone(), f"/groups/{prefix}"), rank=rank, local=local
-        )
-        self._created.append((members, replicas))
-        return members, replicas
+        replicas = Replicas(members, self.open_store, ReplicaRules(size=2, **rules), local=local)
+        self._created.append(replicas)
+        return replicas
+
+    def open_store(self, prefix: str) -> RunStore:
+        return RunStore(self.store.clone(), f"/groups/{prefix}")
 
     def group(self, name: str, rank: int) -> GlooGroup:
         """Return a new group of the ranks of one replica."""

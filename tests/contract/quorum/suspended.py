@@ -16,6 +16,7 @@ from pathlib import Path
 
 from lmres.drill.cluster import free_port, wait_until
 from lmres.quorum.collectives import connector, gloo, torch_store, transport
+from lmres.quorum.collectives.states import Entering, ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.epoch import HeldState
@@ -31,19 +32,19 @@ def replica(folder: Path, slot: int, port: int) -> dict[str, object]:
     store = TcpStore((HOST, port), client_id=uuid.uuid4().hex)
     link = gloo.GlooGroup(RunStore(store.clone(), f"{ROOT}link/"), slot, 2)
     place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
-    members, here = join_replicas(place, store, Keys(run="test"), HOST, size=2, timeout_s=LIMIT_S)
+    here = join_replicas(place, store, Keys(run="test"), HOST, ReplicaRules(size=2), timeout_s=LIMIT_S)
     keys = RunStore(store.clone(), f"{ROOT}keys/")
     connector.CONNECT_S = transport.PART_S = LIMIT_S
     torch_store._REQUEST_MS = round(LIMIT_S * 1000)
     if slot == 0:
-        here.enter(members.join().number, HeldState.ALIKE, least=1)
+        here.enter(Entering(holds=HeldState.ALIKE))
         keys.set("trains", "1")
     keys.wait(["trains"])
-    joined = members.join().number if slot else members.next(1).number
+    here.membership.join() if slot else here.membership.next(1)
 
     def entry() -> object:
         if slot:
-            here.enter(joined, HeldState.NOTHING, least=1)
+            here.enter(Entering())
         while len(here.slots) < 2:
             here.at_boundary(here.step + 1)
             time.sleep(0.01)
@@ -63,7 +64,7 @@ def replica(folder: Path, slot: int, port: int) -> dict[str, object]:
         if slot == 0:
             wait_until("the connecting of the new epoch", lambda: gloo._connecting)
             (folder / "waits").touch()
-    leave(here, members)
+    leave(here)
     return {name: call.result() for name, call in calls.items()}
 
 

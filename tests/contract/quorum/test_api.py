@@ -249,7 +249,7 @@ def test_shutdown_ends_the_heartbeat_and_the_groups(monkeypatch: pytest.MonkeyPa
     if has_begun:
         manager.start_quorum()
         manager.allreduce(torch.ones(1)).wait()
-    address, now = manager.replicas.me.heartbeat(0), manager.replicas.current
+    address, now = manager.replicas.membership.me.heartbeat(0), manager.replicas.connector.now
     wait_until("the heartbeat", lambda: is_alive(address))
     manager.shutdown()
     assert not is_alive(address)

@@ -11,11 +11,13 @@ from typing import Any
 import pytest
 import torch
 
+from lmres.link.messages import Difference
 from lmres.policy.schema import Corruption
+from lmres.quorum.collectives.states import Entering
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption import search
 from lmres.quorum.epoch import HeldState
-from tests.contract.quorum.members import Members
+from tests.contract.quorum.members import Giving, Members
 
 NEVER = 1 << 30
 FLIPPED_AFTER = 3
@@ -30,35 +32,36 @@ class Training:
 
     def __init__(self, members: Members, size: int, every: int, *, saved_step: int = -1) -> None:
         self._members, self._size, self._every, self._saved_step = members, size, every, saved_step
-        self.found: list[dict[str, Any]] = []
+        self.found: list[Difference] = []
         self.withdrawn: dict[int, list[int]] = {}
         self.has_flipped = threading.Event()
 
     def train(self, slot: int, is_over: Callable[[int, Any], bool], dies_after: int = NEVER) -> int | None:
         """Return the step after which this replica has left, None if it has made all."""
-        membership, replicas = self._members.create(slot)
+        replicas = self._members.create(slot)
         units, model = replicas.new_group(), torch.nn.Linear(4, 4, bias=False)
         torch.nn.init.ones_(model.weight)
-        replicas.hand_over.state = lambda newcomer, far: model.weight.detach().clone()
-        replicas.enter(membership.join().number, HeldState.ALIKE, least=self._size)
-        replicas.least = 1
+        replicas.serve(giving := Giving(lambda far: model.weight.detach().clone()))
+        replicas.enter(Entering(holds=HeldState.ALIKE, least=self._size))
 
         def leave() -> None:
-            membership.leave(has_finished=False)  # first, as a worker does: else the others try to connect with it
+            replicas.membership.leave(
+                has_finished=False
+            )  # first, as a worker does: else the others try to connect with it
             replicas.stop()
             raise Left
 
-        withdraw = self.withdrawn.setdefault(slot, []).extend
-        checkpointer: Any = SimpleNamespace(saved_step=self._saved_step, interval=64, before_step=withdraw)
-        objects = SimpleNamespace(roots=[model], optimizers=[])
-        engine: Any = SimpleNamespace(
-            checkpointer=checkpointer, is_protected=True, objects=objects, attempts=1, steps=0
-        )
-        report: Any = SimpleNamespace(compared=lambda reason, armed: None, differs=lambda **all: self.found.append(all))
+        withdrawn = self.withdrawn.setdefault(slot, [])
+        engine: Any = SimpleNamespace(roots=[model], optimizers=[], is_protected=True, has_stepped=True, steps=0)
+        engine.saved_step, engine.snapshot_interval = self._saved_step, 64
+        engine.withdraw_snapshots = lambda after: withdrawn.extend(range(after + 1, engine.steps + 1))
+        report: Any = SimpleNamespace(compared=lambda reason, armed: None, differs=self.found.append)
+        engine.report = report
         policy = Corruption(interval_steps=self._every, replay=False)
         settings = search.SearchSettings(policy=policy, budget=0.01, capture_steps=self._every, timeout_s=60.0)
         program = RunStore(self._members.store.clone(), "/program/")
-        looking = search.CorruptionSearch(engine, checkpointer, replicas, program, report, settings, leave=leave)
+        looking = search.CorruptionSearch(engine, replicas, program, settings, leave=leave)
+        giving.before_giving = looking.before_giving  # type: ignore[method-assign]
         with contextlib.suppress(Left):
             for engine.steps in itertools.count(1):
                 units.begin([])
@@ -96,9 +99,9 @@ def test_a_newcomer_never_gets_the_state_that_differs() -> None:
 
         def enter() -> torch.Tensor:
             assert training.has_flipped.wait(60), "the flip"
-            membership, replicas = members.create(3)
+            replicas = members.create(3)
             replicas.new_group()
-            state: torch.Tensor = replicas.enter(membership.join().number, HeldState.NOTHING, least=1)
+            state: torch.Tensor = replicas.enter(Entering())
             assert replicas.compares_every == NEVER
             replicas.finish()
             return state
@@ -107,7 +110,7 @@ def test_a_newcomer_never_gets_the_state_that_differs() -> None:
         left, *stayed, state = results(*trains, enter)
     assert left is not None and stayed == [None, None]
     assert torch.equal(state, torch.ones(4, 4))
-    assert [(each["rank"], each["groups"], each["leaves"]) for each in training.found] == [(0, [[0], [1, 2]], True)]
+    assert [(each.rank, each.groups, each.leaves) for each in training.found] == [(0, ((0,), (1, 2)), True)]
     assert training.withdrawn == {0: list(range(2, left + 1)), 1: [], 2: []}
 
 
@@ -117,7 +120,7 @@ def test_a_death_costs_one_comparison() -> None:
         deaths = [NEVER, NEVER, NEVER, 4]
         left = results(*(lambda i=i: training.train(i, lambda step, _: step == 12, deaths[i]) for i in range(4)))
     assert left[0] in (4, 8) and left[1:] == [None, None, 4]
-    assert [each["rank"] for each in training.found] == [0]
+    assert [each.rank for each in training.found] == [0]
 
 
 @pytest.mark.parametrize(("saved_step", "expected"), [(1, [4, 4]), (3, [None, 4]), (-1, [None, 4])])

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from lmres.errors import ConfigError
+from lmres.quorum.collectives.states import Entering
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import HeldState
 from lmres.quorum.transparent.equality import EqualityCheck
@@ -18,17 +19,17 @@ def compare(parameters: Callable[[int], list[torch.Tensor]]) -> dict[tuple[int, 
     with Members() as both:
 
         def work(slot: int, rank: int) -> str:
-            members, here = both.create(slot, rank)
-            here.enter(members.join().number, HeldState.ALIKE, least=2)
+            here = both.create(slot, rank)
+            here.enter(Entering(holds=HeldState.ALIKE, least=2))
             optimizer = torch.optim.AdamW(parameters(slot))
-            engine = SimpleNamespace(attempts=0, objects=SimpleNamespace(optimizers=[optimizer]))
+            engine = SimpleNamespace(has_stepped=False, optimizers=[optimizer])
             equality = EqualityCheck(engine, here, RunStore(both.store.clone(), "/program/"))  # type: ignore[arg-type]
             equality.at_boundary(0)
             for group in optimizer.param_groups:
                 for parameter in group["params"]:
                     parameter.grad = parameter.detach().clone()
             optimizer.step()
-            engine.attempts = 1
+            engine.has_stepped = True
             try:
                 equality.at_boundary(1)
             except ConfigError as error:

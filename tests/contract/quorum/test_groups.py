@@ -31,10 +31,11 @@ from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.states import Entering, ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.unpickling import NotLoadable
 from lmres.quorum.epoch import HeldState
-from lmres.quorum.healing.sender import give
+from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.holders import Holders
 from lmres.quorum.membership.membership import KEPT_EPOCHS, Membership
@@ -43,6 +44,7 @@ from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.store.api import Put, Range, Txn
 from lmres.system.auth import Secret
 from tests.contract.quorum.kit import on_all
+from tests.contract.quorum.members import following
 from tests.memory_store import MemoryStore
 
 
@@ -334,31 +336,35 @@ class Epochs:
 
     def __init__(self, me: EpochMember) -> None:
         other = EpochMember(slot=1, life="other", pulses=("127.0.0.1 1",))
+        self.me, self.rank = me, 0
         self.epochs = [Epoch(number=1, members=(me,)), Epoch(number=2, members=(me, other))]
         self.holders = Holders(MemoryStore(), "/holders")
+
+    def join(self, may_begin_anew: bool) -> Epoch:
+        return self.epochs[0]
 
     def next(self, after: int) -> Epoch:
         while after >= len(self.epochs):
             time.sleep(0.1)
         return self.epochs[after]
 
-    def renew(self, number: int) -> None:
+    def renew(self, *arguments: object) -> None:
         """Do nothing."""
 
-    def remove(self, replica: EpochMember, reason: str) -> None:
-        """Do nothing."""
+    remove = note_taking_part = note_holders = renew
 
 
 def test_the_results_of_the_set_up_end_with_the_first_step() -> None:
     """Else a program that can not be protected would write the results of all its collectives to the store."""
     store, me = MemoryStore(), EpochMember(slot=0, life="me", pulses=("127.0.0.1 1",))
-    here = Replicas(me, 1, Epochs(me), lambda prefix: RunStore(store.clone(), f"/{prefix}"))
-    here.first_results = FirstResults(RunStore(store, "/program/"), 0, 1, is_new=False)
+    here = Replicas(Epochs(me), lambda prefix: RunStore(store.clone(), f"/{prefix}"), ReplicaRules())
+    first = FirstResults(RunStore(store, "/program/"), 0, 1, is_new=False)
     engine = ProgramEngine(resume_step=0, on_step=print, on_problem=print)
-    give(engine, here, cast(Any, None), cast(Any, None))
+    HealSender(following(engine), here, cast(Any, None), first)
     engine.phase = "live"
     engine.before_step()
-    assert here.first_results is None
+    first.note(0, 1, [torch.ones(1)])
+    assert not RunStore(store, "/program/").check(["first/0/0/1/0"])
 
 
 class Frozen(RunStore):
@@ -386,8 +392,8 @@ def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.M
     other = threading.Thread(target=freeze, daemon=True)
     other.start()
     epochs = Epochs(me)
-    here = Replicas(me, 2, epochs, lambda prefix: RunStore(store.clone(), f"/{prefix}"))
-    here.enter(1, HeldState.ALIKE, least=1)
+    here = Replicas(epochs, lambda prefix: RunStore(store.clone(), f"/{prefix}"), ReplicaRules(size=2))
+    here.enter(Entering(holds=HeldState.ALIKE))
     RunStore(store.clone(), "/2/0/control/").wait(["0/0"])
     time.sleep(0.2)
     here.stop()

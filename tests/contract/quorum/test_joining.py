@@ -6,6 +6,7 @@ import os
 import struct
 import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
@@ -22,13 +23,12 @@ from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.gloo import GlooGroup, stop_connecting
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.states import Entering
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import HeldState, MemberProgress
+from lmres.quorum.epoch import HeldState
 from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.sender import HealSender
-from lmres.quorum.membership.membership import Membership
-from lmres.rendezvous.protocol.records import Epoch
-from tests.contract.quorum.members import Members
+from tests.contract.quorum.members import Giving, Members
 from tests.messages import mentions
 
 
@@ -45,23 +45,19 @@ def has_ended(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     return ended
 
 
-def join(members: Membership, newcomer: Replicas) -> None:
+def join(newcomer: Replicas) -> None:
     """Let a newcomer join in a thread."""
-
-    def enter() -> None:
-        newcomer.enter(members.join().number, HeldState.NOTHING, least=1)
-
-    threading.Thread(target=enter, daemon=True).start()
+    threading.Thread(target=newcomer.enter, args=(Entering(),), daemon=True).start()
 
 
-def check_newcomer_is_removed(has_ended: threading.Event, **settings: Any) -> None:
-    """Let a replica meet a newcomer, and check that it goes on while the newcomer ends. ``settings``: attributes of the
-    replica's hand-over."""
+def check_newcomer_is_removed(has_ended: threading.Event, state: Callable[[bool], object] = bool) -> None:
+    """Let a replica meet a newcomer, and check that it goes on while the newcomer ends. ``state`` returns the
+    replica's state."""
     with Members() as both:
-        (members, here), (others, newcomer) = both.create(0), both.create(1)
-        vars(here.hand_over).update(settings)
-        here.enter(members.join().number, HeldState.ALIKE, least=1)
-        join(others, newcomer)
+        here, newcomer = both.create(0), both.create(1)
+        here.serve(Giving(state))
+        here.enter(Entering(holds=HeldState.ALIKE))
+        join(newcomer)
         steps = itertools.count(1)
 
         def has_met() -> bool:
@@ -92,10 +88,10 @@ def test_a_newcomer_that_can_not_connect_is_removed(monkeypatch: pytest.MonkeyPa
     """For example because a firewall lets only some ports through. After a death the others would wait for it."""
     monkeypatch.setattr(connector, "CONNECT_S", 0.5)
     with Members() as both:
-        (members, here), (others, _) = both.create(0), both.create(1)
-        here.enter(members.join().number, HeldState.ALIKE, least=1)
-        joined = others.join().number
-        assert members.next(joined).slots == (0,)
+        here, newcomer = both.create(0), both.create(1)
+        here.enter(Entering(holds=HeldState.ALIKE))
+        joined = newcomer.membership.join().number
+        assert here.membership.next(joined).slots == (0,)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
@@ -110,12 +106,12 @@ def test_a_newcomer_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_e
 
     monkeypatch.setattr(connector, "CONNECT_S", 0.5)
     with Members() as both:
-        (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.enter(members.join().number, HeldState.ALIKE, least=1)
+        here, newcomer = both.create(0), both.create(1)
+        here.enter(Entering(holds=HeldState.ALIKE))
         monkeypatch.setattr(connector, "EntryAgreement", Hanging)
-        join(others, newcomer)
+        join(newcomer)
         assert has_ended.wait(30)
-        wait_until("the others go on without it", lambda: members.next(0).slots == (0,))
+        wait_until("the others go on without it", lambda: here.membership.next(0).slots == (0,))
 
 
 def test_a_newcomer_whose_threads_all_hang_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,10 +119,10 @@ def test_a_newcomer_whose_threads_all_hang_is_removed(monkeypatch: pytest.Monkey
     monkeypatch.setattr(connector, "CONNECT_S", 1.0)
     monkeypatch.setattr(replicas_module, "CONNECT_S", 0.25)
     with Members() as both:
-        (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.enter(members.join().number, HeldState.ALIKE, least=1)
-        epochs = [others.join()]
-        monkeypatch.setattr(others, "next", lambda after: epochs.pop() if epochs else sys.exit())
+        here, newcomer = both.create(0), both.create(1)
+        here.enter(Entering(holds=HeldState.ALIKE))
+        epochs = [newcomer.membership.join()]
+        monkeypatch.setattr(newcomer.membership, "next", lambda after: epochs.pop() if epochs else sys.exit())
         monkeypatch.setattr(newcomer, "training_step", lambda: None)
         with contextlib.suppress(SystemExit):
             newcomer.connector._follow()
@@ -142,16 +138,16 @@ def test_a_newcomer_says_why_it_gets_no_state(
     monkeypatch.setattr(replicas_module, "SAY_AFTER_S", 0.0)
     monkeypatch.setattr(replicas_module, "SAY_EVERY_S", 0.05)
     with Members() as both:
-        (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.enter(members.join().number, HeldState.ALIKE, least=1)
-        unprotected: Any = SimpleNamespace(is_protected=False)
-        sender, steps = HealSender(unprotected, here, unprotected, unprotected, (), unprotected), itertools.count(1)
-        sender.at_boundary(next(steps), sys._getframe(), None)
+        here, newcomer = both.create(0), both.create(1)
+        here.enter(Entering(holds=HeldState.ALIKE))
+        unprotected: Any = SimpleNamespace(is_protected=False, follow_with=id, end=int, steps=0)
+        sender, steps = HealSender(unprotected, here, unprotected, unprotected), itertools.count(1)
+        sender.at_boundary(next(steps), unprotected)
         assert not caplog.messages, "no newcomer is there"
-        join(others, newcomer)
+        join(newcomer)
 
         def has_said() -> bool:
-            sender.at_boundary(next(steps), sys._getframe(), None)
+            sender.at_boundary(next(steps), unprotected)
             return any(mentions(each, "waits", "replica 0", "protection is off") for each in caplog.messages)
 
         wait_until("the newcomer's warning", has_said)
@@ -163,24 +159,23 @@ def test_the_others_do_not_wait_for_a_newcomer_that_moves_its_loaders() -> None:
     is_over = threading.Event()
 
     def train() -> None:
-        here.enter(members.join().number, HeldState.ALIKE, least=1)
+        here.enter(Entering(holds=HeldState.ALIKE))
         for step in itertools.count(1):
             here.at_boundary(step)
             if is_over.wait(0.01):
                 return
 
     with Members() as both:
-        (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.hand_over.state = lambda newcomer, far: "variables" if far else "state"
+        here, newcomer = both.create(0), both.create(1)
+        here.serve(Giving(lambda far: "variables" if far else "state"))
         training = threading.Thread(target=train, daemon=True)
         training.start()
         wait_until("steps", lambda: here.step)
-        newcomer.is_in_loop = newcomer.is_far = True
-        assert newcomer.enter(others.join().number, HeldState.NOTHING, least=1) == "variables"
+        assert newcomer.enter(Entering(is_in_loop=True, is_far=True)) == "variables"
         number = here.epoch
-        members.renew(number)
+        here.membership.renew(number)
         wait_until("a newer epoch", lambda: here.epoch > number)
-        wait_until("the state", lambda: newcomer.catch_up(here.step, is_far=False) == "state")
+        wait_until("the state", lambda: newcomer.catch_up(Entering(is_in_loop=True), here.step) == "state")
         is_over.set()
         training.join()
 
@@ -199,24 +194,23 @@ def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
             here.at_boundary(step)
 
     def work(slot: int, rank: int) -> int:
-        members, here = both.create(slot, rank)
-        here.hand_over.state = lambda newcomer, far: ("variables" if far else "state", here.step)
+        here = both.create(slot, rank)
+        here.serve(Giving(lambda far: ("variables" if far else "state", here.step)))
         if slot == 0:
-            here.enter(members.join().number, HeldState.ALIKE, least=1)
+            here.enter(Entering(holds=HeldState.ALIKE))
             trained[rank] = here
             train(here)
             return here.step
         wait_until("steps", lambda: len(trained) == 2 and all(each.step for each in trained.values()))
-        here.is_in_loop = here.is_far = True
-        assert here.enter(members.join().number, HeldState.NOTHING, least=1)[0] == "variables"
+        assert here.enter(Entering(is_in_loop=True, is_far=True))[0] == "variables"
         for _ in range(2):
             number = max(each.epoch for each in trained.values())
-            members.renew(number)
+            here.membership.renew(number)
             wait_until("a newer epoch", lambda: all(each.epoch > number for each in trained.values()))  # noqa: B023
         both_ranks.wait()  # a rank that catches up waits for the other, which must not wait for the trainers then
         kind, step = "variables", 0
         while kind == "variables":
-            kind, step = here.catch_up(trained[rank].step, is_far=False)
+            kind, step = here.catch_up(Entering(is_in_loop=True), trained[rank].step)
         is_back.set()
         return step
 
@@ -229,7 +223,7 @@ def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
 def test_a_member_that_can_not_give_its_state_goes_on(has_ended: threading.Event) -> None:
     """Else it would end, and then the next one that gives its state to the newcomer."""
 
-    def fail(newcomer: MemberProgress, far: bool) -> NoReturn:
+    def fail(far: bool) -> NoReturn:
         raise TypeError("can not be pickled")
 
     check_newcomer_is_removed(has_ended, state=fail)
@@ -239,9 +233,9 @@ def test_a_newcomer_joins_if_the_agreed_step_is_over_already() -> None:
     """A rank that has just got the state proposes a step, and the others agree to any while they are in a
     reconfiguration."""
     with Members() as both:
-        (members, here), (others, newcomer) = both.create(0), both.create(1)
-        here.enter(members.join().number, HeldState.ALIKE, least=1)
-        join(others, newcomer)
+        here, newcomer = both.create(0), both.create(1)
+        here.enter(Entering(holds=HeldState.ALIKE))
+        join(newcomer)
         wait_until("an agreed step", lambda: here.connector.newest.entry and here.connector.newest.entry._promised == 1)
         steps = itertools.count(10)
         wait_until("the newcomer takes part", lambda: here.at_boundary(next(steps)) or here.slots == (0, 1), 30)
@@ -250,7 +244,7 @@ def test_a_newcomer_joins_if_the_agreed_step_is_over_already() -> None:
 def test_epochs_that_are_never_entered_leave_nothing_open() -> None:
     """They come while a step takes long, and each has its own connections to the store."""
     with Members() as alone:
-        members, here = alone.create(0)
+        here = alone.create(0)
         opened: list[RunStore] = []
         open_store = here.connector.open_store
 
@@ -259,10 +253,10 @@ def test_epochs_that_are_never_entered_leave_nothing_open() -> None:
             return opened[-1]
 
         here.connector.open_store = note
-        here.enter(members.join().number, HeldState.ALIKE, least=1)
+        here.enter(Entering(holds=HeldState.ALIKE))
         for _ in range(10):
             number = here.connector.newest.epoch.number
-            members.renew(number)
+            here.membership.renew(number)
             wait_until("a newer epoch", lambda: here.connector.newest.epoch.number > number)  # noqa: B023
         wait_until("closed connections", lambda: sum(not each.is_closed for each in opened) <= 3)
 
@@ -283,16 +277,16 @@ def test_a_newcomer_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
     found, reached = dict[int, Replicas](), [0, 0]
 
     def work(slot: int, rank: int) -> int:
-        members, here = both.create(slot, rank)
-        here.hand_over.state = lambda newcomer, far: here.step
+        here = both.create(slot, rank)
+        here.serve(Giving(lambda far: here.step))
         group, is_late = ProgramGroup(None, 2 * slot + rank, 4, replicas=here), False
         if slot == 0:
             found[rank] = here
-            here.enter(members.join().number, HeldState.ALIKE, least=1)
+            here.enter(Entering(holds=HeldState.ALIKE))
             step = together = 0
         else:
             wait_until("steps of the other replica", lambda: min(reached) > 0)
-            step, together = here.enter(members.join().number, HeldState.NOTHING, least=1), 1
+            step, together = here.enter(Entering()), 1
         epoch = here.epoch
         while together < 3:
             group.allreduce([torch.ones(1)])
@@ -302,7 +296,7 @@ def test_a_newcomer_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
                 if found[0].epoch > found[1].epoch:
                     is_late = True
                     may_agree.clear()
-                    members.renew(found[0].epoch)
+                    here.membership.renew(found[0].epoch)
                     wait_until("a newer epoch", lambda: here.connector.newest.epoch.number > found[0].epoch)
             here.at_boundary(step)
             if is_late:
@@ -323,22 +317,22 @@ def test_replicas_of_several_ranks_wait_if_they_are_too_few() -> None:
     reached = [0, 0]
 
     def work(slot: int, rank: int) -> tuple[int, int]:
-        members, here = both.create(slot, rank)
-        here.hand_over.state = lambda newcomer, far: here.step
+        here = both.create(slot, rank)
+        here.serve(Giving(lambda far: here.step))
         group = ProgramGroup(None, 2 * slot + rank, 4, replicas=here)
         if slot == 0:
-            here.enter(members.join().number, HeldState.ALIKE, least=1)
+            here.enter(Entering(holds=HeldState.ALIKE))
             first = 0
         else:
             wait_until("steps of the other replica", lambda: min(reached) == 3)
-            first = here.enter(members.join().number, HeldState.NOTHING, least=2)
+            first = here.enter(Entering(least=2))
         alone = 0
         for step in range(first + 1, 7):
             alone += here.slots != (0, 1)
             group.allreduce([torch.ones(1)])
             if slot == 0:
                 reached[rank] = step
-                here.least = 1 if step < 3 else 2
+                here.rules = replace(here.rules, least=1 if step < 3 else 2)
             here.at_boundary(step)
         return first, alone
 
@@ -347,17 +341,17 @@ def test_replicas_of_several_ranks_wait_if_they_are_too_few() -> None:
 
 
 def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
-    asked: list[int] = []
+    with Members() as alone:
+        here, asked = alone.create(0, least=2), []
 
-    def enter(number: int, holds: HeldState, *, least: int) -> NoReturn:
-        asked.append(least)
-        sys.exit()
+        def note(step: int) -> NoReturn:
+            asked.append(here.connector.least)
+            sys.exit()
 
-    here: Any = SimpleNamespace(least=2, hand_over=SimpleNamespace(state=None), enter=enter)
-    membership: Any = SimpleNamespace(join=lambda: Epoch(number=1, members=()))
-    has_begun: Any = SimpleNamespace(note=print)
-    with pytest.raises(SystemExit):
-        HealReceiver(here, membership, has_begun, None, None).first()  # type: ignore[arg-type]
+        here.come_back = note  # type: ignore[method-assign]
+        others: Any = SimpleNamespace(has_begun=lambda: True, stored=None)
+        with pytest.raises(SystemExit):
+            HealReceiver(others, here, others, others).first()
     assert asked == [2]
 
 
@@ -367,8 +361,8 @@ def test_a_newcomer_does_not_stay_away_from_an_epoch_that_its_program_has_entere
     """The program enters it just before the thread looks that would have entered it otherwise. The others do not meet
     there twice."""
     with Members() as both:
-        _, newcomer = both.create(0)
-        old, newcomer.holds = newcomer.connector.met, HeldState.NOTHING
+        newcomer = both.create(0)
+        old, newcomer.state = newcomer.connector.met, Entering()
         stayed_away: list[bool] = []
         monkeypatch.setattr(newcomer, "_stay_away", lambda: stayed_away.append(True))
 

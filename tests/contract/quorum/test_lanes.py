@@ -21,15 +21,15 @@ from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.collectives.reductions import Reduction, Reductions
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.states import Entering, ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Units
-from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.endpoint import leave
 from lmres.quorum.epoch import HeldState
 from lmres.quorum.manager import Manager
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
-from lmres.rendezvous.protocol.records import Epoch, EpochMember
+from lmres.rendezvous.protocol.records import EpochMember
 from tests.contract.quorum.kit import on_all
 from tests.contract.quorum.members import Lane, Members, replicas_in
 from tests.memory_store import MemoryStore
@@ -46,16 +46,7 @@ def test_all_ranks_of_a_replica_get_the_same_if_another_one_dies_between_their_c
             ProgramGroup(None, local.rank, 6, replicas=replicas).allreduce([tensor])
             return float(tensor)
         reductions = Reductions(replicas, replicas.new_group(), within=local)
-        reductions.start(
-            Reduction(
-                tensor=tensor,
-                options=dist.AllreduceOptions(),
-                restore=lambda: None,
-                scale=lambda living: 1.0,
-                answer=LaterWork(),
-                value=None,
-            )
-        )
+        reductions.start(Reduction(tensor=tensor, restore=lambda: None))
         reductions.finish()
         return float(tensor)
 
@@ -67,9 +58,9 @@ def test_an_all_reduce_that_fails_on_one_living_member_is_repeated_by_all() -> N
     both_connected = threading.Barrier(2)
 
     def work(slot: int, rank: int) -> tuple[float, tuple[int, ...], bool]:
-        membership, replicas = members.create(slot)
+        replicas = members.create(slot)
         group, tensor = ProgramGroup(None, slot, 2, replicas=replicas), torch.tensor([slot + 1.0])
-        replicas.enter(membership.join().number, HeldState.ALIKE, least=2)
+        replicas.enter(Entering(holds=HeldState.ALIKE, least=2))
         first, connection = replicas.epoch, replicas.connected(group.units)
         both_connected.wait(30)
         if slot == 1:
@@ -95,7 +86,7 @@ def test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor() -> N
 
     def work(group: GlooGroup) -> tuple[int, int]:
         replicas = replicas_in(group)
-        replicas.size = 2
+        replicas.rules = ReplicaRules(size=2)
         ours = ProgramGroup(None, group.rank, 2, replicas=replicas, enable_reconfigure=False)
         ours.gather_single(outputs[group.rank], torch.tensor([5.0 + group.rank]), options)
         return ours.rank(), ours.size()
@@ -115,10 +106,9 @@ def test_a_count_within_a_backward_includes_the_missing_slot() -> None:
 def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     """The third replica dies when it has given the gradients of rank 0, but not those of rank 1."""
     ranks: dict[int, Any] = {}
-    members: Any = SimpleNamespace(join=lambda **_: Epoch(number=1, members=()))
 
-    def connect(place: Any, **settings: Any) -> Any:
-        return SimpleNamespace(membership=members, replicas=ranks[place.rank], lighthouse=None)
+    def connect(place: Any, rules: ReplicaRules, **settings: Any) -> Any:
+        return SimpleNamespace(replicas=ranks[place.rank], lighthouse=None)
 
     monkeypatch.setattr(manager, "connect_replica", connect)
     monkeypatch.setattr(atexit, "register", lambda call: None)
@@ -126,9 +116,10 @@ def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: p
     def work(local: GlooGroup) -> list[bool]:
         before, after = (replicas_in(Lane(living, living), local) for living in (3 - local.rank, 2))
         ranks[local.rank] = replicas = before
-        replicas.connector = SimpleNamespace(within=lambda *_: contextlib.nullcontext(), await_entry=lambda _: None)
-        replicas.holds, replicas.at_boundary = HeldState.TRAINED, lambda step: None
-        replicas.enter = lambda *arguments, **settings: None
+        deadline = SimpleNamespace(within=lambda *_: contextlib.nullcontext())
+        replicas.connector = SimpleNamespace(deadline=deadline, await_entry=lambda _: None)
+        for name in ("serve", "enter", "at_boundary", "give_within_step", "stop_giving"):
+            setattr(replicas, name, lambda *arguments, **settings: None)
         here, committed = Manager(rank=local.rank, world_size=1), []
         for _ in range(2):
             here.start_quorum()
@@ -145,21 +136,12 @@ def test_gradients_are_not_mixed_if_the_members_meet_before_all_are_there(monkey
     monkeypatch.setattr(connector, "GROUP_S", 2.0)  # the end waits for connections that were given up
 
     def work(slot: int, rank: int) -> list[float]:
-        members, here = both.create(slot, rank)
+        here = both.create(slot, rank)
         reductions = Reductions(here, here.new_group())
-        here.enter(members.join().number, HeldState.ALIKE, least=2)
+        here.enter(Entering(holds=HeldState.ALIKE, least=2))
         tensors = [torch.tensor([1.0]), torch.tensor([10.0])]
         for tensor in tensors:
-            reductions.start(
-                Reduction(
-                    tensor=tensor,
-                    options=dist.AllreduceOptions(),
-                    restore=functools.partial(tensor.copy_, tensor.clone()),
-                    scale=lambda living: 1.0,
-                    answer=LaterWork(),
-                    value=None,
-                )
-            )
+            reductions.start(Reduction(tensor=tensor, restore=functools.partial(tensor.copy_, tensor.clone())))
             if slot == 1 and tensor is tensors[0]:
                 here.meet_within_step()
         reductions.finish()
@@ -174,10 +156,10 @@ class Interrupted:
 
     def __init__(self, group: GlooGroup, after: threading.Event | None = None) -> None:
         self._group, self._after = group, after
-        self.rank, self.size, self.start = group.rank, group.size, group.start
+        self.rank, self.size = group.rank, group.size
 
-    def wait(self, works: list[Any]) -> None:
-        self._group.wait(works)
+    def run(self, collective: str, *args: Any) -> None:
+        self._group.run(collective, *args)
         assert self._after is None or self._after.wait(30)
         raise GroupBroken("a member was lost")
 
@@ -189,9 +171,9 @@ def test_a_rank_that_waits_for_its_replica_hands_its_result_on(kind: str) -> Non
     size = 4 if kind == "all ranks" else 2
 
     def work(slot: int, rank: int) -> float:
-        members, replicas = both.create(slot, rank)
+        replicas = both.create(slot, rank)
         shards = both.group(f"shards/{slot}", rank)
-        replicas.enter(members.join().number, HeldState.ALIKE, least=2)
+        replicas.enter(Entering(holds=HeldState.ALIKE, least=2))
         group = ProgramGroup(None, 2 * slot + rank if size == 4 else slot, size, replicas=replicas)
         connected, calls = replicas.connected, [0]
 
@@ -219,9 +201,8 @@ def test_all_replicas_know_the_same_contributors() -> None:
     first_has_mean = threading.Event()
 
     def work(slot: int, rank: int) -> list[tuple[int, ...]]:
-        members, replicas = all_three.create(slot, rank)
-        replicas.enter(members.join().number, HeldState.ALIKE, least=3)
-        replicas.least = 1
+        replicas = all_three.create(slot, rank)
+        replicas.enter(Entering(holds=HeldState.ALIKE, least=3))
         group, connected, found = ProgramGroup(None, slot, 2, replicas=replicas), replicas.connected, []
         if slot == 1:
             replicas.connected = lambda units: Interrupted(connected(units), first_has_mean)  # type: ignore[method-assign, assignment, return-value]
@@ -233,7 +214,7 @@ def test_all_replicas_know_the_same_contributors() -> None:
             replicas.connected = connected  # type: ignore[method-assign]
         if slot == 2:
             assert first_has_mean.wait(30)
-            members.leave(has_finished=False)
+            replicas.membership.leave(has_finished=False)
         return found
 
     with Members() as all_three:
@@ -250,18 +231,17 @@ def test_a_rank_may_still_save_when_the_others_of_its_replica_have_ended(monkeyp
     me = EpochMember(slot=0, life="me", pulses=(heartbeat.address, heartbeat.address))
     members = [Membership(store.clone(), "/epoch", me, rank=rank, timeout_s=30.0) for rank in range(2)]
     ranks = [
-        Replicas(me, 1, members[rank], lambda prefix: RunStore(store.clone(), f"/groups/{prefix}"), rank=rank)
-        for rank in range(2)
+        Replicas(each, lambda prefix: RunStore(store.clone(), f"/groups/{prefix}"), ReplicaRules()) for each in members
     ]
-    for replicas, membership in zip(ranks, members, strict=True):
-        replicas.enter(membership.join().number, HeldState.ALIKE, least=1)
-    leave(ranks[0], members[0])
+    for replicas in ranks:
+        replicas.enter(Entering(holds=HeldState.ALIKE))
+    leave(ranks[0])
     assert members[1].next(1).finished == (0,)
-    wait_until("rank 1 knows that it is alone", lambda: ranks[1].connector.has_left)
+    wait_until("rank 1 knows that it is alone", lambda: ranks[1].connector._has_left)
     with pytest.raises(SystemExit) as ended:  # a collective is not possible any more
         ranks[1].meet()
     assert ended.value.code == NOT_FIT
-    leave(ranks[1], members[1])
+    leave(ranks[1])
 
 
 @pytest.mark.parametrize("code", [None, 0, 3])
@@ -269,11 +249,11 @@ def test_a_program_may_end_with_exit(code: int | None, monkeypatch: pytest.Monke
     """If it had failed, a new replica would begin the training again."""
     monkeypatch.delattr(sys, "last_type", raising=False)
     notes: list[bool] = []
-    replicas: Any = SimpleNamespace(finish=lambda: None, stop=lambda: None)
-    membership: Any = SimpleNamespace(is_new=False, leave=lambda *, has_finished: notes.append(has_finished))
+    membership = SimpleNamespace(leave=lambda *, has_finished: notes.append(has_finished))
+    replicas: Any = SimpleNamespace(is_new=False, finish=lambda: None, stop=lambda: None, membership=membership)
     with pytest.raises(SystemExit):
         try:
             sys.exit(code)
         finally:
-            leave(replicas, membership)
+            leave(replicas)
     assert notes == [not code]

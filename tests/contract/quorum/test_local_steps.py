@@ -11,10 +11,10 @@ from torch.nn.parallel import DistributedDataParallel
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.registry import WeakRegistry
 from lmres.quorum.collectives.gloo import GlooGroup
-from lmres.quorum.healing.sender import give
+from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.transparent.local_steps import LocalSteps
 from tests.contract.quorum.kit import on_all
-from tests.contract.quorum.members import Lane, replicas_in
+from tests.contract.quorum.members import Lane, following, replicas_in
 
 
 def linear() -> torch.nn.Linear:
@@ -32,7 +32,7 @@ def models_of(*models: torch.nn.Module) -> WeakRegistry:
 
 
 def engine_with(roots: WeakRegistry) -> Any:
-    return SimpleNamespace(objects=SimpleNamespace(roots=roots))
+    return SimpleNamespace(roots=roots)
 
 
 def test_replicas_are_equal_if_the_program_calls_several_models() -> None:
@@ -41,15 +41,15 @@ def test_replicas_are_equal_if_the_program_calls_several_models() -> None:
     def work(group: GlooGroup) -> list[float]:
         encoder, decoder = linear(), linear()
         engine: Any = engine_with(models_of(encoder))
-        steps = LocalSteps(engine, replicas_in(group), "diloco", 2)
+        steps = LocalSteps(engine, replicas_in(group, enters_every=2), "diloco")
         steps.at_boundary(0)
-        engine.objects.roots.use(decoder, 0)
+        engine.roots.use(decoder, 0)
         for step in range(1, 5):
             with torch.no_grad():
-                for model in engine.objects.roots:
+                for model in engine.roots:
                     model.weight += step + group.rank
             steps.at_boundary(step)
-        return [model.weight.item() for model in engine.objects.roots]
+        return [model.weight.item() for model in engine.roots]
 
     results = on_all(2, work)
     assert results[0] == results[1]
@@ -61,7 +61,7 @@ def test_a_program_may_train_one_model_after_the_other() -> None:
     def work(group: GlooGroup) -> list[float]:
         def train(engine: Any, steps: LocalSteps, model: torch.nn.Linear, first: int) -> float:
             for step in range(first, first + 4):
-                engine.objects.roots.use(model, step)
+                engine.roots.use(model, step)
                 steps.at_boundary(step)
                 with torch.no_grad():
                     model.weight += 1 + group.rank
@@ -71,7 +71,7 @@ def test_a_program_may_train_one_model_after_the_other() -> None:
         runs = []
         for _ in range(2):
             engine: Any = engine_with(WeakRegistry())
-            runs.append((engine, LocalSteps(engine, replicas_in(group), "diloco", 2)))
+            runs.append((engine, LocalSteps(engine, replicas_in(group, enters_every=2), "diloco")))
         kept, dropped = linear(), [linear()]
         complete = train(*runs[0], kept, 0)
         train(*runs[0], dropped[0], 4)
@@ -91,14 +91,14 @@ def test_one_rank_may_have_called_another_model_first() -> None:
 
     def work(group: GlooGroup) -> float:
         engine: Any = engine_with(WeakRegistry())
-        steps, bare = LocalSteps(engine, replicas_in(group), "diloco", 2), linear()
+        steps, bare = LocalSteps(engine, replicas_in(group, enters_every=2), "diloco"), linear()
         if group.rank == 0:
-            engine.objects.roots.use(bare, 0)
+            engine.roots.use(bare, 0)
             with torch.no_grad():
                 bare.weight += 1
         steps.at_boundary(0)
         model = torch.nn.Sequential(bare)
-        engine.objects.roots.use(model, 0)
+        engine.roots.use(model, 0)
         for step in range(1, 7):
             with torch.no_grad():
                 bare.weight += step + group.rank
@@ -120,7 +120,7 @@ def test_all_ranks_of_a_replica_have_the_same_parameters_after_an_average() -> N
             engine: Any = engine_with(models_of(model))
             living = 3 - local.rank
             lane = Lane(living, sum(range(1, living + 1)))
-            LocalSteps(engine, replicas_in(lane, local), "local_sgd", 1).at_boundary(1)
+            LocalSteps(engine, replicas_in(lane, local), "local_sgd").at_boundary(1)
             return model.module.weight.item()
 
         results = on_all(2, work)
@@ -134,8 +134,8 @@ def test_replicas_average_also_if_their_state_can_not_be_captured() -> None:
     engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=lambda reason: None)
     engine.checkpointer = SimpleNamespace(forget=lambda: None)  # type: ignore[assignment]
     averages: list[int] = []
-    replicas: Any = SimpleNamespace(hand_over=SimpleNamespace(), refuse=lambda reason: None)
-    give(engine, replicas, replicas, replicas, averages.append)
+    replicas: Any = SimpleNamespace(serve=id, end=int, refuse=lambda reason: None)
+    HealSender(following(engine), replicas, replicas, replicas, at_boundary=[averages.append])
     engine.refuse("a communication hook keeps a state")
     model = linear()
     for _ in range(3):

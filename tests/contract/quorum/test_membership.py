@@ -138,14 +138,14 @@ def test_a_newcomer_removes_a_stopped_member_unless_only_that_has_the_state(hold
             store.clone(), "/epoch", EpochMember(slot=0, life="here", pulses=("",)), rank=0, timeout_s=0.1
         )
         here.holders.note({"none": [], "only the silent one": [address]}.get(holders, [address, other.address]), 7)
-        here.is_new = True
+        here.note_taking_part(False)
         number = here.join().number
         if holders == "only the silent one":
             silent.settimeout(30)
             for _ in range(6):
                 connections.enter_context(silent.accept()[0])
             assert here.next(0).slots == (0, 1, 2)
-            here.is_new = False
+            here.note_taking_part(True)
         wait_until("the silent one is removed", lambda: here.next(number - 1).slots == (0, 2))
         here.leave(has_finished=True)
 

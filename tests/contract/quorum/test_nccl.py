@@ -11,6 +11,7 @@ import torch
 from lmres.quorum.collectives import nccl
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.states import Entering
 from lmres.quorum.epoch import HeldState
 from tests.contract.quorum.communicator import CpuCommunicator
 from tests.contract.quorum.members import Members
@@ -23,10 +24,9 @@ def sums(kind: type, monkeypatch: pytest.MonkeyPatch) -> list[list[float]]:
     monkeypatch.setenv("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")  # else it would stay set for other tests
 
     def work(slot: int, rank: int) -> list[float]:
-        membership, replicas = members.create(slot)
-        replicas.nccl = nccl.NcclUse()
+        replicas = members.create(slot, nccl=nccl.NcclUse())
         group = ProgramGroup(None, slot, 2, replicas=replicas)
-        replicas.enter(membership.join().number, HeldState.ALIKE, least=2)
+        replicas.enter(Entering(holds=HeldState.ALIKE, least=2))
         return group.allreduce(torch.full((2,), slot + 1.0)).result()[0].tolist()
 
     with Members() as members:

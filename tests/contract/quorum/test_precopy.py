@@ -102,7 +102,7 @@ def test_a_rank_that_must_meet_does_not_wait_for_the_vote_of_the_others() -> Non
     has_voted = threading.Event()
 
     def work(slot: int, rank: int) -> list[bool]:
-        _, here = both.create(slot, rank)
+        here = both.create(slot, rank)
         assert rank == 0 or slot == 1 or has_voted.wait(20)
         votes = here.ranks.for_all(rank == 1 or slot == 1, False)
         if slot == 0:

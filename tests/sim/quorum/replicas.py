@@ -1,10 +1,11 @@
-"""The workers of quorum mode, played after ``lmres/quorum/README.md``.
+"""Simulate the workers of quorum mode, as ``lmres/quorum/README.md`` describes them.
 
-Each change of the epoch, each meeting and each judgement of silence is the shipped pure function. Played is what lies
-around them: a replica sets itself up, joins, meets the others, makes steps with them, leaves when it is asked to,
-finishes, or finds that it came too late. A commit is one request, as a compare-and-set that is repeated would be.
+The shipped pure functions decide each change of the epoch, each meeting and each timeout. This module simulates the
+rest: a replica runs its set-up, joins, meets the others, trains with them, leaves on request, finishes, or arrives too
+late. A commit is one request, which has the effect of a compare-and-set with retries.
 
-A training state is a digest of all steps so far, each with the replicas that made it. So two histories differ.
+A training state is a digest of all steps so far, each with the replicas that made it. So different histories have
+different states.
 """
 
 from __future__ import annotations
@@ -36,10 +37,16 @@ Phase = Literal["set-up", "to the loop", "member", "finishing", "left", "ended"]
 
 @dataclass(slots=True, eq=False)
 class Replica:
-    """One start of the workers of a group. ``is_stopped``: by SIGSTOP. ``due_ms``: when its phase is over.
-    ``unheard_ms``: how long its neighbour has truly been silent while this one ran. ``result``: the state with which
-    it has completed the training. ``is_blocked``: its program does not return its state. ``awaited_ms``: how long
-    the others have waited for that hand-over in this epoch."""
+    """One incarnation of the workers of a group.
+
+    Attributes:
+        due_ms: When its phase is over.
+        is_stopped: It has got SIGSTOP.
+        is_blocked: Its program does not return its state.
+        awaited_ms: How long the others have waited for that hand-over in this epoch.
+        unheard_ms: How long its neighbour has really been silent while this replica ran.
+        result: The state with which it has completed the training.
+    """
 
     name: Group
     group: int
@@ -77,7 +84,7 @@ class Replica:
 
 
 class Replicas:
-    """``step``: that of the replicas that trained last. ``present``: those that make the next step together."""
+    """All replicas of a run. ``step``: that of those that trained last. ``present``: those that make the next step."""
 
     def __init__(self, world: QuorumWorld) -> None:
         self.world = world
@@ -86,7 +93,7 @@ class Replicas:
         self.present: list[Replica] = []
         self.at_the_end: Callable[[], None] | None = None
         self.at_hand_over: Callable[[Replica], bool] = lambda sender: False
-        """Returns whether it stalls."""
+        """Returns whether this sender stalls in its hand-over."""
         self._stalled: tuple[Epoch, Replica, set[str], float] | None = None
         """The last epoch, the sender, the other replicas with the state, and the limit in seconds."""
         self._by_workers: dict[Workers, Replica] = {}
@@ -127,10 +134,10 @@ class Replicas:
         return name in self._trained
 
     def changed(self, name: Group) -> None:
-        """Workers have gone. Each tick looks for that."""
+        """Do nothing: each tick finds the workers that have ended."""
 
     def steps_again(self, process: Process, workers: Workers) -> None:
-        """Workers do not stand still any more. Each tick looks for that."""
+        """Do nothing: each tick finds the workers that run again."""
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
@@ -170,7 +177,7 @@ class Replicas:
         self._make_step()
 
     def _break(self, replica: Replica) -> None:
-        """One of its nodes has no workers any more. The others lose a connection, are left out, or just wait."""
+        """Fail a replica that has lost the workers of one node. Its other workers raise, exit, or keep waiting."""
         rng = self.world.rng
         for process, workers in replica.nodes.values():
             how = rng.choice(("connection", "left out", "waits"))
@@ -202,7 +209,7 @@ class Replicas:
         self._end(replica, 1, ("lmres.quorum.epoch.StateLost", "all replicas begin again"))
 
     def _is_due(self, replica: Replica, *waits_ms: int) -> bool:
-        """Whether one of these times has passed since this was first asked."""
+        """Return whether one of these times, chosen at the first call, has passed since that call."""
         if replica.due_ms is None:
             replica.due_ms = self.world.now_ms + self.world.rng.choice(waits_ms)
         if self.world.now_ms < replica.due_ms:
@@ -248,7 +255,7 @@ class Replicas:
         self._put(rules.joined(self._epoch, EpochMember(slot=replica.group, life=replica.life, pulses=("",))))
 
     def _watch(self, replica: Replica) -> None:
-        """The next member in the ring is removed if its connections close, or if it is silent."""
+        """Remove the next member in the ring if its connections close, or if it is silent."""
         epoch, now_ms = self._epoch, replica.nodes[0][0].clock_ms
         watched = rules.watched_by(epoch, replica.life) if epoch and replica.phase in ("member", "finishing") else None
         if watched is None:
@@ -338,7 +345,7 @@ class Replicas:
         self._let_leave(epoch, members)
 
     def _miss(self, absent: list[Replica], members: list[Replica]) -> None:
-        """Some wait for more members. Those that train go on without them after a while."""
+        """Remove the ``absent`` members, which wait for more replicas, once they have delayed the training too long."""
         is_awaited = any(r.holds is HeldState.TRAINED and r not in absent for r in members)
         self._unconnected_ms = self._unconnected_ms + STEP_MS if is_awaited else 0
         for replica in absent if self._unconnected_ms >= CONNECT_MS else ():

@@ -2,8 +2,8 @@
 
 It runs its set-up alone, and seeks along the route of the others, as after a restart (``adapters/resume``). At its
 first loop it asks them for their variables, so that the outer loops begin in the right round. At the last head it
-restores the state of its own slot, if the vault has one. Then it writes each answer of the others (``receiver.py``) by
-the rules of ``donor.py``. No step is computed.
+restores the state of its own slot, if the vault has one. Then it writes each answer of the others by the rules
+of ``donor.py``. No step is computed.
 """
 
 from __future__ import annotations
@@ -12,24 +12,26 @@ import ast
 import contextlib
 import functools
 import logging
-import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from types import FrameType
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
-import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.bootstrap.assemble import Attachment
 from lmres.adapters.capture import rng
-from lmres.adapters.program.engine import Arguments
+from lmres.adapters.program.engine import Arguments, ProgramEngine
 from lmres.adapters.program.loaders.passes import pass_of
 from lmres.adapters.program.outputs import clearing, places, repeats
 from lmres.adapters.program.registry import KINDS
 from lmres.adapters.program.route import Route, Site
 from lmres.adapters.program.source import Loop
 from lmres.adapters.program.structure import StructureChange
+from lmres.adapters.replica import buckets
+from lmres.adapters.replica.boundary import DonorState, StepBoundary
+from lmres.adapters.replica.donor import DonorRules, OwnSlotRules, TakenBatches, UnchangedPlaces
+from lmres.adapters.replica.own_variables import OwnVariables
 from lmres.adapters.resume import restore
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.other_rank import OtherRank
@@ -39,52 +41,78 @@ from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.captured import Captured
-from lmres.adapters.snapshots.contents import ARGUMENTS, LEFT
+from lmres.adapters.snapshots.contents import ARGUMENTS, LEFT, ProgramContents
 from lmres.adapters.spi.registry import managed, misfits
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import scopes
 from lmres.errors import ResumeError, StateError
 from lmres.gemini.client.mapped import Restored
-from lmres.quorum.collectives.connector import NOT_FIT
-from lmres.quorum.collectives.gradients import ddp_modules
-from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.epoch import StateLost
-from lmres.quorum.healing import buckets, groups
-from lmres.quorum.healing.donor import Donor, EarlierLife, Taken, Unchanged
-from lmres.quorum.healing.own_variables import OwnVariables
-from lmres.quorum.healing.receiver import HealReceiver
-from lmres.quorum.healing.records import ForNewcomer, SharedRoute
 from lmres.system.file_times import dividing_time
 from lmres.system.torch_names import describe
 
 log = logging.getLogger("lmres")
 
-FAST_S = 0.2
-"""A newcomer that has written the variables in this time asks for the whole state."""
-MAX_ROUNDS = 16
-SHRINKS = 0.8
-"""So does one whose last round has taken at least this share of the time of the one before."""
+
+class Donors(Protocol):
+    """The replicas from which a new one gets its state. All ranks of a replica must make the same calls.
+
+    Attributes:
+        passed_on: What the methods raise to end the program, because the others have finished or lost their state.
+    """
+
+    passed_on: tuple[type[BaseException], ...]
+
+    def route(self) -> object:
+        """Return the route on which they train, as JSON has it. None if they have made no step yet."""
+
+    def start_again(self, route: object) -> NoReturn:
+        """End this process, so that the next one seeks along this route."""
+
+    def first(self) -> DonorState | None:
+        """Join them, and return their first answer. None if none trains, and the snapshot here is the newest."""
+
+    def end_set_up(self) -> None:
+        """Note that the program has reached its last head, so its collectives are not those of the set-up any more."""
+
+    def next(self, boundary: StepBoundary, took_s: float | None) -> DonorState:
+        """Return their next answer. ``took_s``: how long the last one took to write, None if it was not written."""
+
+    def ddp_modules(self) -> buckets.DdpModules:
+        """Return the DDP modules of this program that join replicas."""
+
+    def adopt_groups(self) -> None:
+        """Give the process groups their numbers, and the DDP modules their buckets. Raises ResumeError."""
+
+    def take_part(self) -> None:
+        """Use their groups from now on, because their state is in place."""
 
 
 class Newcomer:
-    """Create it before any code of the program runs. ``stored``: the state of this slot. ``received``: that of another
-    replica, if all begin together from it. ``fail`` ends the process with an error."""
+    """Leads the program of a new replica. Create it before any code of the program runs.
+
+    Args:
+        attachment: The engine and its parts.
+        donors: The other replicas.
+        report: Sends events to the agent.
+        stored: The snapshot of this slot.
+        received: That of another replica, if all begin together from it.
+        fail: Ends the process with an error.
+        variables: Those that only this rank changes.
+    """
 
     def __init__(
         self,
         attachment: Attachment,
-        replicas: Replicas,
-        receiver: HealReceiver,
-        shared: SharedRoute,
+        donors: Donors,
         report: Reporter,
         *,
         stored: Restored | None,
-        received: ForNewcomer | None,
+        received: DonorState | None,
         fail: Callable[[ResumeError | StateError], None],
         variables: OwnVariables | None,
     ) -> None:
-        self._parts, self._replicas, self._receiver, self._shared = attachment, replicas, receiver, shared
-        self._engine, self._contents = engine, contents = attachment.engine, attachment.contents
+        self._parts, self._donors, self._uneven = attachment, donors, ""
+        engine, contents = attachment.engine, attachment.contents
         self._report, self._on_failure, self._variables = report, fail, variables
         self._stored, self._answer, self._is_together = stored, received, received is not None
         self._own = _readable(stored)
@@ -92,8 +120,8 @@ class Newcomer:
         self._route = self._find_route()
         self._fresh: Any = None
         self._early: ProgramWriter | None = None
-        self._of_own: tuple[ProgramWriter, EarlierLife] | None = None
-        self._unchanged = Unchanged()
+        self._of_own: tuple[ProgramWriter, OwnSlotRules] | None = None
+        self._unchanged = UnchangedPlaces()
         self._sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine))
         clearing.spare(engine, lambda: self._sandbox.is_in_set_up)
         engine.aim_at(received.step if received is not None else stored.step if stored is not None else 1)
@@ -106,21 +134,28 @@ class Newcomer:
         if self._seeker is not None:
             self._seeker.start()
 
+    @property
+    def _engine(self) -> ProgramEngine:
+        return self._parts.engine
+
+    @property
+    def _contents(self) -> ProgramContents:
+        return self._parts.contents
+
     def _find_route(self) -> Route:
-        """The others know it only after their first step, which they may not make without this replica."""
-        route = None if self._has_joined else self._shared.read()
-        if route is not None:
-            return route
-        try:
-            self._join()
-        except StateLost as error:
-            log.warning("%s", error)
-            os._exit(NOT_FIT)
+        """Return the route of the others. They publish it after their first step, which may need this replica."""
+        if not self._has_joined and (route := self._donors.route()) is not None:
+            return Route.read(route)
+        self._join()
         return Captured(self._answer.as_restored() if self._answer is not None else self._stored).route
 
     def _join(self) -> None:
         if not self._has_joined:
-            self._answer, self._has_joined = self._receiver.first(), True
+            self._answer, self._has_joined = self._donors.first(), True
+
+    def require_even(self, problem: str) -> None:
+        """Fail with this text if the program has another number of batches than its donor."""
+        self._uneven = problem
 
     def stop(self) -> None:
         """Stop seeking without arriving."""
@@ -134,13 +169,13 @@ class Newcomer:
             with self._engine.ours:
                 self._report.alive()
                 yield
-        except (SystemExit, StateLost):
+        except self._donors.passed_on:
             self.stop()
             self._engine.lead_with(None)
             raise
         except Exception as error:
             pass_on(error)
-            log.debug("the way to the step of the others has failed", exc_info=True)
+            log.debug("the resume at the step of the others has failed", exc_info=True)
             self._fail(f"could not take the state of the others: {describe(error)}")
 
     def _fail(self, what: str) -> NoReturn:
@@ -181,7 +216,7 @@ class Newcomer:
     def starts_at_step(self) -> None:
         """Do nothing: the others are at a later step."""
 
-    def before_module(self, module: Any) -> None:
+    def before_module(self, module: object) -> None:
         """Do nothing: the model comes last."""
 
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
@@ -198,7 +233,7 @@ class Newcomer:
             ResumeError("the program of the new replica has ended before it was in the loop of the others")
         )
 
-    # -- the steps of the way ------------------------------------------------------------------------------------------
+    # -- writing the states --------------------------------------------------------------------------------------------
 
     def _end_set_up(self, frame: FrameType) -> None:
         engine, contents, own = self._engine, self._contents, self._own
@@ -207,86 +242,74 @@ class Newcomer:
         if self._variables is not None:
             self._variables.read()
         self._join()
-        captured = self._read(self._answer)
-        self._early = self._writer(captured, Donor(captured, contents, None, lacking=self._lacking))
+        captured = self._read()
+        self._early = self._writer(captured, DonorRules(captured, contents, None, lacking=self._lacking))
         if own is not None and own.step <= captured.step and own.route.running == captured.route.running:
-            rules = EarlierLife(own, contents)
+            rules = OwnSlotRules(own, contents)
             self._of_own = self._writer(own, rules), rules
             with self._sandbox.at_ends():
                 places.complete(engine, self._of_own[0].renames, own.notes["set_up"]["files"], contents.set_up["files"])
             self._unchanged.add(captured)
 
     @property
-    def _lacking(self) -> frozenset[str]:
-        return self._answer.left_out if self._answer is not None and not self._answer.is_whole else frozenset()
+    def _lacking(self) -> Collection[str]:
+        """The tensors that the last answer lacks, because it has only the variables."""
+        return () if self._answer is None or self._answer.is_complete else self._answer.lacking
 
-    def _read(self, answer: ForNewcomer | None) -> Captured:
-        """Return the state of an answer, or the stored one. End this process if the state is in another loop."""
-        lacking = dict.fromkeys(self._lacking, torch.empty(0, device="cpu"))
-        captured = Captured(
-            answer.as_restored() if answer is not None else self._stored, lacking or self._receiver.equal
-        )
+    def _read(self) -> Captured:
+        """Return the state of the last answer, or the stored one. End this process if it is in another loop."""
+        answer = self._answer
+        captured = Captured(self._stored) if answer is None else Captured(answer.as_restored(), answer.lacking)
         if list(captured.route.running) != list(self._route.running):
-            log.warning("the other replicas train in another loop now, so this worker starts once more")
-            self._shared.write(captured.route)
-            os._exit(NOT_FIT)
+            self._donors.start_again(captured.route)
         return captured
 
     def _writer(self, captured: Captured, rules: OtherRank) -> ProgramWriter:
         changes = Changes(
             then=captured.notes["set_up"],
             now=self._contents.set_up,
-            before_load=self._parts.saves.before_load if isinstance(rules, EarlierLife) else None,
+            before_load=self._parts.saves.before_load if isinstance(rules, OwnSlotRules) else None,
             is_new_job=False,
         )
         return ProgramWriter(self._engine, captured, self._contents, self._fresh, changes, self._parts.proof, rules)
 
     def _arrive(self, frame: FrameType, arguments: Arguments | None, loop: Loop | None) -> None:
-        contents, replicas = self._contents, self._replicas
+        contents, boundary = self._contents, StepBoundary(self._parts, frame, arguments)
         if self._seeker is not None:
             self._seeker.stop()
         self._sandbox.end()
         assert self._early is not None
         self._early.release()
-        self._early, replicas.first_results = None, None
-        taken = Taken(contents.walk(scopes(frame) | contents.beside() | {ARGUMENTS: arguments}), contents.passes)
-        snapshot = functools.partial(self._parts.checkpointer.snapshot, (frame, arguments))
-        step = self._restore_own(frame, arguments, loop, taken)
+        self._early = None
+        self._donors.end_set_up()
+        taken = TakenBatches(contents.walk(scopes(frame) | contents.beside() | {ARGUMENTS: arguments}), contents.passes)
+        step = own_step = self._restore_own(boundary, loop, taken)
         if self._answer is None:  # no replica trains, and the state of this slot is the newest
             assert self._own is not None and self._stored is not None
             self._take_part(self._own, self._stored, time.perf_counter(), is_at_forward=arguments is not None)
             return
-        if step and not self._answer.is_whole:
-            self._answer = self._receiver.next(self._answer, snapshot, is_ready=False)
-        before_s, rounds, is_ready, own_step = float("inf"), 0, False, step
+        if own_step and not self._answer.is_complete:  # the restore has taken time
+            self._answer = self._donors.next(boundary, None)
         while True:
-            began_s, answer = time.perf_counter(), self._answer
-            captured = self._read(answer)
-            unchanged = self._unchanged.add(captured) if own_step else {}
-            rules = Donor(
-                captured, contents, taken, steps=captured.step - step, unchanged=unchanged, lacking=self._lacking
-            )
-            self._write(
-                captured, rules, self._writer(captured, rules), (frame, arguments, loop), is_whole=answer.is_whole
-            )
-            if answer.is_whole:
-                if self._variables is not None:
-                    self._variables.put_back(frame, captured, own_step)
-                self._take_part(captured, answer.as_restored(), began_s, is_at_forward=arguments is not None)
-                return
-            took_s, step, rounds = time.perf_counter() - began_s, captured.step, rounds + 1
-            is_fast = took_s < FAST_S or took_s > before_s * SHRINKS or rounds >= MAX_ROUNDS
-            is_ready, before_s = is_ready or replicas.ranks.for_all(is_fast)[0], took_s
-            self._answer = self._receiver.next(answer, snapshot, is_ready=is_ready)
+            began_s, answer, captured = time.perf_counter(), self._answer, self._read()
+            unchanged, ahead = self._unchanged.add(captured) if own_step else {}, captured.step - step
+            rules = DonorRules(captured, contents, taken, steps=ahead, unchanged=unchanged, lacking=self._lacking)
+            self._write(captured, rules, self._writer(captured, rules), boundary, loop, is_complete=answer.is_complete)
+            if answer.is_complete:
+                break
+            step, self._answer = captured.step, self._donors.next(boundary, time.perf_counter() - began_s)
+        if self._variables is not None:
+            self._variables.put_back(frame, captured, own_step)
+        self._take_part(captured, answer.as_restored(), began_s, is_at_forward=arguments is not None)
 
-    def _restore_own(self, frame: FrameType, arguments: Arguments | None, loop: Loop | None, taken: Taken) -> int:
+    def _restore_own(self, boundary: StepBoundary, loop: Loop | None, taken: TakenBatches) -> int:
         """Restore the state of this slot, and return its step. 0: there is none that fits."""
         of_own, self._of_own = self._of_own, None
         if of_own is None or self._own is None:
             return 0
         writer, rules = of_own
         rules.taken = taken if self._answer is not None else ()
-        self._write(self._own, rules, writer, (frame, arguments, loop), is_whole=True)
+        self._write(self._own, rules, writer, boundary, loop, is_complete=True)
         return self._own.step
 
     def _write(
@@ -294,24 +317,25 @@ class Newcomer:
         captured: Captured,
         rules: OtherRank,
         writer: ProgramWriter,
-        where: tuple[FrameType, Arguments | None, Loop | None],
+        boundary: StepBoundary,
+        loop: Loop | None,
         *,
-        is_whole: bool,
+        is_complete: bool,
     ) -> None:
-        (frame, arguments, loop), engine, objects = where, self._engine, self._engine.objects
-        is_own, differences = isinstance(rules, EarlierLife), self._parts.proof.differences
-        is_last = is_whole and (not is_own or self._answer is None)
+        frame, arguments, engine, objects = boundary.frame, boundary.arguments, self._engine, self._engine.objects
+        is_own, differences = isinstance(rules, OwnSlotRules), self._parts.proof.differences
+        is_last = is_complete and (not is_own or self._answer is None)
         own_rng = [] if is_own else rules.own_generators()
         if loop is not None and (problem := writer.take_items(frame, loop)):
             differences.append(problem)
         written = writer.write(frame, arguments, moves=True)
-        if self._replicas.uneven and writer.stretch != 1:
-            raise ResumeError(self._replicas.uneven)
+        if self._uneven and writer.stretch != 1:
+            raise ResumeError(self._uneven)
         found = restore.counterparts(captured, written, objects, searches=True, is_taken=writer.has_taken)
         self._parts.checkpointer.forget()
-        if self._answer is not None and not self._answer.is_whole:  # the others have trained
+        if self._answer is not None and not self._answer.is_complete:  # the others have trained
             buckets.create_hidden(each for each in found["roots"] if each is not MISSING)
-        if is_whole:
+        if is_complete:
             left_out = differences if is_last else []
             restore.put(
                 captured, found, self._contents, objects, tensors=writer.shards, left_out=left_out, resharding=None
@@ -330,20 +354,18 @@ class Newcomer:
         writer.release()
 
     def _put_internals(self, captured: Captured, found: restore.Found) -> None:
-        answer = self._answer
+        modules = self._donors.ddp_modules().values()
         if not self._is_together:  # else they agree on the order of DDP's buckets, with a collective
             for root, states in zip(found["roots"], captured.notes["internals"], strict=False):
                 for (_, part), state in zip(managed(root) if root is not MISSING else (), states, strict=False):
-                    if isinstance(part, DistributedDataParallel) and part in ddp_modules().values() and not state[1]:
+                    if isinstance(part, DistributedDataParallel) and part in modules and not state[1]:
                         state[0] = None
         restore.put_internals(captured, found)
-        if answer is not None and answer.orders is not None:
-            groups.renumber(self._replicas, answer.groups)
-            buckets.put_orders(answer.orders)
+        self._donors.adopt_groups()
 
     def _take_part(self, captured: Captured, restored: Restored, began_s: float, *, is_at_forward: bool) -> None:
         engine, proof = self._engine, self._parts.proof
-        self._receiver.take_part()
+        self._donors.take_part()
         if is_at_forward:
             proof.differences.append(captured.notes.get("unsought") or "the state was restored at the first forward")
         proof.differences += misfits(engine.objects.roots, "exactness", "position")

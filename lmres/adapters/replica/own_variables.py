@@ -18,13 +18,15 @@ import logging
 import math
 import threading
 import time
+from collections.abc import Callable
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import xxhash
 
 from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.replica.donor import is_as_before
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import GRAPH, ProgramContents
@@ -36,9 +38,6 @@ from lmres.adapters.variables.nodes import Graph, Kind, is_node
 from lmres.adapters.variables.scopes import Scope, own_paths, scopes
 from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.walk import Walk
-from lmres.quorum.collectives.threads import ReplicaThreads
-from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.healing.donor import is_as_before
 from lmres.system.torch_names import describe
 
 log = logging.getLogger("lmres")
@@ -69,19 +68,35 @@ class _Variable(NamedTuple):
     is_changed: bool
 
 
+class VariableStore(Protocol):
+    """The run's store. Its calls raise RuntimeError if it fails."""
+
+    def find(self, key: str) -> bytes | None: ...
+    def set(self, key: str, value: bytes) -> None: ...
+
+
 class OwnVariables:
-    """``program``: the store for what concerns the program. ``rank``: the program's. ``ranks``: those of a replica."""
+    """Writes the variables of one rank to the store, and takes them back in its next process.
+
+    Args:
+        engine: Follows the program.
+        contents: Walks its variables.
+        program: The store for what concerns the program of all replicas.
+        in_thread: Runs a function in a thread with the given name.
+        rank: The program's rank.
+        ranks: The number of ranks in a replica.
+    """
 
     def __init__(
         self,
         engine: ProgramEngine,
         contents: ProgramContents,
-        program: RunStore,
-        threads: ReplicaThreads,
+        program: VariableStore,
+        in_thread: Callable[[Callable[[], None], str], None],
         rank: int,
         ranks: int,
     ) -> None:
-        self._engine, self._contents, self._store, self._threads = engine, contents, program, threads
+        self._engine, self._contents, self._store, self._in_thread = engine, contents, program, in_thread
         self._key, self._key_of_witness = f"variables/{rank}", f"variables/{ranks if rank < ranks else 0}"
         self._is_regular = rank in (0, ranks)
         self._own, self._of_witness = _Record(), _Record()
@@ -117,7 +132,7 @@ class OwnVariables:
         if self._looks >= FIRST_STEPS:
             self._due_s = began_s + max(EVERY_S, (time.monotonic() - began_s) / TIME_SHARE)
         self._is_written.clear()
-        self._threads.start(lambda: self._write(data), "lmres-variables")
+        self._in_thread(lambda: self._write(data), "lmres-variables")
         self._is_written.wait(WAIT_S)
 
     def _record(self, step: int, frame: FrameType) -> bytes:
@@ -158,18 +173,17 @@ class OwnVariables:
 
     def _read(self, key: str) -> _Record:
         try:
-            return msgspec.msgpack.decode(self._store.get(key), type=_Record) if self._store.check([key]) else _Record()
+            found = self._store.find(key)
+            return _Record() if found is None else msgspec.msgpack.decode(found, type=_Record)
         except msgspec.DecodeError as error:
             log.warning("others have written where the variables of a rank are kept: %s", error)
             return _Record()
 
     def put_back(self, frame: FrameType, donor: Captured, own_step: int) -> None:
-        """Call it when the donor's state is in place. ``own_step``: of this rank's state that was restored before."""
-        own, walk, graph = (
-            self._own,
-            self._walk(frame),
-            nodes.decode(donor.note(GRAPH)),
-        )  # the write has changed its own
+        """Restore the variables, once the donor's state is in place. ``own_step``: that of this rank's own snapshot,
+        if it was restored before, else 0."""
+        own, walk = self._own, self._walk(frame)
+        graph = nodes.decode(donor.note(GRAPH))  # the write has changed ``donor.graph``
         changed = {key for key, each in _variables(graph, donor.first).items() if each.is_changed}
         digests = {key: _digest(value) for key, value in self._values(walk).items() if key in changed}
         taken_at, taken = donor.notes["learned"].get(_TAKEN, (0, {}))

@@ -7,39 +7,46 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TypeAlias
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.frameworks import ddp_buckets
-from lmres.quorum.collectives.gradients import ddp_modules
+
+DdpModules: TypeAlias = Mapping[int, DistributedDataParallel]
+"""Those that join replicas, by the number of their group."""
+BucketOrders: TypeAlias = dict[int, list[list[int]] | None]
+"""The order of each module's buckets. An empty one: its next forward orders them. None: it has none."""
 
 
-def orders() -> dict[int, Any]:
-    """Return the order of each module's buckets. An empty one: its next forward orders them. None: it has none."""
-    found = {}
-    for group, ddp in ddp_modules().items():
+def orders(modules: DdpModules) -> BucketOrders:
+    """Return the orders that a newcomer must follow."""
+    found: BucketOrders = {}
+    for group, ddp in modules.items():
         order = ddp_buckets.bucket_order(ddp)
         found[group] = [] if order is None and ddp_buckets.coming_bucket_order(ddp) is not None else order
     return found
 
 
-def are_ordered(*, or_will_be: bool) -> bool:
+def are_ordered(modules: DdpModules, *, or_will_be: bool) -> bool:
     """Return whether a newcomer could follow all modules. ``or_will_be``: it may order the buckets with the others."""
-    unordered = [ddp for ddp in ddp_modules().values() if not ddp._has_rebuilt_buckets]
+    unordered = [ddp for ddp in modules.values() if not ddp._has_rebuilt_buckets]
     return not any(ddp.static_graph or not (ddp.find_unused_parameters or or_will_be) for ddp in unordered)
 
 
-def create_hidden(roots: Iterable[Any]) -> None:
+def create_hidden(roots: Iterable[torch.nn.Module]) -> None:
     """Create the modules that ``replicate()`` would create in the first forward, with collectives."""
-    composable = sys.modules.get("torch.distributed._composable.replicate")
-    for module in (each for root in roots for each in root.modules()) if composable is not None else ():
-        assert composable is not None
+    if (composable := sys.modules.get("torch.distributed._composable.replicate")) is None:
+        return
+    for module in (each for root in roots for each in root.modules()):
         if isinstance(module, composable.DDP) and not (state := composable.replicate.state(module)).has_initialized:
             state.lazy_init()
 
 
-def put_orders(found: Mapping[int, Any]) -> None:
+def put_orders(modules: DdpModules, found: BucketOrders) -> None:
     """Follow the ``orders`` of another replica. It may have more modules, from earlier rounds of its loops."""
-    for group, ddp in ddp_modules().items():
+    for group, ddp in modules.items():
         order = found.get(group)
         if order:
             ddp_buckets.restore_bucket_order(ddp, order)

@@ -28,7 +28,7 @@ NEAR_BATCHES = 32
 """To fetch so many batches is faster than to start the workers of a loader again."""
 
 
-class Taken:
+class TakenBatches:
     """What the loops of this process have taken, when it has just reached its last head."""
 
     def __init__(self, present: Walk, passes: Passes) -> None:
@@ -38,26 +38,23 @@ class Taken:
         self.beginnings: dict[int, tuple[bytes, ...]] = {}
         """For each iterator, how the donor had begun the pass to which it was moved."""
 
-    def __contains__(self, tensor: Any) -> bool:
+    def __contains__(self, tensor: object) -> bool:
         return id(tensor) in self._tensors
 
-    def batches(self, iterator: Any) -> list[Any]:
+    def batches(self, iterator: object) -> list[Any]:
         return self._batches.get(id(iterator), (None, []))[1]
 
 
 class _Follower(Mover):
     """Moves the loaders to the donor's place, which is so many ``steps`` ahead."""
 
-    def __init__(self, passes: Passes, graph: Graph, taken: Taken, steps: int) -> None:
+    def __init__(self, passes: Passes, graph: Graph, taken: TakenBatches, steps: int) -> None:
         super().__init__(passes, graph, is_others=True)
         self._taken, self._steps = taken, steps
 
     def move(self, iterator: Any, loader: Any, place: PassPlace, state: Any = None) -> None:
-        mine, held, beginning = (
-            pass_of(iterator),
-            self._taken.batches(iterator),
-            (place.made, place.first, place.sampler),
-        )
+        mine, held = pass_of(iterator), self._taken.batches(iterator)
+        beginning = place.made, place.first, place.sampler
         assert mine is not None
         ahead, is_same_pass = place.delivered - mine.delivered, self._taken.beginnings.get(id(iterator)) == beginning
         self._taken.beginnings[id(iterator)] = beginning
@@ -73,16 +70,16 @@ class _Follower(Mover):
             super().move(iterator, loader, place, state)
 
 
-class Unchanged:
+class UnchangedPlaces:
     """The places that no donor was seen to change. A counter may be back at its first value by chance, so one counts
     only after two steps were seen, and the variable of a loop never does."""
 
     def __init__(self) -> None:
         self.of_loops: set[str] = set()
-        self._found: dict[tuple[str, Any], Any] | None = None
+        self._found: dict[tuple[str, object], tuple[int, object]] | None = None
         self._steps: set[int] = set()
 
-    def add(self, captured: Captured) -> dict[int, set[Any]]:
+    def add(self, captured: Captured) -> dict[int, set[object]]:
         """Look at one more state. Return the unchanged places of each of its nodes."""
         graph, first = captured.graph, captured.first
         scopes, indices = compare.pairs(graph, first), {id(node): index for index, node in enumerate(graph)}
@@ -97,7 +94,7 @@ class Unchanged:
                     found[path, place] = index, part
         self._steps.add(captured.step)
         self._found = {key: each for key, each in found.items() if self._found is None or key in self._found}
-        places: dict[int, set[Any]] = {}
+        places: dict[int, set[object]] = {}
         for (_, place), (index, part) in self._found.items():
             if len(self._steps) > 1 or type(part) not in (int, bool):
                 places.setdefault(index, set()).add(place)
@@ -118,9 +115,17 @@ def is_as_before(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
     return is_plain and same(parts, [*old.values, *old.items])
 
 
-class Donor(OtherRank):
-    """The rules for the state of another replica. ``steps``: by which it is ahead of this process's variables.
-    ``unchanged``: from ``Unchanged.add``. ``lacking``: the items that it has not sent."""
+class DonorRules(OtherRank):
+    """The rules for the state of another replica.
+
+    Args:
+        captured: That state.
+        contents: This program's.
+        taken: None before the last head, where no loader is moved.
+        steps: By which the state is ahead of this process's variables.
+        unchanged: From ``UnchangedPlaces.add``.
+        lacking: The tensors that the donor has not sent.
+    """
 
     may_end_elsewhere = False
 
@@ -128,10 +133,10 @@ class Donor(OtherRank):
         self,
         captured: Captured,
         contents: ProgramContents,
-        taken: Taken | None,
+        taken: TakenBatches | None,
         *,
         steps: int = 0,
-        unchanged: Mapping[int, Collection[Any]] | None = None,
+        unchanged: Mapping[int, Collection[object]] | None = None,
         lacking: Collection[str] = (),
     ) -> None:
         mover = _Follower(contents.passes, captured.graph, taken, steps) if taken is not None else None
@@ -144,7 +149,7 @@ class Donor(OtherRank):
         lacking = {at for at, node in tensors if node.data[0] == ValueSource.STORED and node.data[1][0] in names}
         return lacking | super().own_nodes(twins, present)
 
-    def _is_taken(self, tensor: Any) -> bool:
+    def _is_taken(self, tensor: object) -> bool:
         return tensor in self._taken
 
     def _own_parts(self, index: int, here: GraphNode, live: Any) -> Iterator[Any]:
@@ -152,14 +157,14 @@ class Donor(OtherRank):
         yield from super()._own_parts(index, here, live)
 
 
-class EarlierLife(OtherRank):
+class OwnSlotRules(OtherRank):
     """The rules for the slot's own state. The steps after it are not lost, so no log is cut."""
 
     may_end_elsewhere = False
 
     def __init__(self, captured: Captured, contents: ProgramContents) -> None:
         super().__init__(captured, contents, Mover(contents.passes, captured.graph))
-        self.taken: Taken | tuple[()] = ()
+        self.taken: TakenBatches | tuple[()] = ()
 
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
         graph = self._captured.graph

@@ -1,7 +1,7 @@
 """Keep the state of a ``Manager`` in its node's vault, for the case that all replicas are lost.
 
 The vault writes it to files, and gives it to the next worker, as that of any program. The program's ``state_dict`` does
-not tell when its tensors change. So all of it is the own part of an image, and is copied at once.
+not tell when its tensors change. So all of it is the own part of a snapshot, and is copied at once.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any
 
 import torch
 from torch.utils._pytree import tree_leaves
@@ -34,14 +33,19 @@ from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.pace import FIRST_OF_REPLICA, CapturePace
 
 RARELY = 10
-"""All replicas wait while one captures its state, and states are needed only if all are lost. So captures are rarer
+"""All replicas wait while one captures its state, and snapshots are needed only if all are lost. So they are rarer
 than in mode restart. With slow steps the first one comes sooner (``CapturePace.is_late``)."""
 _NAME = "manager"
 
 
-class KeptState:
-    """``state``: returns the program's state. ``max_of_ranks``: ``OwnRanks.max_of``. If the vault fails, that is
-    reported, and training continues."""
+class ManagerSnapshots:
+    """Takes and restores the snapshots of a ``Manager``. If the vault fails, that is reported, and training continues.
+
+    Args:
+        session: The worker's link to its agent.
+        state: Returns the program's state.
+        max_of_ranks: Returns the maximum of a value over the ranks of this replica.
+    """
 
     def __init__(
         self, session: WorkerSession, state: Callable[[], object], max_of_ranks: Callable[[int], list[int]]
@@ -60,9 +64,10 @@ class KeptState:
         self._loaded = (0, "", 0, 0.0)
         self._is_due = True
 
-    def load(self, step: int, put: Callable[[Any], None]) -> bool:
+    def load(self, step: int, put: Callable[[object], None]) -> bool:
         """Call ``put`` with the stored state, if that is newer than ``step``. Return whether it is. Ends this process
         if the state is damaged: the next plan uses an older one."""
+        self._step = step
         try:
             self._vault, stored = open_vault(self._settings, int(self._session.environment["RANK"]), self._report)
             if stored is None or stored.step <= step:
@@ -79,9 +84,10 @@ class KeptState:
         self._loaded = stored.step, stored.source, stored.bytes, (time.perf_counter() - began_s) * 1000
         return True
 
-    def begin(self, step: int, *, is_own: bool) -> None:
-        """Report the step at which this replica takes part. ``is_own``: the state is what the program began with."""
+    def begin(self, step: int, *, is_late: bool) -> None:
+        """Report the step at which this replica takes part. ``is_late``: its state is from one that trained."""
         self.counter.follow(step)
+        is_own = step == self._step and not is_late  # the state is what the program has begun with
         self._step = self._measured = step
         if not isinstance(self._vault, NoVault):
             self._meter = Meter(self._vault, int(self._session.environment["LOCAL_WORLD_SIZE"]))
@@ -168,8 +174,14 @@ class KeptState:
         self._vault.pace(interval=pace.interval, wanted=wanted, replay_interval=0, overhead=pace.overhead)
 
 
-def _decode(loaded: LoadedSnapshot, present: object) -> Any:
-    """Return the state in an image. A shard gets the mesh of one in the ``present`` state. Raises StateError."""
+def leave_state_to_manager(session: WorkerSession) -> None:
+    """End the protection by this worker's engine: it would bring the program back to a step that is over."""
+    if session.attachment is not None:
+        session.attachment.engine.give_up("the program uses lmres.quorum, so its state is kept by the other replicas")
+
+
+def _decode(loaded: LoadedSnapshot, present: object) -> object:
+    """Return the state in a snapshot. A shard gets the mesh of one in the ``present`` state. Raises StateError."""
     shards = [each for each in tree_leaves(present) if spec_of(each) is not None]
     alike = {repr(without_replica(spec_of(each))): each for each in shards}
 

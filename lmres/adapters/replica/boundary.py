@@ -1,0 +1,103 @@
+"""The program's state between two steps, as it goes from one replica to another."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from types import FrameType
+
+import torch
+
+from lmres.adapters.bootstrap.assemble import Attachment
+from lmres.adapters.capture.layout import in_pieces, plan_layout
+from lmres.adapters.capture.state import CollectedState
+from lmres.adapters.capture.tensors import memory_of
+from lmres.adapters.program.engine import Arguments
+from lmres.adapters.program.route import Route
+from lmres.adapters.snapshots.contents import FIRST_GRAPH, FIRST_RNG, GRAPH
+from lmres.gemini.client.mapped import Restored
+
+LEAST_TENSOR_BYTES = 1 << 14
+"""Smaller tensors are sent without a comparison."""
+VARIABLE_BYTES = 1 << 20
+"""A larger tensor in the program's variables is sent only with the complete state."""
+
+
+@dataclass(frozen=True, slots=True)
+class LiveSnapshot:
+    """A snapshot whose tensors are the program's own memory. It is valid until the program goes on."""
+
+    _state: CollectedState
+
+    @property
+    def nbytes(self) -> int:
+        return plan_layout(self._state).total_bytes
+
+    def large_tensors(self) -> dict[str, torch.Tensor]:
+        """Return the tensors that are worth comparing with those of another replica, by name."""
+        items = *self._state.shared, *self._state.own
+        return {item.name: item.tensor for item in items if item.tensor.nbytes >= LEAST_TENSOR_BYTES}
+
+    def beside_variables(self) -> frozenset[str]:
+        """Return the names of the tensors that a newcomer does not need to follow the program's variables."""
+        items = dict(self._state.meta["extra_tensors"])
+        notes, variables = {items[name] for name in (GRAPH, FIRST_GRAPH, FIRST_RNG)}, set(items.values())
+        return frozenset(
+            item.name
+            for item in (*self._state.shared, *self._state.own)
+            if item.name not in notes and (item.name not in variables or item.tensor.nbytes > VARIABLE_BYTES)
+        )
+
+    def pieces(self, left_out: Collection[str]) -> list[list[torch.Tensor]]:
+        """Return the bytes of the own part and of the shared part. They describe the tensors ``left_out``, but do not
+        have their values."""
+        shared = tuple(item for item in self._state.shared if item.name not in left_out)
+        own = tuple(item for item in self._state.own if item.name not in left_out)
+        sent = replace(self._state, shared=shared, own=own)
+        return list(map(list, in_pieces(sent, plan_layout(sent))))
+
+
+@dataclass(frozen=True, slots=True)
+class StepBoundary:
+    """The program between two steps: at the head of its loop, or else at a forward with these ``arguments``."""
+
+    _parts: Attachment
+    frame: FrameType
+    arguments: Arguments | None
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether a new process can be brought to this place."""
+        engine = self._parts.engine
+        return bool(engine.attempts and (self.arguments is None or engine.loops.problem))
+
+    def route(self) -> Route:
+        """Return the loops that lead here. The result is hashable, and JSON can hold it."""
+        running, ended = self._parts.engine.loops.route(self.frame)[0][:2] if self.arguments is None else ((), ())
+        return Route(tuple(running), tuple(ended))
+
+    def snapshot(self) -> LiveSnapshot:
+        return LiveSnapshot(self._parts.checkpointer.snapshot((self.frame, self.arguments)))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DonorState:
+    """A snapshot that another replica has sent.
+
+    Attributes:
+        step: The number of its steps.
+        parts: The bytes of its own part and of its shared part.
+        is_complete: The newcomer takes part with it. Otherwise it has only the program's variables.
+        lacking: Stand in for the tensors that it describes but does not have, by name. If it is complete, they are
+            the newcomer's own, which are equal.
+    """
+
+    step: int
+    parts: tuple[torch.Tensor, ...]
+    is_complete: bool
+    lacking: Mapping[str, torch.Tensor] = field(default_factory=dict)
+
+    def as_restored(self) -> Restored:
+        own, shared = map(memory_of, self.parts)
+        size = len(own) + len(shared)
+        return Restored(step=self.step, origin=-1, source="replica", shared=shared, own=own, bytes=size, fetch_ms=0.0)

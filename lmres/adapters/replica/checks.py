@@ -1,0 +1,47 @@
+"""What replicas compare to find silent corruption: a digest of the state, and replays of the model's parts."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.collect import collect
+from lmres.adapters.capture.layout import equals
+from lmres.adapters.capture.state import TrainingState
+from lmres.adapters.capture.tensors import quiet
+from lmres.adapters.program.engine import Arguments
+from lmres.adapters.replay import machine
+from lmres.adapters.replay.digests import LateDigest
+from lmres.adapters.replay.player import Player
+
+
+def digest_state(models: Iterable[torch.nn.Module], optimizers: Iterable[torch.optim.Optimizer]) -> tuple[str, str]:
+    """Return the layout of the state that replicas share, and its digest. Only the digests of equal layouts can be
+    compared. The host waits for its device, which reads the state once."""
+    state = collect(TrainingState(roots=tuple(models), optimizers=tuple(optimizers)))
+    with quiet():
+        digest = str(LateDigest([item.tensor for item in state.shared]))
+    return equals(state, machine.kind()), digest
+
+
+class TimedPlayer(Player):
+    """A player that measures how long its replays take."""
+
+    _spent_s = 0.0
+
+    def at_boundary(self, step: int, roots: list[Any], arguments: Arguments) -> None:
+        began_s = time.perf_counter()
+        super().at_boundary(step, roots, arguments)
+        self._spent_s += time.perf_counter() - began_s + self.take_device_s()
+
+    def take_spent_s(self) -> float:
+        """Return the time of the replays since the last call."""
+        spent_s, self._spent_s = self._spent_s, 0.0
+        return spent_s
+
+    def play_every(self, steps: int) -> None:
+        """Change the interval. All ranks must do that at the same step."""
+        self.every = steps
