@@ -51,6 +51,7 @@ from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.messages import Assignment, VaultOptions
+from lmres.gemini.protocol.retention import Retention
 
 LAYERS, BATCH = 48, 32
 BOUND_S = 600.0
@@ -74,7 +75,7 @@ class LmresSaver:
             memory_limit_fraction=0.8,
             durable_directory=directory,
             durable_every=1,
-            durable_keep=100,
+            retention=Retention(newest=100),
         )
         vault = Vault.start(options, state_dir=folder, on_event=self._on_event)
         stack.callback(vault.end)

@@ -11,9 +11,8 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from lmres.errors import ConfigError, DurableError, RecordError
 from lmres.export.steps import KeptStep
@@ -22,6 +21,7 @@ from lmres.gemini.files.damage import Damage
 from lmres.gemini.files.place import Place, place_of
 from lmres.gemini.files.storage import Storage, storage_of
 from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.reading import FilesSource
 from lmres.policy import paths
 
 _RUN = re.compile(r"[\w-]+-[0-9a-f]{24}")
@@ -53,13 +53,12 @@ class Directory:
             raise DurableError(f"{self.where} cannot be read: {error}") from error
         return steps
 
-    def source(self, step: KeptStep) -> contextlib.AbstractContextManager[_FolderSource]:
+    def source(self, step: KeptStep) -> contextlib.AbstractContextManager[FilesSource]:
         folder = self._folders[step.run_id, step.key]
-        holders = {copy.shared: copy for copy in reversed(step.copies) if "shared" in copy.has}
-        return contextlib.nullcontext(_FolderSource(step.key, folder, {c.rank: c for c in step.copies}, holders))
+        return contextlib.nullcontext(FilesSource(self._place, step.run_id, step.key, step.copies, folder=folder))
 
     def name_of(self, step: KeptStep, copy: Copy, part: str) -> str:
-        return str(layout.file_of(self._folders[step.run_id, step.key], copy, part))
+        return str(layout.data_file(self._folders[step.run_id, step.key], copy))
 
     def contains(self, path: Path) -> bool:
         """Return whether the path is in the folder of a step that was found, or in that of its run."""
@@ -67,38 +66,14 @@ class Directory:
         return any(path.resolve().is_relative_to(f.parent if _RUN.fullmatch(f.parent.name) else f) for f in local)
 
 
-@dataclass(frozen=True, slots=True)
-class _FolderSource:
-    """A ``StepSource`` for a folder of any name, also of a step that is not complete."""
-
-    key: Key
-    folder: Place
-    copies: dict[int, Copy]
-    holders: dict[Any, Copy]
-    """For each shared part, the first snapshot whose file has it."""
-
-    def copy(self, rank: int) -> Copy:
-        return self.copies[rank]
-
-    def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
-        layout.read_range(self.folder, self._writer(rank, part), part, offset, into)
-
-    def file_of(self, rank: int, part: str) -> str:
-        return str(layout.file_of(self.folder, self._writer(rank, part), part))
-
-    def _writer(self, rank: int, part: str) -> Copy:
-        copy = self.copies[rank]
-        return copy if part in copy.has else self.holders[copy.shared]
-
-
-def _entries(storage: Storage[Any], folder: Place) -> Sequence[Place]:
+def _entries(storage: Storage[Place], folder: Place) -> Sequence[Place]:
     try:
         return storage.list(folder)
     except (FileNotFoundError, NotADirectoryError):  # a job that runs removes its old steps
         return ()
 
 
-def _runs(storage: Storage[Any], place: Place) -> Iterator[list[Place]]:
+def _runs(storage: Storage[Place], place: Place) -> Iterator[list[Place]]:
     """Yield the folders of the steps, run by run."""
     entries = _entries(storage, place)
     if layout.key_of(place) is not None or any(_MANIFEST.fullmatch(path.name) for path in entries):
@@ -107,7 +82,7 @@ def _runs(storage: Storage[Any], place: Place) -> Iterator[list[Place]]:
         yield [path for path in _entries(storage, run) if layout.key_of(path) is not None]
 
 
-def _read_run(storage: Storage[Any], folders: Sequence[Place], run_id: str = "") -> list[tuple[Place, KeptStep]]:
+def _read_run(storage: Storage[Place], folders: Sequence[Place], run_id: str = "") -> list[tuple[Place, KeptStep]]:
     """Return the steps in these folders. If their parent is named after the run of one, other runs are foreign."""
     read = [(folder, step) for folder in folders if (step := _read_step(storage, folder, run_id)) is not None]
     runs = {step.run_id for _, step in read if step.run_id}
@@ -115,7 +90,7 @@ def _read_run(storage: Storage[Any], folders: Sequence[Place], run_id: str = "")
     return _read_run(storage, folders, named[0]) if named and len(runs) > 1 else read
 
 
-def _read_step(storage: Storage[Any], folder: Place, run_id: str) -> KeptStep | None:
+def _read_step(storage: Storage[Place], folder: Place, run_id: str) -> KeptStep | None:
     """Return the step in a folder, None if that is gone. An empty ``run_id`` is taken from the first manifest."""
     entries = _entries(storage, folder)
     names = {path.name for path in entries}
@@ -138,8 +113,8 @@ def _read_step(storage: Storage[Any], folder: Place, run_id: str) -> KeptStep | 
         if (its_run, copy.key, layout.manifest_name(copy.rank)) != (run_id, key, path.name):
             problem = f"belongs to rank {copy.rank} in {copy.key} of the run {its_run!r}"
             damaged.append(Damage(file=str(path), problem=problem, kind="foreign"))
-        elif wrong := list(_wrong_sizes(storage, folder, copy)):
-            damaged += wrong
+        elif damage := _damage_of(storage, layout.data_file(folder, copy), layout.data_bytes(copy)):
+            damaged.append(damage)
         else:
             copies.append(layout.with_marks(copy, names))
     if key is None and damaged:
@@ -150,12 +125,11 @@ def _read_step(storage: Storage[Any], folder: Place, run_id: str) -> KeptStep | 
     return KeptStep(run_id=run_id, key=key, copies=tuple(copies), damaged=tuple(damaged), folder=str(folder))
 
 
-def _wrong_sizes(storage: Storage[Any], folder: Place, copy: Copy) -> Iterator[Damage]:
-    for name, parts in layout.data_files(copy).items():
-        wanted = sum(copy.part(part).length for part in parts)
-        try:
-            if (size := storage.size(folder / name)) != wanted:
-                yield Damage(file=str(folder / name), problem=f"has {size} bytes, but should have {wanted}")
-            storage.check_readable(folder / name)
-        except (FileNotFoundError, PermissionError, RecordError) as error:
-            yield Damage.of(folder / name, error)
+def _damage_of(storage: Storage[Place], path: Place, wanted_bytes: int) -> Damage | None:
+    try:
+        if (size := storage.size(path)) != wanted_bytes:
+            return Damage(file=str(path), problem=f"has {size} bytes, but should have {wanted_bytes}")
+        storage.check_readable(path)
+    except (FileNotFoundError, PermissionError, RecordError) as error:
+        return Damage.of(path, error)
+    return None

@@ -40,14 +40,22 @@ class StepSource(Protocol):
 class FilesSource:
     """The ``StepSource`` of a durable directory. It reads a manifest that is not ``known`` when it is first needed.
 
-    After ``one_by_one`` ranks it reads all manifests at once, since each scan of a bucket takes several round trips."""
+    After ``one_by_one`` ranks it reads all manifests at once, since each scan of a bucket takes several round trips.
+    ``folder``: that of the step, if it was copied or renamed. Then all snapshots that are read must be ``known``.
+    """
 
     def __init__(
-        self, directory: str | Place, run_id: str, key: Key, known: Iterable[Copy] = (), one_by_one: int = 4
+        self,
+        directory: str | Place,
+        run_id: str,
+        key: Key,
+        known: Iterable[Copy] = (),
+        one_by_one: int = 4,
+        folder: Place | None = None,
     ) -> None:
         self.key, self._one_by_one = key, one_by_one
         self._directory, self._run_id = directory, run_id
-        self._folder = layout.step_folder(layout.run_folder(directory, run_id), key)
+        self._folder = folder or layout.step_folder(layout.run_folder(directory, run_id), key)
         self._copies = {copy.rank: copy for copy in known if copy.key == key}
         self._writers: frozenset[int] = frozenset()  # as named by the manifests that were read
 
@@ -62,7 +70,7 @@ class FilesSource:
         layout.read_range(self._folder, self._writer(rank, part), part, offset, into)
 
     def file_of(self, rank: int, part: str) -> str:
-        return str(layout.file_of(self._folder, self._writer(rank, part), part))
+        return str(layout.data_file(self._folder, self._writer(rank, part)))
 
     def _writer(self, rank: int, part: str) -> Copy:
         """Return the snapshot whose files have this part."""

@@ -8,6 +8,7 @@ from typing import Any
 
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
+from lmres.gemini.protocol.retention import Retention
 from tests.contract.vault_kit import RUN, SIZE, Group, Node, capture, group_of
 from tests.waiting import until
 
@@ -37,10 +38,12 @@ def on_disk(place: Path) -> list[tuple[int, int]]:
 
 def writing(stack: ExitStack, folder: Path, files: Path, *, steps: int) -> tuple[Node, WorkerVault]:
     """Return a vault that has written these steps to files during training."""
-    group = group_of(stack, folder, 1, copies=1, durable_directory=str(files), durable_every=1, durable_keep=2)
+    group = group_of(
+        stack, folder, 1, copies=1, durable_directory=str(files), durable_every=1, retention=Retention(newest=2)
+    )
     group.assign(1)
     (node,), (worker,) = group.nodes, group.workers(1)
     for step in range(1, steps + 1):
-        capture(worker, step, size=SIZE)
+        capture(worker, step, size=SIZE, topology="1 ranks as 1 nodes of 1")
         until(lambda step=step: [e for e in node.told("durable") if e["step"] == step], f"step {step} is written")
     return node, worker

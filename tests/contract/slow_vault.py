@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from lmres.errors import DurableError
+from lmres.gemini.files import job
 from lmres.gemini.files.folder import Folder
 from lmres.gemini.files.write import write_image
 from lmres.gemini.protocol.limits import MemoryRoom
@@ -70,7 +71,7 @@ def main(argv: list[str]) -> None:
     transfer._receive = held_by("link", transfer._receive)
     ranks.digest_of = fetch.digest_of = held_by("digest", ranks.digest_of)
     ranks.digest_of = partial(_after, float(os.environ.get("SLOW_DIGEST_S", "0")), ranks.digest_of)
-    persisting.write_image = held_by("disk", write)
+    job.write_image = held_by("disk", write)
     restoring._PROGRESS_S, saving.SEAL_S = 0.05, 0.0
     persisting.HOLD_S, persisting.SILENT_S = (0.2, 0.4) if (folder / "brief").exists() else (600.0, 600.0)
     restoring.MEMORY_S = 0.2 if (folder / "brief").exists() else 600.0

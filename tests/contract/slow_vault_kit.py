@@ -11,6 +11,7 @@ import pytest
 
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
+from lmres.gemini.protocol.retention import Retention
 from tests.contract import slow_vault
 from tests.contract.steady_vault import HOST_BYTES
 from tests.contract.vault_kit import RUN, Group, Node, group_of, replace_vault
@@ -66,7 +67,12 @@ class Replicas:
 
     def __init__(self, stack: ExitStack, folder: Path, hosts: int, **options: Any) -> None:
         self.files = folder / "files"
-        self.options = {"durable_directory": str(self.files), "durable_every": 2, "durable_keep": 1, **options}
+        self.options = {
+            "durable_directory": str(self.files),
+            "durable_every": 2,
+            "retention": Retention(newest=1),
+            **options,
+        }
         self.group = group_of(stack, folder, hosts, copies=1, **self.options)
         self.coordinator, self.writer = self.group.nodes[0], self.group.nodes[-1]
         ranks = {n: (2 * (hosts - 1 - n), 2 * (hosts - 1 - n) + 1) for n in range(hosts)}

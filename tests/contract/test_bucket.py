@@ -12,9 +12,9 @@ import pytest
 
 from lmres.errors import DurableError
 from lmres.gemini.files import write as durable_write
-from lmres.gemini.files.layout import prune, scan
+from lmres.gemini.files.layout import SET_ASIDE, prune, scan
 from lmres.gemini.files.mount import Probed, probe
-from lmres.gemini.files.write import mark_set_aside
+from lmres.gemini.files.write import mark
 from lmres.gemini.protocol.inventory import Key
 from tests.contract.bucket import bucket
 from tests.contract.durable_kit import RUN, check_whole, make
@@ -40,7 +40,7 @@ def test_a_bucket_gets_the_same_files_as_a_disk(tmp_path: Path, monkeypatch: pyt
             for step in (10, 20, 30, 30):
                 make(step=step).write(folder)
             for _ in range(2):
-                mark_set_aside(folder, RUN, Key(10, 1))
+                mark(folder, RUN, Key(10, 1), SET_ASIDE)
             pruned = prune(folder, RUN, {(30, 1)})
             assert (pruned.removed, pruned.problems) == ((Key(20, 1),), ())
         assert steps(place) == [30, 10]

@@ -13,10 +13,11 @@ import pytest
 
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from lmres.gemini.files.write import mark_set_aside
+from lmres.gemini.files.write import mark
 from lmres.gemini.protocol.inventory import MAX_COPIES, Holdings, Key, to_report
 from lmres.gemini.protocol.messages import SetAside
 from lmres.gemini.protocol.restore import RestoreChoice, choose
+from lmres.gemini.protocol.retention import Retention
 from lmres.policy.schema import parse_policy
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, setting_aside
@@ -71,7 +72,11 @@ def listed(agent: Agent) -> Holdings:
 
 
 def writing_node(stack: ExitStack, folder: Path, files: Path, **options: Any) -> Node:
-    return node_of(stack, folder, **{"durable_directory": str(files), "durable_every": 1, "durable_keep": 2, **options})
+    return node_of(
+        stack,
+        folder,
+        **{"durable_directory": str(files), "durable_every": 1, "retention": Retention(newest=2), **options},
+    )
 
 
 def train(node: Node, worker: WorkerVault, *steps: int) -> None:
@@ -273,7 +278,7 @@ def test_a_history_is_pruned_across_jobs(stack: ExitStack, tmp_path: Path) -> No
 
 def test_steps_that_were_rolled_back_displace_none(stack: ExitStack, tmp_path: Path) -> None:
     files = tmp_path / "files"
-    node = writing_node(stack, tmp_path, files, durable_keep=3)
+    node = writing_node(stack, tmp_path, files, retention=Retention(newest=3))
     node.assign(1, 0)
     train(node, node.reserving(0, 1, SIZE), 1, 20, 21)
     restore(node, 2, node.vault.freeze(1), (1, 1), (0,))
@@ -332,10 +337,10 @@ def test_a_new_job_continues_from_the_saved_step_and_from_a_banned_one_last(stac
 
 def test_steps_that_are_set_aside_displace_none(stack: ExitStack, tmp_path: Path) -> None:
     files = tmp_path / "files"
-    node = writing_node(stack, tmp_path, files, durable_keep=3)
+    node = writing_node(stack, tmp_path, files, retention=Retention(newest=3))
     node.assign(1, 0)
     train(node, node.reserving(0, 1, SIZE), 1, 2, 3)
-    mark_set_aside(files, RUN, Key(3, 1))
+    mark(files, RUN, Key(3, 1), layout.SET_ASIDE)
     restore(node, 2, node.vault.freeze(1), (3, 1), (0,))
     until(lambda: node.told("restored"), "it is restored")
     train(node, node.reserving(0, 2, SIZE), 4, 5)

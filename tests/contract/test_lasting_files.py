@@ -4,6 +4,7 @@ import itertools
 from contextlib import ExitStack
 from pathlib import Path
 
+from lmres.gemini.protocol.retention import Retention
 from tests.contract.slow_vault_kit import (
     Replicas,
     fixture_stack,  # noqa: F401
@@ -14,7 +15,7 @@ from tests.waiting import until
 
 
 def test_by_time_all_hosts_write_the_same_steps_with_one_shared_part(stack: ExitStack, tmp_path: Path) -> None:
-    run = Replicas(stack, tmp_path, 2, durable_every=None, durable_every_s=0.2, durable_keep=99)
+    run = Replicas(stack, tmp_path, 2, durable_every=None, durable_every_s=0.2, retention=Retention(newest=99))
     steps = itertools.count(1)
     until(lambda: run.train(next(steps)) or len(run.coordinator.told("durable")) >= 3, "three steps are written")
 
@@ -29,14 +30,14 @@ def test_by_time_all_hosts_write_the_same_steps_with_one_shared_part(stack: Exit
 
 
 def test_nothing_is_written_before_the_time(stack: ExitStack, tmp_path: Path) -> None:
-    run = Replicas(stack, tmp_path, 2, durable_every=None, durable_every_s=3600, keep_every=5)
+    run = Replicas(stack, tmp_path, 2, durable_every=None, durable_every_s=3600, retention=Retention(newest=1, every=5))
     run.train(1, 2, 3, 4, 5)
     run.until_in_files(5)
     assert list(run.written()) == [5]
 
 
 def test_a_multiple_waits_for_a_busy_store_and_is_never_pruned(stack: ExitStack, tmp_path: Path) -> None:
-    run = Replicas(stack, tmp_path, 2, keep_every=3)
+    run = Replicas(stack, tmp_path, 2, retention=Retention(newest=1, every=3))
     with gate(run.writer, "disk"):
         run.train(1, 2)
         reached(run.writer, "disk")

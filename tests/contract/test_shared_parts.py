@@ -44,8 +44,7 @@ def write_stages(directory: Path, named: Callable[[int], int | None] = lambda wr
     sharing = sharing_ranks({rank: shared_of(rank) for rank in range(RANKS)})
     for rank in range(RANKS):
         image, data = image_of(rank).for_files(sharing), {"shared": shared_of(rank), "own": b"own"}
-        for name, parts in layout.data_files(image).items():
-            (folder / name).write_bytes(b"".join(data[part] for part in parts))
+        layout.data_file(folder, image).write_bytes(b"".join(data[part] for part in layout.data_parts(image)))
         manifest = layout.encode_manifest(RUN, image, named(sharing[rank]) if rank in sharing else None)
         (folder / layout.manifest_name(rank)).write_bytes(manifest)
     return folder

@@ -107,7 +107,7 @@ def test_a_scan_of_some_ranks_or_one_step(directory: str) -> None:
 def test_marks_and_removal(directory: str) -> None:
     folders = {step: make(step=step).write(directory) for step in (10, 20, 30, 40)}
     for step in (10, 40, 40):
-        write.mark_set_aside(directory, RUN, Key(step, 1))
+        write.mark(directory, RUN, Key(step, 1), layout.SET_ASIDE)
     assert layout.prune(directory, RUN, {(30, 1)}, ranks=[1]) == layout.Pruned(removed=(), problems=())
     assert layout.prune(directory, RUN, {(30, 1)}) == layout.Pruned(removed=(Key(20, 1),), problems=())
     assert layout.prune(directory, RUN, {(30, 1)}).removed == () and names(folders[20]) == []
@@ -338,7 +338,7 @@ def test_a_finished_step_is_listed_as_such_and_pruned_like_any_other(directory: 
     for step in (10, 20, 30):
         make(step=step).write(directory)
     for _ in range(2):  # each host marks it
-        write.mark_finished(directory, RUN, Key(20, 1))
+        write.mark(directory, RUN, Key(20, 1), layout.FINISHED)
     for ranks in (None, [0]):
         scanned = layout.scan(directory, RUN, ranks)
         assert [image.step for image in scanned.images if image.is_finished] == [20] and not scanned.problems

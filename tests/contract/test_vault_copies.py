@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import StateError, VaultError
+from lmres.gemini.protocol.retention import Retention
 from tests.contract import vault_kit
 from tests.contract.vault_kit import (
     SIZE,
@@ -134,7 +135,9 @@ def test_parts_that_the_other_vault_has_are_not_sent(stack: ExitStack, tmp_path:
 
 def test_a_damaged_copy_of_a_peer_is_not_used(stack: ExitStack, tmp_path: Path) -> None:
     """The peer's copy is damaged, so the next source is used: the files."""
-    group = group_of(stack, tmp_path, 2, durable_directory=str(tmp_path / "files"), durable_every=2, durable_keep=2)
+    group = group_of(
+        stack, tmp_path, 2, durable_directory=str(tmp_path / "files"), durable_every=2, retention=Retention(newest=2)
+    )
     group.assign(1)
     workers = group.workers(1)
     for step in (1, 2):
@@ -149,7 +152,9 @@ def test_a_damaged_copy_of_a_peer_is_not_used(stack: ExitStack, tmp_path: Path) 
     for fd in open_segments(group.nodes[1].vault.pid, SIZE):
         os.pwrite(fd, b"\xff", SIZE // 2)
         os.close(fd)
-    node = node_of(stack, tmp_path, "n9", durable_directory=str(tmp_path / "files"), durable_every=2, durable_keep=2)
+    node = node_of(
+        stack, tmp_path, "n9", durable_directory=str(tmp_path / "files"), durable_every=2, retention=Retention(newest=2)
+    )
     in_memory = tuple(c for c in copies if c.place == "memory")
     restore(node, 2, in_memory, (2, 1), (0,), sources=(group.nodes[1].peer,))
     worker = node.connect(0, 2)
@@ -278,7 +283,9 @@ def test_a_restored_snapshot_is_copied_again(stack: ExitStack, tmp_path: Path) -
 
 def test_a_vault_remembers_its_files_across_assignments(stack: ExitStack, tmp_path: Path) -> None:
     """A new standby changes the assignment, but not which files exist."""
-    node = node_of(stack, tmp_path, durable_directory=str(tmp_path / "files"), durable_every=1, durable_keep=2)
+    node = node_of(
+        stack, tmp_path, durable_directory=str(tmp_path / "files"), durable_every=1, retention=Retention(newest=2)
+    )
     node.assign(1, 0, 1)
     workers = [node.connect(rank, 1) for rank in (0, 1)]
     for worker in workers:
@@ -290,7 +297,7 @@ def test_a_vault_remembers_its_files_across_assignments(stack: ExitStack, tmp_pa
 
 
 def test_files_outlive_all_vaults_and_old_ones_are_removed(stack: ExitStack, tmp_path: Path) -> None:
-    files = {"durable_directory": str(tmp_path / "files"), "durable_every": 2, "durable_keep": 2}
+    files = {"durable_directory": str(tmp_path / "files"), "durable_every": 2, "retention": Retention(newest=2)}
     group = group_of(stack, tmp_path / "a", 2, copies=1, **files)
     group.assign(1)
     workers = group.workers(1)
@@ -325,7 +332,7 @@ def test_files_outlive_all_vaults_and_old_ones_are_removed(stack: ExitStack, tmp
 def test_a_disk_problem_never_stops_captures_and_is_reported_once(stack: ExitStack, tmp_path: Path) -> None:
     blocked = tmp_path / "files"
     blocked.write_text("not a folder")
-    group = group_of(stack, tmp_path, 1, durable_directory=str(blocked), durable_every=1, durable_keep=1)
+    group = group_of(stack, tmp_path, 1, durable_directory=str(blocked), durable_every=1, retention=Retention(newest=1))
     group.assign(1)
     (worker,) = group.workers(1)
     for step in range(1, 10):
@@ -438,7 +445,7 @@ def test_a_new_host_fetches_a_shared_part_once(stack: ExitStack, tmp_path: Path)
 def test_a_slow_disk_blocks_neither_captures_nor_a_freeze(stack: ExitStack, tmp_path: Path) -> None:
     """Another process holds the locks of the folders, so the writer waits."""
     files = tmp_path / "files"
-    group = group_of(stack, tmp_path, 1, durable_directory=str(files), durable_every=1, durable_keep=1)
+    group = group_of(stack, tmp_path, 1, durable_directory=str(files), durable_every=1, retention=Retention(newest=1))
     group.assign(1)
     (worker,) = group.workers(1)
     capture(worker, 1, size=SIZE)

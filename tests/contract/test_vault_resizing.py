@@ -17,6 +17,7 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Holdings, Key, topology_text, whole_in_files
 from lmres.gemini.protocol.restore import RestoreChoice, choose
+from lmres.gemini.protocol.retention import Retention
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, assignment, preparation, setting_aside
 from tests.contract import steady_vault
@@ -290,7 +291,7 @@ def test_a_damaged_donor_leads_to_an_older_key(run_of, tmp_path: Path) -> None:
 
 
 def test_files_serve_a_new_job_and_stay_until_newer_ones_replace_them(run_of, tmp_path: Path) -> None:
-    run = run_of(durable_directory=str(tmp_path / "files"), durable_every=1, durable_keep=2)
+    run = run_of(durable_directory=str(tmp_path / "files"), durable_every=1, retention=Retention(newest=2))
     run.start("a", local=4)
     run.train_into_files(1, 2)
     run.lose("a")
@@ -305,7 +306,7 @@ def test_files_serve_a_new_job_and_stay_until_newer_ones_replace_them(run_of, tm
 
 
 def test_an_incomplete_step_of_more_ranks_does_not_displace_the_complete_one(run_of, tmp_path: Path) -> None:
-    run = run_of(durable_directory=str(tmp_path / "files"), durable_every=1, durable_keep=3)
+    run = run_of(durable_directory=str(tmp_path / "files"), durable_every=1, retention=Retention(newest=3))
     run.start("ab")
     run.train_into_files(1, 2, 3)
     run.lose("b")

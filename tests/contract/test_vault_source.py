@@ -15,6 +15,7 @@ from lmres.gemini.client.source import VaultSource, ask_vaults
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.reading import FilesSource
 from lmres.system.auth import Secret, make_secret, read_secret
 from tests.contract.vault_kit import RUN, Group, group_of, own_bytes, shared_bytes, wait_grant
@@ -94,7 +95,9 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
     stack: ExitStack, tmp_path: Path
 ) -> None:
     directory = tmp_path / "files"
-    group, workers = started(stack, tmp_path, 2, durable_directory=str(directory), durable_every=1, durable_keep=1)
+    group, workers = started(
+        stack, tmp_path, 2, durable_directory=str(directory), durable_every=1, retention=Retention(newest=1)
+    )
     coordinator = group.nodes[0].peer
 
     def in_files() -> set[int]:

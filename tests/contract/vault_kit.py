@@ -156,13 +156,14 @@ def capture(
     own: int = 4096,
     alike: bool = False,
     grant: Grant | None = None,
+    topology: str = "t",
 ) -> None:
     """Write and seal the snapshot of a step. ``alike``: the shared part is the same for all ranks."""
     grant = grant or wait_grant(worker)
     rank = worker.rank
     grant.shared[:size] = shared_bytes(step, size, 0 if alike else rank)
     grant.own[:own] = own_bytes(step, rank, own)
-    worker.seal(grant, step=step, shared_length=size, own_length=own, topology="t")
+    worker.seal(grant, step=step, shared_length=size, own_length=own, topology=topology)
 
 
 def check_whole(copy: Restored, rank: int, *, alike: bool = False) -> None:

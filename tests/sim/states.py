@@ -17,6 +17,7 @@ from lmres.gemini.files import layout
 from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, donor_of, topology_text
 from lmres.gemini.protocol.placement import PlacedHost, placement
+from lmres.gemini.protocol.retention import Retention
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Saved
@@ -117,7 +118,7 @@ class Vault:
                 members=frozenset(n.node_id for n in plan.active),
                 safe=self.verdict.safe,
                 durable_interval=self.states.durable_interval,
-                keep=KEEP,
+                retention=Retention(newest=KEEP),
             )
 
     # -- capturing ----------------------------------------------------------------------------------------------------

@@ -4,9 +4,8 @@ Rules:
 
 1. All ranks restore the same step: the newest one that every rank has saved, and whose files every rank has read and
    checked. Rank 0 reads the directory for all, and the ranks agree through ``torch.distributed``.
-2. A state is written by a thread, from memory of its own. Files are complete or absent (``gemini.files.write``).
-3. Rank 0 removes old steps of the history that it continues. Two complete ones stay, or one if the disk has no room for
-   three.
+2. A state is written by a thread, from memory of its own. The job is that of the vaults (``gemini.files.job``).
+3. Rank 0 removes old steps of the history that it continues, by the default ``Retention``: two complete ones stay.
 4. No rank waits for another one while it trains. So a rank decides alone how often it saves. Its interval is a power of
    two, and so the ranks have steps in common, even if their disks differ.
 5. Files that cannot be read are never taken for absent. The program does not start then.
@@ -42,11 +41,12 @@ from lmres.adapters.enabled.sharing import SharedParts
 from lmres.errors import CaptureError, ConfigError, DurableError, LmresError, ReshardRefused, StateError
 from lmres.gemini.files import layout, mount
 from lmres.gemini.files.damage import Damage, DamagedFile, explain, skipped
+from lmres.gemini.files.job import ENABLED, SnapshotToWrite, WriteJob
 from lmres.gemini.files.place import Place, Url
 from lmres.gemini.files.storage import storage_of
-from lmres.gemini.files.write import write_image
 from lmres.gemini.memory import MemoryRefused, Segment, digest_of, host_room
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, donor_of
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, donor_of, whole_in_files
+from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.reading import FilesSource
 from lmres.gemini.wire.loop import lower_priority
 from lmres.system.words import counted
@@ -61,16 +61,13 @@ ANSWER_S = 300.0
 _SLOW_S = 5.0
 _AGAIN_S = 1.0
 _ANEW = "or give another directory to begin again"
-KEPT_STEPS = 2
-MOST_INCOMPLETE = 16
-"""Newer steps that some ranks have saved and others have not."""
+RETENTION = Retention()
 WRITING_SHARE = 0.1
 """The most of the time that a rank may spend on writing."""
 TURN_S = 5.0
 TURN_BYTES_PER_S = 10 << 20
 """A store counts as slow if a state takes longer than ``TURN_S``, and its size at this rate."""
 _FAILED_WRITE_S = 1.0
-_NO_MATTER_OF_ROOM = (errno.EACCES, errno.EAGAIN, errno.EHOSTUNREACH)
 MEMORY_FRACTION = 0.5
 """Of the host's free memory."""
 RESERVE_ROOM = 1.25
@@ -82,7 +79,7 @@ def say(text: str) -> None:
     sys.stderr.write(f"lmres: {text}\n")
 
 
-class Found(NamedTuple):
+class FoundState(NamedTuple):
     """The state of this rank. With ``resharding`` it is that of its donor, one of another number of ranks."""
 
     loaded: LoadedSnapshot
@@ -98,22 +95,9 @@ def _is_damage(error: LmresError) -> bool:
     return isinstance(error, (DurableError, StateError)) and not isinstance(error.__cause__, OSError)
 
 
-def complete(copies: Sequence[Copy], ranks: int = 0) -> list[Key]:
-    """Return the steps that all ranks have saved, newest first. ``ranks``: 0 for as many as there were at each step."""
-    sizes = {copy.key: ranks or copy.world_size for copy in copies}
-    found: dict[Key, set[int]] = {}
-    held = {(copy.key, copy.shared) for copy in copies if "shared" in copy.has}
-    for copy in copies:
-        if (copy.key, copy.shared) in held:
-            found.setdefault(copy.key, set()).add(copy.rank)
-    return sorted((key for key, saved in found.items() if saved >= set(range(sizes[key]))), reverse=True)
-
-
-def kept(copies: Sequence[Copy], ranks: int = 0) -> list[Key]:
-    """Return the steps to keep: the newest complete ones, and newer ones that may still become complete."""
-    whole = complete(copies, ranks)[:KEPT_STEPS]
-    newer = sorted({copy.key for copy in copies if not whole or copy.key > whole[0]}, reverse=True)
-    return newer[:MOST_INCOMPLETE] + whole
+def complete(copies: Sequence[Copy]) -> list[Key]:
+    """Return the steps that all ranks have saved, newest first."""
+    return sorted(whole_in_files(copies), reverse=True)
 
 
 def interval(*, write_s: float, step_s: float) -> int:
@@ -325,7 +309,7 @@ class StateFiles:
 
     # -- restoring
 
-    def load(self, put: Callable[[Found], None]) -> int:
+    def load(self, put: Callable[[FoundState], None]) -> int:
         """Call ``put`` with this rank's state of the newest step that all ranks can restore, and return that step. If
         no step is complete, return 0.
 
@@ -373,9 +357,9 @@ class StateFiles:
         for line in skipped(found, restored) if self.ranks.rank == 0 else ():
             say(line)
 
-    def _restore(self, copy: Copy, put: Callable[[Found], None]) -> Damage | None:
+    def _restore(self, copy: Copy, put: Callable[[FoundState], None]) -> Damage | None:
         """Return the damage that any rank has found. Raises ConfigError if the step fails but may be intact."""
-        found: list[Found] = []
+        found: list[FoundState] = []
         stages: list[Callable[[], None]] = [lambda: found.append(self._read(copy)), lambda: put(found[0])]
         for work in stages:  # no rank changes its model before all have read
             mine, refusal = None, ""
@@ -412,7 +396,7 @@ class StateFiles:
             _in_time(self._directory, read)
         return found
 
-    def _read(self, copy: Copy) -> Found:
+    def _read(self, copy: Copy) -> FoundState:
         lengths = {name: copy.part(name).length for name in ("shared", "own")}
         parts = self.memory(**lengths)
         holders = (each for each in (copy, *self._listed) if (each.key, each.shared) == (copy.key, copy.shared))
@@ -420,10 +404,10 @@ class StateFiles:
             layout.read_part(self._directory, RUN, holder, name, parts[name])
         loaded = read(parts["own"][: lengths["own"]], parts["shared"][: lengths["shared"]])
         if copy.world_size == self.ranks.count:
-            return Found(loaded, None)
+            return FoundState(loaded, None)
         source = FilesSource(self._directory, RUN, copy.key, known=self._listed)
         resharding = Resharding(source, loaded, self.ranks.rank, self.ranks.count)
-        return Found(resharding.loaded, resharding)
+        return FoundState(resharding.loaded, resharding)
 
     # -- writing
 
@@ -502,8 +486,9 @@ class StateFiles:
         try:
             with self._shared.writing(Key(step, self.starts + 1), self._lengths["shared"]):
                 self._write_files(step)
-                if self.ranks.rank == 0:  # replicas wait for this too, so that their interval is not the shorter one
-                    self._prune(kept)
+                # Replicas wait for this too, so that their interval is not the shorter one.
+                if self.ranks.rank == 0 and self._may_remove():
+                    layout.prune_history(self._directory, RUN, self._history, RETENTION)
         except Exception as error:
             self._report(error)
             # The time until a store is given up says nothing about a write, and the next try must not wait for it.
@@ -515,8 +500,7 @@ class StateFiles:
         self.write_s, self._problem = min(before_s, self._took_s), ""
 
     def _write_files(self, step: int) -> None:
-        segments = self._memory
-        parts = {name: _part(segment, self._lengths[name]) for name, segment in segments.items()}
+        parts = {name: _part(segment, self._lengths[name]) for name, segment in self._memory.items()}
         copy = Copy(
             rank=self.ranks.rank,
             step=step,
@@ -530,44 +514,33 @@ class StateFiles:
             topology=_topology(self.ranks.count),
             history=self._history,
         )
-        fds = {name: segment.fd for name, segment in segments.items()}
+        fds = {name: segment.fd for name, segment in self._memory.items()}
         if (writer := self._shared.writer_of(copy, self._turn_s)) is not None:
             copy = copy.for_files([copy.rank])
         if isinstance(self._folder, Url) and step == self._last_written:  # again, after an outer loop's round
             manifest = layout.step_folder(self._folder, copy.key) / layout.manifest_name(copy.rank)
             storage_of(manifest).remove(manifest)  # it must not stand beside other bytes
         self._last_written = step
-        try:
-            write_image(self._directory, run_id=RUN, image=copy, fds=fds, shared_by=writer)
-        except DurableError as error:
-            if getattr(error.__cause__, "errno", 0) in _NO_MATTER_OF_ROOM or not self._make_room():
-                raise
-            write_image(self._directory, run_id=RUN, image=copy, fds=fds, shared_by=writer)
+        snapshots = [SnapshotToWrite(copy, fds, writer)]
+        job = WriteJob(
+            ENABLED, self._directory, RUN, copy.key, snapshots, retention=RETENTION, may_remove=self._may_remove
+        )
+        job.run()
 
     def _report(self, error: Exception) -> None:
         if not self._problem:
             say(f"the state cannot be saved, and training continues: {error}")
         self._problem = str(error)
 
-    def _is_displaced(self) -> bool:
-        """Return whether another program has claimed the URL since this one."""
+    def _may_remove(self) -> bool:
+        """Return whether old steps may be removed: no other program has claimed the URL since this one."""
         if isinstance(self._folder, Url) and self._mark:
             with contextlib.suppress(OSError):  # a store that cannot be read loses no step either
-                return self._read_mark() not in ("", self._mark)
-        return False
-
-    def _make_room(self) -> bool:
-        """Remove all steps before the newest complete one. Return whether there were any."""
-        return self._prune(lambda copies: complete(copies)[:1])
-
-    def _prune(self, keep: Callable[[Sequence[Copy]], list[Key]]) -> bool:
-        """Remove the older steps of this history that ``keep`` does not choose. Return whether there were any."""
-        if self._is_displaced():
-            say(f"another program now saves its state in {self._directory} too: give each program its own directory")
-            return False
-        found = layout.scan(self._directory, RUN)
-        copies = [copy for copy in found.images if copy.root == self._history and not found.unlisted]
-        return bool(layout.prune(self._directory, RUN, keep(copies), history=self._history).removed)
+                if self._read_mark() not in ("", self._mark):
+                    directory = self._directory
+                    say(f"another program now saves its state in {directory} too: give each program its own directory")
+                    return False
+        return True
 
 
 def _part(segment: Segment, length: int) -> StatePart:

@@ -22,7 +22,7 @@ from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import CollectedState, TrainingState
-from lmres.adapters.enabled.files import Found, Ranks, StateFiles, interval, say
+from lmres.adapters.enabled.files import FoundState, Ranks, StateFiles, interval, say
 from lmres.adapters.enabled.rounds import LoopRounds
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches, table
@@ -109,7 +109,7 @@ class EnabledSession(Session):
         self._collector, self._copier = Collector(), Copier()
         self._capture_now = self._has_ended = False
         self._pending: PendingCopy | None = None
-        self._found: Found | None = None
+        self._found: FoundState | None = None
         self._own: list[Callable[[], object]] = []
         """What sets the random generators that are not restored."""
         self._resume_step = self._step = self._restore()
@@ -123,7 +123,7 @@ class EnabledSession(Session):
     def _restore(self) -> int:
         ranks, before = self._files.ranks, generators.states({})
 
-        def put(found: Found) -> None:
+        def put(found: FoundState) -> None:
             self._found = found
             self._put(self._state)
 

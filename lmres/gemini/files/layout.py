@@ -46,18 +46,17 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, Literal, overload
+from typing import Annotated, Literal, overload
 
 import msgspec
 import xxhash
 
 from lmres.errors import DurableError, RecordError
 from lmres.gemini.files.damage import Damage, DamagedFile, Misplaced, UnknownFormat
-from lmres.gemini.files.place import Place as Place  # noqa: PLC0414
-from lmres.gemini.files.place import Url, place_of
+from lmres.gemini.files.place import Place, Url, place_of
 from lmres.gemini.files.storage import Storage, storage_of
-from lmres.gemini.protocol.durable import is_lasting
-from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, Key, StatePart, Trust
+from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, Key, StatePart, Trust, whole_in_files
+from lmres.gemini.protocol.retention import Retention
 
 MAX_PROBLEMS = 50
 SET_ASIDE = "set-aside"
@@ -122,15 +121,18 @@ def manifest_name(rank: int) -> str:
     return f"rank-{rank:06d}.json"
 
 
-def data_files(image: Copy) -> dict[str, tuple[str, ...]]:
-    """Return the names of the files beside the manifest, each with the parts in it."""
-    rank = f"rank-{image.rank:06d}"
-    return {f"{rank}.safetensors": ("own", "shared")} if "shared" in image.has else {f"{rank}.own": ("own",)}
+def data_file(folder: Place, image: Copy) -> Place:
+    """Return the file beside the manifest, in the folder of a step. It has the ``data_parts`` of the snapshot."""
+    return folder / f"rank-{image.rank:06d}.{'safetensors' if 'shared' in image.has else 'own'}"
 
 
-def file_of(folder: Place, image: Copy, part: str) -> Place:
-    """Return the file in the folder of a step that has this part."""
-    return next(folder / name for name, parts in data_files(image).items() if part in parts)
+def data_parts(image: Copy) -> tuple[str, ...]:
+    """Return the parts in the file beside the manifest, in their order."""
+    return ("own", "shared") if "shared" in image.has else ("own",)
+
+
+def data_bytes(image: Copy) -> int:
+    return sum(image.part(name).length for name in data_parts(image))
 
 
 def key_of(folder: Place) -> Key | None:
@@ -232,7 +234,7 @@ def _check(fields: dict[str, object]) -> str:
 class _Reader:
     """Reads folders, and notes what it has to skip. The fields are those of ``Scanned``."""
 
-    storage: Storage[Any]
+    storage: Storage[Place]
     run_id: str
     problems: list[str] = field(default_factory=list)
     unlisted: str = ""
@@ -450,28 +452,28 @@ def read_range(folder: Place, image: Copy, part: str, offset: int, into: memoryv
 
 
 @contextlib.contextmanager
-def _opened(folder: Place, image: Copy, part: str) -> Iterator[tuple[Storage[Any], Place, int]]:
+def _opened(folder: Place, image: Copy, part: str) -> Iterator[tuple[Storage[Place], Place, int]]:
     """Yield the file of a part, and where the part begins in it. Errors of reading become ``DurableError``."""
-    path = file_of(folder, image, part)
+    path = data_file(folder, image)
     try:
         yield storage_of(path), path, image.own.length if part == "shared" else 0
     except (OSError, RecordError) as error:
         raise DamagedFile(Damage.of(path, error, image.step)) from error
 
 
-def open_manifest(storage: Storage[Any], path: Place) -> tuple[str, Copy]:
+def open_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy]:
     """Return the run id and the snapshot that a manifest names, wherever it is. Raises OSError or RecordError."""
     return _load_manifest(storage, path)[:2]
 
 
-def _load_manifest(storage: Storage[Any], path: Place) -> tuple[str, Copy, int | None]:
+def _load_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy, int | None]:
     if storage.size(path) > _MAX_MANIFEST_BYTES:
         raise RecordError(f"the manifest has more than {_MAX_MANIFEST_BYTES} bytes")
     return _decode_manifest(storage.read_small(path))
 
 
 def _read_manifest(
-    storage: Storage[Any],
+    storage: Storage[Place],
     folder: Place,
     run_id: str,
     key: Key,
@@ -480,22 +482,21 @@ def _read_manifest(
     checking: Callable[[Place], None] = lambda _: None,
 ) -> tuple[Copy, int | None]:
     """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError if it is not complete.
-    ``checking`` gets each file beside the manifest before it is looked at."""
+    ``checking`` gets the file beside the manifest before that is checked."""
     its_run, image, shared_by = _load_manifest(storage, folder / manifest_name(rank))
     if its_run != run_id:
         raise Misplaced(f"it belongs to the run {its_run!r:.100}")
     if (image.key, image.rank) != (key, rank):
         raise Misplaced(f"it says {image.key}, rank {image.rank}, but it is stored as {key}, rank {rank}")
-    for name in data_files(image):
-        checking(folder / name)
-        _check_size(storage, folder / name, image)
-        storage.check_readable(folder / name)
+    path = data_file(folder, image)
+    checking(path)
+    _check_size(storage, path, image)
+    storage.check_readable(path)
     return image, shared_by
 
 
-def _check_size(storage: Storage[Any], path: Place, image: Copy) -> None:
-    wanted = sum(image.part(part).length for part in data_files(image)[path.name])
-    if (size := storage.size(path)) != wanted:
+def _check_size(storage: Storage[Place], path: Place, image: Copy) -> None:
+    if (size := storage.size(path)) != (wanted := data_bytes(image)):
         raise RecordError(f"it has {size} bytes but should have {wanted}")
 
 
@@ -510,32 +511,49 @@ def prune(
     history: int = 0,
     ranks: Collection[int] | None = None,
     also: Collection[Key] = (),
-    keep_every: int = 0,
+    retention: Retention = Retention(),  # noqa: B008
 ) -> Pruned:
-    """Remove steps of this history that are older than the newest of ``keep`` and not in it.
+    """Remove the steps that are older than the newest of ``keep`` and not in it.
 
-    Newer steps stay, since they may still be written. If ``keep`` is empty, none is older. ``history``: 0 for the
-    origin of that newest step. ``ranks``: leave a step to another host if its lowest rank is none of these, so that
-    only one host reads its manifests. ``also``: more steps, whichever ranks they have. ``keep_every``: its multiples
-    stay, except those in ``also`` that are known to lack a rank.
+    Args:
+        keep: The recent steps. Newer ones stay too, since they may still be written. If it is empty, none is older.
+        history: Only its steps are removed. 0 for the origin of the newest of ``keep``.
+        ranks: Leave a step to another host if its lowest rank is none of these, so that one host reads its manifests.
+        also: More steps to remove, whichever ranks they have.
+        retention: Keeps old steps, except those in ``also`` that are known to lack a rank.
     """
     newest = max(keep, default=(-1, -1))
-
-    def is_old(key: Key) -> bool:
-        return key < newest and key not in keep and not is_lasting(key.step, keep_every)
 
     def lacks_rank(key: Key) -> bool:
         found = scan(directory, run_id, only=key)
         is_known = not (found.unlisted or found.unreadable)
         return is_known and (not found.images or len(found.images) < found.images[0].world_size)
 
-    also = [key for key in also if not is_lasting(key.step, keep_every) or lacks_rank(key)]
-    return _remove_steps(directory, run_id, history or newest[1], is_old, ranks, also)
+    def is_unwanted(key: Key, steps: Collection[Key]) -> bool:
+        if key in also:
+            return not retention.stays(key, steps) or lacks_rank(key)
+        return key < newest and key not in keep and not retention.stays(key, steps)
+
+    return _remove_steps(directory, run_id, history or newest[1], is_unwanted, ranks, also)
+
+
+def prune_history(
+    directory: str | Place, run_id: str, history: int, retention: Retention, *, for_room: bool = False
+) -> bool:
+    """Find the recent steps of a history in the directory, and remove the older ones. Return whether there were any.
+
+    ``for_room``: the store is full, so only the step from which a new job would continue counts as recent.
+    """
+    found = scan(directory, run_id)
+    copies = [] if found.unlisted else [copy for copy in found.images if copy.root == history and not copy.is_aside]
+    complete = list(whole_in_files(copies))
+    keep = complete[:1] if for_room else retention.recent(complete, (copy.key for copy in copies))
+    return bool(prune(directory, run_id, keep, history=history, retention=retention).removed)
 
 
 def discard_after(directory: str | Place, run_id: str, image: Copy) -> Pruned:
     """Remove the newer steps of this snapshot's history, complete or not, since the run continues from it."""
-    return _remove_steps(directory, run_id, image.root, lambda key: key > image.key)
+    return _remove_steps(directory, run_id, image.root, lambda key, _: key > image.key)
 
 
 def _may_remove(reader: _Reader, folder: Place, key: Key, history: int, ranks: Collection[int] | None) -> bool:
@@ -561,7 +579,7 @@ def _remove_steps(
     directory: str | Place,
     run_id: str,
     history: int,
-    unwanted: Callable[[Key], bool],
+    is_unwanted: Callable[[Key, Collection[Key]], bool],
     ranks: Collection[int] | None = None,
     also: Collection[Key] = (),
 ) -> Pruned:
@@ -572,7 +590,7 @@ def _remove_steps(
     refused: list[str] = []
     for key, folder in steps.items():
         of = None if key in also else ranks
-        if (key in also or unwanted(key)) and _may_remove(_Reader(reader.storage, run_id), folder, key, history, of):
+        if is_unwanted(key, steps) and _may_remove(_Reader(reader.storage, run_id), folder, key, history, of):
             try:
                 # If this process ends meanwhile, the rest looks like what a dead writer has left. The manifest of the
                 # lowest rank stays longest, since it says which host removes.

@@ -56,8 +56,10 @@ class Storage(Protocol[P]):
         """Finish the removal of folders in this one, and return the problems."""
 
 
-def storage_of(place: Place) -> Storage[Any]:
-    return Bucket(place) if isinstance(place, Url) else Folder()
+def storage_of(place: Place) -> Storage[Place]:
+    """Return the storage for this place, and for those below and beside it."""
+    storage: Storage[Any] = Bucket(place) if isinstance(place, Url) else Folder()  # each takes only its kind of place
+    return storage
 
 
 def probe(directory: str | Place) -> mount.Probed:

@@ -19,7 +19,7 @@ import mmap
 import os
 import secrets
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
@@ -30,9 +30,9 @@ from lmres.gemini.files.bucket import Bucket
 from lmres.gemini.files.layout import (
     BANNED,
     DRAFT,
-    FINISHED,
-    SET_ASIDE,
-    data_files,
+    data_bytes,
+    data_file,
+    data_parts,
     encode_manifest,
     manifest_name,
     run_folder,
@@ -70,46 +70,29 @@ def write_image(
     """
     folder = step_folder(run_folder(directory, run_id), image.key)
     manifest = encode_manifest(run_id, image, shared_by)
+    data = _Data(image, fds, cancel or threading.Event(), moved)
     if isinstance(folder, Url):
-        return _Uploader(image, cancel or threading.Event(), moved).write(folder, run_id, fds, manifest)
-    writer = _Writer(folder, image, cancel or threading.Event(), moved)
+        return _upload(folder, run_id, data, manifest)
+    writer = _FolderWriter(folder, data)
     try:
         make_folder(folder)
         writer.check_room()
-        writer.write(fds, manifest)
+        writer.write(manifest)
     except _Cancelled:
         return None
     except OSError as error:
         free = _free_bytes(folder)
         raise DurableError(
             f"{image.key}, rank {image.rank} could not be written to {folder}: {error.strerror or error}, after "
-            f"{writer.done} of {writer.total} bytes, {'unknown' if free is None else free} bytes free"
+            f"{data.done} of {data.total} bytes, {'unknown' if free is None else free} bytes free"
         ) from error
     finally:
         writer.remove_unfinished()
     return folder
 
 
-def mark_set_aside(directory: str | Place, run_id: str, key: Key) -> None:
-    """Protect the files of this step from being removed. Raises DurableError."""
-    folder = step_folder(run_folder(directory, run_id), key)
-    try:
-        storage_of(folder).put(folder / SET_ASIDE)
-    except OSError as error:
-        raise DurableError(f"{folder} cannot be marked as set aside: {error.strerror or error}") from error
-
-
-def mark_banned(directory: str | Place, run_id: str, key: Key) -> None:
-    """Let the next job prefer all other steps to this one, also if its files come only later. Raises DurableError."""
-    _mark(directory, run_id, key, BANNED)
-
-
-def mark_finished(directory: str | Place, run_id: str, key: Key) -> None:
-    """Record that the training has reached its end at this step. Raises DurableError."""
-    _mark(directory, run_id, key, FINISHED)
-
-
-def _mark(directory: str | Place, run_id: str, key: Key, name: str) -> None:
+def mark(directory: str | Place, run_id: str, key: Key, name: str) -> None:
+    """Give a step one of the marks of ``layout``, also if its files come only later. Raises DurableError."""
     folder = step_folder(run_folder(directory, run_id), key)
     try:
         if isinstance(folder, Path):
@@ -134,163 +117,148 @@ class _Cancelled(Exception):
     pass
 
 
-class _Memory:
-    """Reads the bytes of one snapshot for a writer. ``done``: how many of ``total`` it has taken."""
+class _Data:
+    """Reads the bytes of a snapshot's data file from memory, in their order. ``done``: how many of ``total``."""
 
-    def __init__(self, image: Copy, cancel: threading.Event, moved: Callable[[int], None]) -> None:
-        self._moved = moved
-        self.done = 0
-        self.total = sum(part.length for part in image.held())
-        self._image = image
-        self._cancel = cancel
+    def __init__(
+        self, image: Copy, fds: Mapping[str, int], cancel: threading.Event, moved: Callable[[int], None]
+    ) -> None:
+        self.image, self.done, self.total = image, 0, data_bytes(image)
+        self._fds, self._cancel, self._moved = fds, cancel, moved
+        self._left = [name for name in data_parts(image) if image.part(name).length]
+        self._start = 0  # in the first part that is left
+        self._hasher = xxhash.xxh3_128()
 
-    def length(self, parts: Iterable[str]) -> int:
-        return sum(self._image.part(name).length for name in parts)
-
-    def filler(self, parts: Iterable[str], fds: Mapping[str, int]) -> Callable[[memoryview], None]:
-        """Return a function that fills memory with the next bytes of these parts.
-
-        It raises DurableError at the end of a part that does not have its digest.
-        """
-        left, state, start = [name for name in parts if self._image.part(name).length], xxhash.xxh3_128(), 0
-
-        def fill(into: memoryview) -> None:
-            nonlocal start
-            while into:
-                part = self._image.part(left[0])
-                got = self._read(fds, left[0], start, into[: min(CHUNK_BYTES, part.length - start)])
-                state.update(into[:got])
-                into, start = into[got:], start + got
-                if start == part.length:
-                    self._check(part, state.hexdigest())
-                    state.reset()
-                    start = 0
-                    del left[0]
-                self.done += got
-                self._moved(self.done)
-
-        return fill
-
-    def _read(self, fds: Mapping[str, int], name: str, start: int, into: memoryview) -> int:
+    def check_cancel(self) -> None:
         if self._cancel.is_set():
             raise _Cancelled
-        fd = fds[name]
-        got = os.preadv(fd, [into], start)
-        if not got:
-            raise DurableError(f"the memory to write ends {self._image.part(name).length - start} bytes early")
-        return got if fds[name] == fd else self._read(fds, name, start, into)
 
-    def _check(self, part: StatePart, digest: str) -> None:
-        if digest != part.digest:
-            raise DurableError(
-                f"{self._image.key}, rank {self._image.rank} is not written: its memory has changed ({part.length} "
-                f"bytes should have the digest {part.digest} and have {digest})"
-            )
+    def fill(self, into: memoryview) -> None:
+        """Fill the memory with the next bytes. Raises DurableError at the end of a part that has another digest."""
+        while into:
+            part = self.image.part(self._left[0])
+            got = self._read(self._left[0], into[: min(CHUNK_BYTES, part.length - self._start)])
+            self._hasher.update(into[:got])
+            into = into[got:]
+            self._start += got
+            if self._start == part.length:
+                self._end_part(part)
+            self.done += got
+            self._moved(self.done)
 
-    def _content(self, parts: Sequence[str], fds: Mapping[str, int]) -> Iterator[memoryview]:
+    def chunks(self) -> Iterator[memoryview]:
         """Yield the bytes in two buffers in turn, each aligned to a page. Only the last chunk is not full."""
-        length, fill = self.length(parts), self.filler(parts, fds)
         buffers = [memoryview(mmap.mmap(-1, CHUNK_BYTES, flags=mmap.MAP_PRIVATE)) for _ in range(2)]
-        for number, start in enumerate(range(0, length, CHUNK_BYTES)):
-            chunk = buffers[number % 2][: length - start]
-            fill(chunk)
+        for number, start in enumerate(range(0, self.total, CHUNK_BYTES)):
+            chunk = buffers[number % 2][: self.total - start]
+            self.fill(chunk)
             yield chunk
 
+    def _read(self, name: str, into: memoryview) -> int:
+        self.check_cancel()
+        fd = self._fds[name]
+        got = os.preadv(fd, [into], self._start)
+        if not got:
+            raise DurableError(f"the memory to write ends {self.image.part(name).length - self._start} bytes early")
+        return got if self._fds[name] == fd else self._read(name, into)
 
-class _Uploader(_Memory):
-    """Writes one snapshot to a URL."""
-
-    def write(self, folder: Url, run_id: str, fds: Mapping[str, int], manifest: bytes) -> Url | None:
-        """Files that are complete stay after a failure, since another host may be writing the same snapshot. Without a
-        manifest they do not count, and they are removed with their step."""
-        bucket, image = Bucket(folder), self._image
-        path = folder / manifest_name(image.rank)
-        draft = folder / f"{DRAFT}{path.name}.0"
-        try:
-            if not bucket.is_atomic:
-                if scan(folder.parent.parent, run_id, [image.rank], image.key).images:
-                    return folder  # writing it again would put it at risk
-                bucket.put(draft)
-            for name, parts in data_files(image).items():
-                bucket.upload(folder / name, self.length(parts), self.filler(parts, fds))
-            if self._cancel.is_set():
-                return None
-            bucket.put(path, manifest)
-            if not bucket.is_atomic:
-                bucket.remove(draft)
-        except _Cancelled:
-            return None
-        except OSError as error:
-            raise DurableError(f"{image.key}, rank {image.rank} could not be written to {folder}: {error}") from error
-        return folder
+    def _end_part(self, part: StatePart) -> None:
+        if (digest := self._hasher.hexdigest()) != part.digest:
+            raise DurableError(
+                f"{self.image.key}, rank {self.image.rank} is not written: its memory has changed ({part.length} "
+                f"bytes should have the digest {part.digest} and have {digest})"
+            )
+        self._hasher.reset()
+        self._start = 0
+        del self._left[0]
 
 
-class _Writer(_Memory):
-    """The unfinished files of one snapshot in a folder."""
+def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | None:
+    """Write one snapshot to a URL.
 
-    def __init__(self, folder: Path, image: Copy, cancel: threading.Event, moved: Callable[[int], None]) -> None:
-        super().__init__(image, cancel, moved)
-        self._folder = folder
+    A complete data file stays after a failure, since another host may be writing the same snapshot. Without a manifest
+    it does not count, and it is removed with its step.
+    """
+    bucket, image = Bucket(folder), data.image
+    path = folder / manifest_name(image.rank)
+    draft = folder / f"{DRAFT}{path.name}.0"
+    try:
+        if not bucket.is_atomic:
+            if scan(folder.parent.parent, run_id, [image.rank], image.key).images:
+                return folder  # writing it again would put it at risk
+            bucket.put(draft)
+        bucket.upload(folder / data_file(folder, image).name, data.total, data.fill)
+        data.check_cancel()
+        bucket.put(path, manifest)
+        if not bucket.is_atomic:
+            bucket.remove(draft)
+    except _Cancelled:
+        return None
+    except OSError as error:
+        raise DurableError(f"{image.key}, rank {image.rank} could not be written to {folder}: {error}") from error
+    return folder
+
+
+class _FolderWriter:
+    """Writes one snapshot to a folder, and knows its unfinished files."""
+
+    def __init__(self, folder: Path, data: _Data) -> None:
+        self._folder, self._data = folder, data
+        self._manifest = folder / manifest_name(data.image.rank)
+        self._file = folder / data_file(folder, data.image).name
         self._unfinished: list[Path] = []
 
     def check_room(self) -> None:
-        free = _free_bytes(self._folder)
-        if free is not None and free < self.total:
+        free, image = _free_bytes(self._folder), self._data.image
+        if free is not None and free < self._data.total:
             raise DurableError(
-                f"{self._image.key}, rank {self._image.rank} needs {self.total} bytes in {self._folder}, "
+                f"{image.key}, rank {image.rank} needs {self._data.total} bytes in {self._folder}, "
                 f"{free} are free: remove files or give another directory"
             )
 
-    def write(self, fds: Mapping[str, int], manifest: bytes) -> None:
-        """Write all files. The draft of the manifest is first: it shows whether this file system renames."""
-        name = manifest_name(self._image.rank)
-        draft, temporary = self._hidden(DRAFT, name), self._hidden(_TEMPORARY, name)
+    def write(self, manifest: bytes) -> None:
+        """Write both files. The draft of the manifest is first: it shows whether this file system renames."""
+        draft, temporary = self._hidden(DRAFT, self._manifest.name), self._hidden(_TEMPORARY, self._manifest.name)
         self._create(draft, [memoryview(manifest)])
-        contents = {file: self._content(parts, fds) for file, parts in data_files(self._image).items()}
         if try_rename(draft, temporary):
             self._unfinished = [temporary]
-            self._write_and_rename(contents)
+            file = self._hidden(_TEMPORARY, self._file.name)
+            self._create(file, self._data.chunks(), syncs_early=True)
+            file.rename(self._file)
             sync_folder(self._folder)
-            temporary.rename(self._folder / name)
+            temporary.rename(self._manifest)
             self._unfinished = []
         else:
-            self._write_in_place(contents, manifest)
+            self._write_in_place(manifest)
             self._unfinished = [draft]
         sync_folder(self._folder)
 
-    def _write_and_rename(self, contents: Mapping[str, Iterator[memoryview]]) -> None:
-        temporary = {name: self._hidden(_TEMPORARY, name) for name in contents}
-        for name, chunks in contents.items():
-            self._create(temporary[name], chunks, syncs_early=True)
-        for name, path in temporary.items():
-            path.rename(self._folder / name)
+    def _write_in_place(self, manifest: bytes) -> None:
+        """Keep files that have the right bytes already, so that a complete snapshot is not at risk.
 
-    def _write_in_place(self, contents: Mapping[str, Iterator[memoryview]], manifest: bytes) -> None:
-        """Files that have the right bytes already stay, so a complete snapshot is not at risk. Others are removed
-        first, since such file systems do not overwrite."""
-        path = self._folder / manifest_name(self._image.rank)
-        for name, chunks in contents.items():
-            if not self._is_intact(name):
-                path.unlink(missing_ok=True)
-                (self._folder / name).unlink(missing_ok=True)
-                self._create(self._folder / name, chunks)
+        Others are removed first, since such file systems do not overwrite.
+        """
+        path = self._manifest
+        if not self._is_file_intact():
+            path.unlink(missing_ok=True)
+            self._file.unlink(missing_ok=True)
+            self._create(self._file, self._data.chunks())
         if not (path.is_file() and path.stat().st_size == len(manifest) and path.read_bytes() == manifest):
             sync_folder(self._folder)
             path.unlink(missing_ok=True)
             self._create(path, [memoryview(manifest)])
 
-    def _is_intact(self, name: str) -> bool:
-        path, parts = self._folder / name, [self._image.part(part) for part in data_files(self._image)[name]]
-        if not path.is_file() or path.stat().st_size != sum(part.length for part in parts):
+    def _is_file_intact(self) -> bool:
+        image = self._data.image
+        if not self._file.is_file() or self._file.stat().st_size != self._data.total:
             return False
-        with path.open("rb") as file:
-            for part in parts:
-                state = xxhash.xxh3_128()
+        with self._file.open("rb") as file:
+            for part in map(image.part, data_parts(image)):
+                hasher = xxhash.xxh3_128()
                 for start in range(0, part.length, CHUNK_BYTES):
-                    if self._cancel.is_set():
-                        raise _Cancelled
-                    state.update(file.read(min(CHUNK_BYTES, part.length - start)))
-                if state.hexdigest() != part.digest:
+                    self._data.check_cancel()
+                    hasher.update(file.read(min(CHUNK_BYTES, part.length - start)))
+                if hasher.hexdigest() != part.digest:
                     return False
         return True
 

@@ -32,8 +32,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from lmres.gemini.protocol.certify import Certifier, Replayed, StateDigest
-from lmres.gemini.protocol.durable import FileOrders, Sharing, Writing, is_due, is_lasting
+from lmres.gemini.protocol.durable import FileOrders, Sharing, Writing, is_due
 from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.retention import Retention, is_lasting
 
 MAX_MARGIN = 4096
 _FREE_MISSES = 2
@@ -215,8 +216,7 @@ class Coordinator:
         members: frozenset[str],
         safe: Key | None = None,
         durable_interval: int | None = None,
-        keep: int = 2,
-        keep_every: int = 0,
+        retention: Retention = Retention(),  # noqa: B008
         has_files: bool = False,
         certifier: Certifier | None = None,
     ) -> None:
@@ -226,8 +226,7 @@ class Coordinator:
             members: The ids of the group's nodes.
             safe: The restored key, None if the generation began at step 0.
             durable_interval: Steps between two keys that are written to files, None to write none by steps.
-            keep: How many of these keys stay in files.
-            keep_every: Its multiples are written and never removed; 0 for none.
+            retention: Which keys stay in files.
             has_files: There is a directory, also if no key is written by steps.
             certifier: Compares replicas, None to compare nothing.
         """
@@ -235,11 +234,9 @@ class Coordinator:
             raise ValueError("coordinator: a group needs at least one vault")
         if durable_interval is not None and durable_interval < 1:
             raise ValueError(f"coordinator: durable interval must be at least 1, found {durable_interval}")
-        if keep < 1:
-            raise ValueError(f"coordinator: at least one durable key must be kept, found {keep}")
         self.members, self.safe, self.certifier = members, safe, certifier
-        self.durable_interval, self.keep_every, self.has_files = durable_interval, keep_every, has_files
-        self.files = FileOrders(keep)
+        self.durable_interval, self.keep_every, self.has_files = durable_interval, retention.every, has_files
+        self.files = FileOrders(retention)
         self.not_kept: list[int] = []
         """Multiples of ``keep_every`` that were missed, until the owner has reported them."""
         self._restored = safe

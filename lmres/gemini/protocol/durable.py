@@ -6,7 +6,8 @@
    A multiple of ``keep_every`` is ordered at once. A vault that still writes keeps it in memory until then.
 2. A shared part is written by the lowest rank that has it (``inventory.sharing_ranks``). Each vault is told only about
    its own ranks, so a verdict does not grow with the group.
-3. A key is in files when all vaults have written it. Only such keys count for ``keep``.
+3. A key is in files when all vaults have written it. Only such keys count for ``Retention.recent``. A vault
+   removes the older ones, unless ``Retention.stays`` keeps them. Either way it no longer reports them.
 4. A key that a vault could not write is removed once it is not the safe key, so that it does not fill the store.
 5. Failures are announced once, and again only after a key has come into files. Vaults tell a new coordinator of that.
 """
@@ -18,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from lmres.gemini.protocol.inventory import Key, sharing_ranks
+from lmres.gemini.protocol.retention import Retention
 
 Sharing: TypeAlias = tuple[tuple[Key, tuple[tuple[int, int], ...]], ...]
 """For each key, the ranks of one vault whose shared part is written by another rank, each with that rank."""
@@ -27,11 +29,6 @@ _MAX_ABANDONED = 4
 def is_due(key: Key, before: Key | None, interval: int | None) -> bool:
     """Return whether this key is to be written if it is the next safe one after ``before``."""
     return interval is not None and key.step // interval > (0 if before is None else before.step) // interval
-
-
-def is_lasting(step: int, keep_every: int) -> bool:
-    """Return whether this step is always written, and never pruned."""
-    return keep_every > 0 and step > 0 and step % keep_every == 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,14 +66,14 @@ class FileOrders:
     ``is_time``: the owner sets it when the interval in seconds is over. The next order resets it.
     """
 
-    keep: int
+    retention: Retention
     persist: tuple[Key, ...] = ()
     in_files: Key | None = None
     is_failing: bool = False
     is_time: bool = False
     news: list[FilesNews] = field(default_factory=list)
     _durable: dict[str, frozenset[Key]] = field(default_factory=dict)
-    _kept: list[Key] = field(default_factory=list)  # newest first; empty while there are fewer than ``keep``
+    _kept: list[Key] = field(default_factory=list)  # newest first; empty while there are too few
     _due: Key | None = None
     _writers: set[str] = field(default_factory=set)
     _busy: set[str] = field(default_factory=set)
@@ -108,8 +105,8 @@ class FileOrders:
     def judge(self, members: Collection[str], safe: Key | None, last_finite: Key | None) -> None:
         """Decide, after all members have reported. ``last_finite`` is ordered at once."""
         everywhere = frozenset.intersection(*(self._durable.get(member, frozenset()) for member in members))
-        newest = sorted(everywhere, reverse=True)[: self.keep]
-        self._kept = newest if len(newest) == self.keep else []
+        newest = self.retention.recent(everywhere)
+        self._kept = newest if len(newest) == self.retention.newest else []
         self.in_files = newest[0] if newest and self._writers else None
         self._announce(everywhere)
         if safe is None:

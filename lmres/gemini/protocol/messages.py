@@ -15,6 +15,7 @@ from lmres.errors import RecordError
 from lmres.gemini.protocol.certify import Replayed
 from lmres.gemini.protocol.coordinator import AgreedSteps, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Copy, Doubt, Key
+from lmres.gemini.protocol.retention import Retention
 
 MAX_MESSAGE_BYTES: Final = 32 << 20
 HOLD_S: Final = 30.0
@@ -28,7 +29,7 @@ class VaultOptions:
 
     - ``linger_s``: how long the vault stays without an agent.
     - ``durable_every``: steps between two keys that are written to files, None to write none by steps.
-    - ``durable_every_s``: the same in seconds. ``keep_every``: its multiples are written and never pruned; 0 for none.
+    - ``durable_every_s``: the same in seconds. ``retention``: which of them stay.
     - ``compare``: whether replicas are compared, and whether a key that differs is held back (``certify``).
     - ``anchors``: whether keys are kept for replay, for which each rank needs two more slots.
     - ``secret_file``: other vaults must know what it contains. None: every process may connect.
@@ -43,8 +44,7 @@ class VaultOptions:
     durable_directory: str | None = None
     durable_every: int | None = None
     durable_every_s: float | None = None
-    durable_keep: int = 2
-    keep_every: int = 0
+    retention: Retention = Retention()  # noqa: RUF009
     compare: Literal["off", "report", "hold"] = "off"
     anchors: bool = False
     secret_file: str | None = None

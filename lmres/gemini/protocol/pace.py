@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from lmres.gemini.protocol.durable import is_lasting
+from lmres.gemini.protocol.retention import is_lasting
 
 MAX_LOSS_S = 5.0
 LEAD_S = 0.25

@@ -17,7 +17,7 @@ from typing import TypeAlias
 
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
-from lmres.gemini.files.write import mark_banned
+from lmres.gemini.files.write import mark
 from lmres.gemini.protocol.inventory import Doubt
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.loop import Threads
@@ -56,7 +56,7 @@ class Abandoner:
         found = layout.scan(directory, run_id, (0,))
         for copy in found.images:
             if not copy.is_banned and copy.history in (0, history) and any(d.covers(copy.key) for d in doubts):
-                mark_banned(directory, run_id, copy.key)
+                mark(directory, run_id, copy.key, layout.BANNED)
         if problem := found.unlisted or found.unreadable:
             raise DurableError(problem)
 

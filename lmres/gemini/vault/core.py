@@ -40,7 +40,6 @@ from lmres.gemini.vault.restoring import Restoration
 from lmres.gemini.vault.retired import RetiredRanks
 from lmres.gemini.vault.saving import Saver
 from lmres.gemini.vault.services import Services
-from lmres.gemini.vault.set_aside import SetAsideJob
 from lmres.gemini.wire.loop import Conditions
 
 _FREEZE_WAIT_S = 2.0
@@ -61,8 +60,6 @@ class VaultCore:
         self._histories: dict[int, int] = {}  # by generation, if it continues from a state
         self._restoration: Restoration | None = None
         self._lent: list[Segment] = []  # buffers of copies that the restore may reuse
-        self._set_aside_jobs: list[SetAsideJob] = []
-        self._listing = Listing(services, on_begin=self._listing_begins, on_found=self._know_files)
         self.ranks: dict[int, LocalRank] = {}
         self._retired = RetiredRanks()
         self._world_size = 0  # of the group to which ``ranks`` belong
@@ -88,16 +85,16 @@ class VaultCore:
         self.coordinator = CoordinatorLink(services, on_verdict=self._on_verdict)
         self.holds = ReaderHolds(services, self.coordinator)
         self.persister = Persister(services, on_change=self.changed)
-        self._abandoner = Abandoner(services, is_writing=lambda: bool(self.persister.status()["writing"]))
+        self._listing = Listing(services, self.persister.files, on_found=self._know_files)
+        self._abandoner = Abandoner(services, is_writing=lambda: self.persister.is_writing)
         self.saver = Saver(
             services,
+            self.persister.files,
             copies=self._copies,
-            files=lambda: self._listing.found.images,
-            on_disk=self.persister.on_disk,
             is_held=lambda rank, key: self.announcer.verdict(rank, key) is True,
-            world_size=lambda: self.assignment.world_size if self.assignment is not None else 0,
             round_s=self._round_s,
             until=self._conditions.until,
+            on_change=self.changed,
         )
 
     def _round_s(self) -> float:
@@ -161,31 +158,15 @@ class VaultCore:
         """Return all sealed snapshots and copies, for a reader."""
         return self._copies()
 
-    def _listing_begins(self) -> None:
-        self.persister.listing_begins()
-
     def _know_files(self, found: layout.Scanned) -> None:
         self.ever = self.ever or bool(found.images)
         if not found.unlisted:
-            self.persister.note_files(found.images)
             self.changed()
-
-    def set_aside(self, order: messages.SetAside) -> None:
-        """Start to write a state to files. No slot is written to until that has ended."""
-
-        def ended() -> None:
-            self._set_aside_jobs.remove(job)
-            self.changed()
-
-        job = SetAsideJob(
-            self._services, order, self._copies(), on_disk=self.persister.on_disk(order.key), on_end=ended
-        )
-        self._set_aside_jobs.append(job)
 
     @property
     def is_rescuing(self) -> bool:
         """Return whether a state is being written that must outlive this process."""
-        return bool(self._set_aside_jobs) or self.persister.is_writing_last_finite
+        return self.saver.is_setting_aside or self.persister.is_writing_last_finite
 
     def _own_copies(self) -> list[Copy]:
         return [copy for rank in self.ranks.values() for copy in rank.copies()]
@@ -227,7 +208,7 @@ class VaultCore:
             {self._rank(number): self._donor(number, prepare) for number in prepare.ranks},
             backups=[self._donor(number, prepare) for number in prepare.backups],
             listed=self._listing.found.images,
-            is_held=lambda: bool(self._set_aside_jobs),
+            is_held=lambda: self.saver.is_setting_aside,
             make_room=lambda: self._keep_only(prepare.key),
             done=self._restored,
         )
@@ -470,20 +451,20 @@ class VaultCore:
         self.persister.follow(self._with_restored(verdict), list(self.ranks.values()))
         self.receiver.advance(verdict)
         self._balance()
-        for rank in self.ranks.values() if not self._set_aside_jobs else ():
+        for rank in self.ranks.values() if not self.saver.is_setting_aside else ():
             if not self._is_restoring(rank):
                 rank.memory.offer(verdict.reusable, self._round_s())
 
     def _with_restored(self, verdict: GroupVerdict) -> GroupVerdict:
         """Add the order to write the step that the run has gone back to, if files have only abandoned ones."""
         order = self._restoration.prepare if self._restoration is not None else None
-        if order is None or not order.goes_back or order.key != verdict.safe or self.persister.durable:
+        if order is None or not order.goes_back or order.key != verdict.safe or self.persister.files.durable:
             return verdict
         return replace(verdict, persist=(order.key,))
 
     def _balance(self) -> None:
         is_assigned = self.assignment is not None and self.assignment.generation == self.generation
-        if is_assigned and not self._set_aside_jobs and not any(map(self._is_restoring, self.ranks.values())):
+        if is_assigned and not self.saver.is_setting_aside and not any(map(self._is_restoring, self.ranks.values())):
             if self._lent:
                 self._services.memory.unspare(self._lent)
                 self._lent = []
@@ -506,7 +487,7 @@ class VaultCore:
             complete=complete,
             seen=seen,
             settled_step=settled_step,
-            durable=frozenset(self.persister.durable - self.persister.aside),
+            durable=frozenset(self.persister.files.durable - self.persister.files.aside),
             ranks=tuple(sorted(self.ranks)) if comparing else (),
             prints=self._prints(digested) if comparing else {},
             digested=digested,
@@ -639,7 +620,5 @@ class VaultCore:
         """Stop all threads and connections, after the loop has ended. The memory is freed with the process."""
         self.persister.stop()
         self.saver.close()
-        for job in self._set_aside_jobs:
-            job.cancel()
         self.receiver.close()
         self.leave_group()

@@ -1,18 +1,20 @@
-"""Read the directory for files without ever waiting for it.
+"""Know what the directory has (``KnownFiles``), and read it without ever waiting for it (``Listing``).
 
 1. One thread reads at a time. It may take any time, or never return.
-2. Whoever asks gets an answer within ``PROMPT_S``. If the directory is not read by then, the answer says so.
+2. A caller gets an answer within ``PROMPT_S``. If the directory is not read by then, the answer says so.
 3. After an error the directory is read again, until it works. Each later result that differs is announced.
 4. In a large run a vault looks only at the files of its own ranks, unless it is the one that is asked for all.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 
 from lmres.gemini.files import layout
+from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.vault.services import Services
 
 PROMPT_S = 2.0
@@ -20,17 +22,90 @@ _FAILING_S = 0.2
 _AGAIN_S = 1.0
 
 
-class Listing:
-    """``found``: the newest result. ``on_begin`` is called before each reading, ``on_found`` after it.
+class KnownFiles:
+    """The steps in the run's directory: those of the last listing, and what this vault has written or removed since.
 
-    ``ranks``: those whose files are read, None for all.
+    - ``durable``: the keys of this run that all ranks of this vault have in files.
+    - ``aside``: the keys that were set aside when the directory was last read.
+    - ``complete``: the newest key that all vaults have written, as a coordinator has said in any generation.
+    - ``assignment``, ``history``: of this generation.
     """
 
-    def __init__(
-        self, services: Services, *, on_begin: Callable[[], None], on_found: Callable[[layout.Scanned], None]
-    ) -> None:
+    def __init__(self) -> None:
+        self.durable: set[Key] = set()
+        self.aside: set[Key] = set()
+        self.complete: Key | None = None
+        self.assignment: Assignment | None = None
+        self.history = 0
+        self._histories: dict[Key, dict[int, int]] = {}  # for each rank that has files
+        self._listed: dict[Key, Copy] = {}
+        self._changed: set[Key] = set()  # written or removed since the last listing began
+
+    def ranks(self, key: Key) -> frozenset[int]:
+        """Return the ranks whose snapshots of this key are in files."""
+        return frozenset(self._histories.get(key, ()))
+
+    def any_of(self, key: Key) -> Copy | None:
+        """Return a snapshot of this key that the last listing has found."""
+        return self._listed.get(key)
+
+    def assign(self, assignment: Assignment, history: int) -> None:
+        self.assignment, self.history = assignment, history
+        self._find_durable()
+
+    def listing_begins(self) -> None:
+        self._changed = set()
+
+    def note_listed(self, files: Sequence[Copy]) -> None:
+        """Take the result of a listing. What this vault has changed meanwhile is newer."""
+        self._histories = {key: ranks for key, ranks in self._histories.items() if key in self._changed}
+        self.aside = {copy.key for copy in files if copy.is_aside}
+        self._listed = {copy.key: copy for copy in files}
+        for copy in files:
+            if copy.key in self._histories or copy.key not in self._changed:
+                self._histories.setdefault(copy.key, {})[copy.rank] = copy.root
+        self._find_durable()
+
+    def note_written(self, copies: Collection[Copy]) -> None:
+        for copy in copies:
+            self._histories.setdefault(copy.key, {})[copy.rank] = copy.root
+            self._changed.add(copy.key)
+        self._find_durable()
+
+    def note_removed(self, keys: set[Key]) -> None:
+        self._histories = {key: ranks for key, ranks in self._histories.items() if key not in keys}
+        self.durable -= keys
+        self._changed |= keys
+
+    def note_complete(self, key: Key | None) -> None:
+        self.complete = key or self.complete
+
+    def _find_durable(self) -> None:
+        """Keys of another history and those that were rolled back do not count, or they would displace this run's.
+
+        A key of another number of ranks needs the files of all of these, since no vault speaks for some.
+        """
+        task = self.assignment
+        self.durable = set()
+        if task is None or not task.ranks:
+            return
+        for key, histories in self._histories.items():
+            size = self._listed[key].world_size if key in self._listed else 0
+            ranks = task.ranks if size in (0, task.world_size) else range(size)
+            is_continued = key.origin == task.generation or (task.safe is not None and key <= task.safe)
+            if is_continued and all(histories.get(rank) == self.history for rank in ranks):
+                self.durable.add(key)
+
+
+class Listing:
+    """Reads the directory in a thread, and tells ``files`` and then ``on_found`` of each result.
+
+    ``found``: the newest result. ``ranks``: those whose files are read, None for all.
+    """
+
+    def __init__(self, services: Services, files: KnownFiles, *, on_found: Callable[[layout.Scanned], None]) -> None:
         self._services = services
-        self._on_begin = on_begin
+        self._files = files
         self._on_found = on_found
         self.found = layout.Scanned()
         self.ranks: frozenset[int] | None = None
@@ -70,7 +145,7 @@ class Listing:
     def _read(self, directory: str) -> None:
         if not self._is_reading:
             self._is_reading, self._is_outdated = True, False
-            self._on_begin()
+            self._files.listing_begins()
             scan = partial(layout.scan, directory, self._services.options.run_id, self.ranks)
             self._services.scanning.run(scan, partial(self._done, directory))
 
@@ -81,6 +156,8 @@ class Listing:
             return
         found = found or layout.Scanned(unlisted=f"{directory} cannot be read: {error!r}")
         before, self.found = self.found, found
+        if not found.unlisted:
+            self._files.note_listed(found.images)
         self._on_found(found)
         if found != before:
             self._services.emit("listed", {"damage": list(map(asdict, found.damage))})

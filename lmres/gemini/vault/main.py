@@ -28,7 +28,6 @@ import msgspec
 from lmres.gemini.memory import PartIndex, SegmentPool, host_room
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.vault.core import VaultCore
-from lmres.gemini.vault.persisting import WRITERS
 from lmres.gemini.vault.reception import Reception, listen
 from lmres.gemini.vault.replication.transfer import PartServer
 from lmres.gemini.vault.services import Services
@@ -69,7 +68,7 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
         pulling=Threads(loop, "pull", max(4, min(_MOVING, cores // 4)), low_priority=True),
         restoring=Threads(loop, "restore", 8),
         scanning=Threads(loop, "scan", 1),
-        writing=Threads(loop, "write", WRITERS + 1, low_priority=True),
+        writing=Threads(loop, "write", 3, low_priority=True),  # a job, a removal and a mark
         emit=emit,
         log=log,
     )

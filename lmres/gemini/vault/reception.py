@@ -269,9 +269,9 @@ class Reception:
             case messages.Load():
                 core.prepare(order.prepare)
             case messages.SaveSnapshots():
-                core.saver.save(order.key, order.ranks, order.sharing, order.shared_by, order.is_finished)
+                core.saver.save(order)
             case messages.SetAside():
-                core.set_aside(order)
+                core.saver.set_aside(order)
             case messages.GetSnapshots():
                 result = core.snapshots()
             case messages.Limit():

@@ -1,212 +1,244 @@
-"""Save snapshots when the agent asks for it, because this host is about to go.
+"""Write snapshots to files at the agent's order: to *save* them before this host goes, or to *set aside* a state.
 
-``persisting`` writes files in the background of training. Here the workers have stopped, and time is short:
+``persisting`` writes in the background of training, and ``files.job`` says what each reason does in the directory.
 
 1. Every snapshot with all its parts in this vault can be written, also a copy held for another vault.
-2. Files of newer steps of the same history are removed first. The agents have decided against these steps, so the next
-   run must not take them. Those that are set aside stay, and are marked as banned.
-3. Several snapshots are written at once, and parts that ranks share only once. If the disk is full, older steps of the
-   same history are removed, but never the newest complete one.
-4. Without a directory for files, the vault waits until other hosts hold copies.
-5. The last step of a training is marked as finished once its files are written, also if they were there before.
-6. The event ``saved`` reports the result, with a problem if there was one.
+2. A save without a directory waits until other hosts hold copies.
+3. While a state is set aside, no buffer is written to. So the next capture waits, but the training does not.
+4. An order to set aside names several directories. They are tried in turn, until one takes all snapshots. Each has a
+   thread and a time limit for itself, since it may never answer.
+5. Only the first directory relies on other nodes for shared parts. They may not have come to the later ones.
+6. The events ``saved`` and ``set_aside`` report the result, with a problem if there was one.
 """
 
 from __future__ import annotations
 
-import errno
-import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
 from functools import partial
 
-from lmres.errors import DurableError
-from lmres.gemini.files import layout
-from lmres.gemini.files.write import ban_after, mark_finished, write_image
-from lmres.gemini.protocol.inventory import Copy, Key, newest_first, writers_by_rank
-from lmres.gemini.vault.persisting import WRITERS
+from lmres.gemini.files.job import FINISH, STOP, SnapshotToWrite, WriteJob, WriteReason, setting_aside
+from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks, writers_by_rank
+from lmres.gemini.protocol.messages import SaveSnapshots, SetAside
+from lmres.gemini.vault.listing import KnownFiles
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.loop import Threads
 
 SEAL_S = 5.0
 """How long to wait for snapshots to be sealed here, or for copies on other hosts. A round's time is added."""
-_MAY_BE_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # some stores do not say why they fail
 
 
 class Saver:
-    """Saves snapshots on request.
-
-    - ``copies``: returns all snapshots that are readable here.
-    - ``files``: returns the snapshots in files, as they were last listed.
-    - ``on_disk``: returns the ranks whose snapshots of a key are already in files.
-    - ``is_held``: returns whether other vaults hold this rank's snapshot.
-    - ``world_size``: returns how many ranks make a step complete, if its snapshots do not tell.
-    - ``round_s``: returns how long a snapshot may take from its capture until it is safe.
-    - ``until``: calls a function again and again until it returns True.
-    """
+    """Carries out the agent's orders to write snapshots, in the event loop."""
 
     def __init__(
         self,
         services: Services,
+        files: KnownFiles,
         *,
         copies: Callable[[], list[Copy]],
-        files: Callable[[], Collection[Copy]],
-        on_disk: Callable[[Key], Collection[int]],
         is_held: Callable[[int, Key], bool],
-        world_size: Callable[[], int],
         round_s: Callable[[], float],
         until: Callable[[Callable[[], bool]], None],
+        on_change: Callable[[], None],
     ) -> None:
+        """
+        Args:
+            copies: Returns all snapshots that are readable here.
+            is_held: Returns whether other vaults hold this rank's snapshot.
+            round_s: Returns how long a snapshot may take from its capture until it is safe.
+            until: Calls a function again and again until it returns True.
+            on_change: Called when a state has been set aside, so that its buffers may be reused.
+        """
         self._services = services
-        self._copies = copies
         self._files = files
-        self._on_disk = on_disk
+        self._copies = copies
         self._is_held = is_held
-        self._world_size = world_size
         self._round_s = round_s
         self._until = until
-        self._cancel = threading.Event()
-        self._threads: Threads | None = None
-        self._begun: tuple[Key, frozenset[int], bool] | None = None
-        self._shared_by: dict[int, int] = {}
-        self._lock = threading.Lock()
-        self._has_made_room: bool | None = None
+        self._on_change = on_change
+        self._last_save: tuple[Key, frozenset[int], bool] | None = None
+        self._writes: list[_OrderedWrite] = []
 
-    def save(
-        self,
-        key: Key,
-        ranks: Collection[int],
-        sharing: Sequence[int] = (),
-        shared_by: Sequence[int] = (),
-        is_finished: bool = False,
-    ) -> None:
-        """Start to save, and return at once. Repeating the same request does nothing.
+    @property
+    def is_setting_aside(self) -> bool:
+        return any(isinstance(write.order, SetAside) for write in self._writes)
 
-        See ``messages.SaveSnapshots`` for the other arguments.
-        """
-        if self._begun == (key, frozenset(ranks), is_finished):
+    def save(self, order: SaveSnapshots) -> None:
+        """Start to save, as soon as the snapshots are sealed. Repeating the same order does nothing."""
+        key, ranks = order.key, frozenset(order.ranks)
+        if self._last_save == (key, ranks, order.is_finished):
             return
-        self._begun = key, frozenset(ranks), is_finished
-        self._shared_by = writers_by_rank(sharing, shared_by)
+        self._last_save = key, ranks, order.is_finished
         directory = self._services.options.durable_directory
-        wanted = frozenset(ranks) - frozenset(self._on_disk(key) if directory is not None else ())
+        wanted = ranks - self._files.ranks(key)
         limit_s = SEAL_S + self._round_s()
         end_s = time.monotonic() + limit_s
 
+        def report(problem: str) -> None:
+            if problem:
+                self._services.log(f"{key} could not be saved: {problem}")
+            self._services.emit("saved", {"step": key.step, "origin": key.origin, "problem": problem})
+
         def ready() -> bool:
-            images = {copy.rank: copy for copy in self._copies() if copy.key == key and copy.rank in wanted}
-            missing = ", ".join(str(rank) for rank in sorted(wanted - images.keys()))
-            late = time.monotonic() >= end_s
-            if missing and not late:
+            missing = wanted - {copy.rank for copy in self._copies() if copy.key == key}
+            is_late = time.monotonic() >= end_s
+            if missing and not is_late:
                 return False
             if missing:
-                self._tell(key, f"this vault has no snapshot of {key} for rank {missing}")
+                report(f"this vault has no snapshot of {key} for rank {', '.join(map(str, sorted(missing)))}")
             elif directory is not None:
-                self._write(directory, key, [copy.for_files(sharing) for copy in images.values()], is_finished)
-            elif all(self._is_held(rank, key) for rank in images):
-                self._tell(key, "")
-            elif late:
-                self._tell(key, f"no other host holds a copy of {key} after {limit_s:.0f} s")
+                self._write(order, [directory], lambda _, problem: report(problem))
+            elif all(self._is_held(rank, key) for rank in wanted):
+                report("")
+            elif is_late:
+                report(f"no other host holds a copy of {key} after {limit_s:.0f} s")
             else:
                 return False
             return True
 
         self._until(ready)
 
+    def set_aside(self, order: SetAside) -> None:
+        """Start to write a state that the run goes on without."""
+
+        def report(directory: str, problem: str) -> None:
+            state = {"step": order.key.step, "origin": order.key.origin, "ranks": list(order.ranks)}
+            self._services.emit("set_aside", {**state, "directory": directory, "problem": problem})
+            self._on_change()
+
+        self._write(order, order.directories, report)
+
     def close(self) -> None:
         """Stop writing and remove incomplete files."""
-        self._cancel.set()
-        if self._threads is not None:
-            self._threads.join(1.0)
+        for write in self._writes:
+            write.cancel()
 
-    def _tell(self, key: Key, problem: str) -> None:
-        if problem:
-            self._services.log(f"{key} could not be saved: {problem}")
-        self._services.emit("saved", {"step": key.step, "origin": key.origin, "problem": problem})
+    def _write(
+        self, order: SaveSnapshots | SetAside, directories: Sequence[str], report: Callable[[str, str], None]
+    ) -> None:
+        def ended(directory: str, problem: str) -> None:
+            self._writes.remove(write)
+            report(directory, problem)
 
-    # -- files
+        write = _OrderedWrite(self._services, self._files, order, directories, self._copies(), ended)
+        self._writes.append(write)
 
-    def _write(self, directory: str, key: Key, images: list[Copy], is_finished: bool) -> None:
-        self._threads = threads = Threads(self._services.loop, "save", WRITERS)
-        self._has_made_room = None
-        left, problems = len(images), list[str]()
 
-        def marked(_: None, error: Exception | None) -> None:
-            self._tell(key, problems[0] if problems else "" if error is None else str(error))
+class _OrderedWrite:
+    """One order, with a ``WriteJob`` for each directory that is tried. ``on_end`` gets a directory and the problem."""
 
-        def end() -> None:
-            if is_finished:
-                threads.run(partial(mark_finished, directory, self._services.options.run_id, key), marked)
-            else:
-                marked(None, None)
+    def __init__(
+        self,
+        services: Services,
+        files: KnownFiles,
+        order: SaveSnapshots | SetAside,
+        directories: Sequence[str],
+        copies: Iterable[Copy],
+        on_end: Callable[[str, str], None],
+    ) -> None:
+        self.order = order
+        self._services = services
+        self._directories = directories
+        self._on_end = on_end
+        self._in_files = files.ranks(order.key)
+        self._memory = ExitStack()
+        self._snapshots: dict[int, SnapshotToWrite] = {}
+        self._lacking = dict.fromkeys(order.ranks, "this vault does not have it")
+        self._problems: list[str] = []  # one for each directory that was given up
+        self._running: dict[WriteJob, Threads] = {}
+        self._current: WriteJob | None = None  # None when the order has ended
+        copies = [copy for copy in copies if copy.key == order.key]
+        self._known = next(iter(copies), None) or files.any_of(order.key)
+        for copy in copies:
+            for sharing in ((), order.sharing):  # with its shared part, if that is here
+                if copy.rank in self._lacking:
+                    self._keep_open(copy.for_files(sharing))
+        self._try_next()
 
-        def written(done: layout.Place | None, error: Exception | None) -> None:
-            nonlocal left
-            left -= 1
-            if done is None:
-                problems.append(str(error) if error is not None else "it was cancelled")
-            if left <= 0:
-                end()
+    def cancel(self) -> None:
+        self._current = None
+        for job in self._running:
+            job.cancel()
+        for threads in self._running.values():
+            threads.join(1.0)
 
-        def discarded(problem: str | None, error: Exception | None) -> None:
-            if error is not None:
-                self._tell(key, str(error))
+    def _keep_open(self, copy: Copy) -> None:
+        """Keep the memory of a snapshot open until all jobs have ended, or note which part is gone."""
+        fds = {}
+        for name in copy.has:
+            place = self._memory.enter_context(self._services.contents.reading(copy.part(name).digest))
+            if place is None:
+                self._lacking[copy.rank] = f"its {name} part is no longer in this vault"
                 return
-            if problem:
-                problems.append(problem)
-            if not images:
-                end()
-            for image in images:
-                threads.run(partial(self._write_image, directory, image), written)
+            fds[name] = place.segment.fd
+        self._snapshots[copy.rank] = SnapshotToWrite(copy, fds)
+        del self._lacking[copy.rank]
 
-        known = next((copy for copy in (*self._copies(), *self._files()) if copy.key == key), None)
-        if known is None:
-            discarded(None, None)
+    def _try_next(self) -> None:
+        order, options, loop = self.order, self._services.options, self._services.loop
+        directory = self._directories[len(self._problems)]
+        is_own = directory == options.durable_directory
+        there = self._in_files if is_own else frozenset[int]()
+        job = self._current = WriteJob(
+            self._reason(is_own=is_own, has_files=bool(self._snapshots or there)),
+            directory,
+            options.run_id,
+            order.key,
+            self._to_write(there),
+            retention=options.retention,
+            known=self._known,
+        )
+        lacking = [f"rank {rank} is not written: {why}" for rank, why in self._lacking.items() if rank not in there]
+        self._running[job] = Threads(loop, "save", 1)
+        self._running[job].run(job.run, partial(self._job_ended, job, directory, "; ".join(lacking)))
+        if isinstance(order, SetAside):
+            late = f"writing to {directory} did not end within {order.within_s:.0f} s"
+            loop.after(order.within_s, partial(self._give_up, job, late))
+
+    def _reason(self, *, is_own: bool, has_files: bool) -> WriteReason:
+        """``is_own``: the directory is that of the run. ``has_files``: it has or gets a snapshot of this vault."""
+        order = self.order
+        if isinstance(order, SetAside):
+            return setting_aside(for_good=order.for_good and has_files, is_abandoned=order.is_abandoned and is_own)
+        return FINISH if order.is_finished else STOP
+
+    def _to_write(self, there: Collection[int]) -> list[SnapshotToWrite]:
+        """Return the snapshots for the next directory, without the shared parts that another rank brings there."""
+        sharing: Collection[int] = self.order.sharing
+        writers = writers_by_rank(self.order.sharing, self.order.shared_by)
+        if self._problems:
+            here = {rank: each.copy.shared for rank, each in self._snapshots.items() if "shared" in each.fds}
+            sharing = writers = sharing_ranks(here)
+        return [
+            SnapshotToWrite(
+                each.copy.for_files(sharing) if "shared" in each.fds else each.copy, each.fds, writers.get(rank)
+            )
+            for rank, each in sorted(self._snapshots.items())
+            if rank not in there
+        ]
+
+    def _job_ended(self, job: WriteJob, directory: str, lacking: str, _: None, error: Exception | None) -> None:
+        del self._running[job]
+        if error is not None:
+            self._give_up(job, str(error))
+        elif job is self._current:
+            self._end(directory, lacking)
+        if not self._running:
+            self._memory.close()
+
+    def _give_up(self, job: WriteJob, problem: str) -> None:
+        """Go on to the next directory, after an error or when the time is over. Only the first of the two counts."""
+        if job is not self._current:
+            return
+        job.cancel()
+        self._problems.append(problem)
+        if len(self._problems) < len(self._directories):
+            self._try_next()
         else:
-            threads.run(partial(self._discard_after, directory, known), discarded)
+            self._end(self._directories[0], "; ".join(dict.fromkeys(self._problems)))
 
-    def _discard_after(self, directory: str, image: Copy) -> str:
-        """Remove or ban the newer steps, in a thread. Return the problem, if any: it must not prevent the writing."""
-        run_id = self._services.options.run_id
-        layout.discard_after(directory, run_id, image)
-        try:
-            ban_after(directory, run_id, image)
-        except DurableError as error:
-            return str(error)
-        return ""
-
-    def _write_image(self, directory: str, image: Copy) -> layout.Place | None:
-        """Write one snapshot, in a thread. If room may lack, free some and try once more. Raises DurableError."""
-        try:
-            return self._write_once(directory, image)
-        except DurableError as error:
-            may_be_full = not isinstance(error.__cause__, OSError) or error.__cause__.errno in _MAY_BE_FULL
-            if not (may_be_full and self._make_room(directory, image)):
-                raise
-            return self._write_once(directory, image)
-
-    def _write_once(self, directory: str, image: Copy) -> layout.Place | None:
-        with ExitStack() as kept:
-            fds = {}
-            for name in image.has:
-                place = kept.enter_context(self._services.contents.reading(image.part(name).digest))
-                if place is None:
-                    raise DurableError(f"the {name} part of rank {image.rank} is no longer in this vault")
-                fds[name] = place.segment.fd
-            run_id, shared_by = self._services.options.run_id, self._shared_by.get(image.rank)
-            return write_image(directory, run_id=run_id, image=image, fds=fds, shared_by=shared_by, cancel=self._cancel)
-
-    def _make_room(self, directory: str, image: Copy) -> bool:
-        """Remove the steps of this history before the newest complete one, once. Return whether there were any."""
-        with self._lock:
-            if self._has_made_room is None:
-                run_id = self._services.options.run_id
-                images = [c for c in layout.scan(directory, run_id).images if c.root == image.root and not c.is_aside]
-                ranks = Counter(copy.key for copy in images)
-                keep = newest_first(c for c in images if ranks[c.key] == (c.world_size or self._world_size()))[:1]
-                every = self._services.options.keep_every
-                pruned = layout.prune(directory, run_id, keep, history=image.root, keep_every=every)
-                self._has_made_room = bool(pruned.removed)
-            return self._has_made_room
+    def _end(self, directory: str, problem: str) -> None:
+        self._current = None
+        self._on_end(directory, problem)

@@ -18,6 +18,7 @@ from lmres.errors import VaultError
 from lmres.gemini.client.agent import END_S, Vault
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.protocol.pace import MAX_LOSS_S
+from lmres.gemini.protocol.retention import Retention
 from lmres.policy import paths
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext, now_ms
@@ -93,8 +94,7 @@ class VaultSupervisor:
                 durable_directory=directory,
                 durable_every=checkpoint.durable.interval_steps if directory is not None else None,
                 durable_every_s=checkpoint.durable.interval_s if directory is not None else None,
-                durable_keep=checkpoint.durable.keep,
-                keep_every=keep_every(self._policy),
+                retention=Retention(newest=checkpoint.durable.keep, every=keep_every(self._policy)),
                 compare=_compare(self._policy),
                 anchors=replays(self._policy) > 0,
                 secret_file=self._context.secret_file,

@@ -8,6 +8,7 @@ import threading
 import warnings
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ import torch
 
 import lmres
 from lmres.adapters.enabled import files
-from lmres.adapters.enabled.files import RUN, complete, interval, kept
+from lmres.adapters.enabled.files import RETENTION, RUN, complete, interval
 from lmres.adapters.enabled.rounds import LoopRounds
 from lmres.errors import ConfigError
 from lmres.gemini.files import write
@@ -224,9 +225,9 @@ def test_complete_steps_and_those_that_are_kept() -> None:
     copies = [
         make(step=step, rank=rank).image for step in range(1, 9) for rank in range(2) if rank or step not in (6, 8)
     ]
-    assert [key.step for key in complete(copies, 2)] == [7, 5, 4, 3, 2, 1]
-    assert [key.step for key in kept(copies, 2)] == [8, 7, 5]
-    assert complete(copies, 3) == []
+    assert [key.step for key in complete(copies)] == [7, 5, 4, 3, 2, 1]
+    assert [key.step for key in RETENTION.recent(complete(copies), [copy.key for copy in copies])] == [8, 7, 5]
+    assert complete([replace(copy, topology="3 ranks") for copy in copies]) == []
 
 
 @pytest.mark.parametrize(("write_s", "steps"), [(0.0, 1), (0.1, 1), (0.11, 2), (1.0, 16), (6.4, 64)])

@@ -7,6 +7,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from lmres.gemini.protocol.coordinator import AgreedSteps, Coordinator, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.retention import Retention
 from tests.unit.gemini.reports import coordinator, has, key, keys
 from tests.unit.gemini.vaults import Group
 
@@ -67,9 +68,7 @@ def test_strangers_do_not_count():
     assert coordinator("a").report(has("x", 1, settled_step=9)).safe is None
 
 
-@pytest.mark.parametrize(
-    "wrong", [{"members": frozenset()}, {"durable_interval": 0}, {"keep": 0}], ids=["members", "interval", "keep"]
-)
+@pytest.mark.parametrize("wrong", [{"members": frozenset()}, {"durable_interval": 0}], ids=["members", "interval"])
 def test_settings_are_checked(wrong):
     with pytest.raises(ValueError):
         Coordinator(**{"members": frozenset("a"), **wrong})
@@ -87,7 +86,7 @@ def test_a_restored_step_is_not_persisted_again():
 
 
 def test_files_older_than_the_kept_ones_are_deleted():
-    group = coordinator(durable_interval=10, keep=2)
+    group = coordinator(durable_interval=10, retention=Retention(newest=2))
     group.report(has("a", settled_step=0, durable=keys(10, 20, 30, 40)))
     assert group.report(has("b", settled_step=0, durable=keys(10, 20))).delete == ()
     assert group.report(has("b", settled_step=0, durable=keys(10, 20, 30))).delete == keys_in_order(10)
@@ -95,7 +94,7 @@ def test_files_older_than_the_kept_ones_are_deleted():
 
 
 def test_no_files_are_deleted_before_a_new_key_is_safe():
-    group = coordinator(durable_interval=10, keep=2, safe=key(30))
+    group = coordinator(durable_interval=10, retention=Retention(newest=2), safe=key(30))
     for name in "ab":
         assert group.report(has(name, settled_step=30, durable=keys(10, 20, 30))).delete == ()
     group.report(has("a", 31, settled_step=31, durable=keys(10, 20, 30)))

@@ -3,6 +3,7 @@
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.coordinator import Coordinator
 from lmres.gemini.protocol.durable import Writing
+from lmres.gemini.protocol.retention import Retention
 from tests.unit.gemini.reports import coordinator, has, key, keys
 
 
@@ -47,7 +48,7 @@ def test_no_key_is_ordered_while_a_vault_writes():
 
 
 def test_a_key_counts_only_when_all_vaults_have_written_it():
-    group = coordinator(durable_interval=10, keep=1)
+    group = coordinator(durable_interval=10, retention=Retention(newest=1))
     tell(group, 20, [10])
     verdict = group.report(has("b", 20, settled_step=20, durable=keys(10, 20), writing=Writing()))
     assert (verdict.in_files, verdict.delete) == (key(10), ())
@@ -56,7 +57,7 @@ def test_a_key_counts_only_when_all_vaults_have_written_it():
 
 
 def test_failures_are_announced_once_and_their_keys_are_removed():
-    group = coordinator(durable_interval=10, keep=1)
+    group = coordinator(durable_interval=10, retention=Retention(newest=1))
     tell(group, 10)
     for step in range(20, 200, 10):
         tell(group, step, [10])

@@ -1,6 +1,7 @@
 """Which steps a vault removes after writes have failed. The files are real; the threads and the loop are not."""
 
 import errno
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 from lmres.errors import DurableError
-from lmres.gemini.files import layout
-from lmres.gemini.files.write import mark_banned
+from lmres.gemini.files import job, layout
+from lmres.gemini.files.write import mark
 from lmres.gemini.protocol.inventory import Key, topology_text
 from lmres.gemini.protocol.messages import Assignment
+from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.vault.persisting import Persister
-from lmres.gemini.vault.saving import Saver
 from tests.contract.durable_kit import RUN, TOPOLOGY, make
 
 
@@ -30,14 +31,14 @@ def steps(directory: Path) -> list[int]:
 
 def test_a_failed_step_does_not_take_along_the_last_complete_one_that_the_vault_has_not_listed(tmp_path: Path) -> None:
     services = SimpleNamespace(
-        options=SimpleNamespace(keep_every=0, run_id=RUN, durable_directory=str(tmp_path)),
+        options=SimpleNamespace(retention=Retention(), run_id=RUN, durable_directory=str(tmp_path)),
         writing=SimpleNamespace(run=lambda work, done: done(work(), None)),
     )
     persister = Persister(services, on_change=lambda: None)
     persister.assign(Assignment(generation=1, ranks=(0,), world_size=2, topology=TOPOLOGY), history=1)
 
     def note_steps_after_the_first() -> None:
-        persister.note_files([copy for copy in layout.scan(tmp_path, RUN).images if copy.step > 10])
+        persister.files.note_listed([copy for copy in layout.scan(tmp_path, RUN).images if copy.step > 10])
 
     write(tmp_path, 10, 0, 1)
     write(tmp_path, 20, 0)
@@ -53,18 +54,34 @@ def test_a_failed_step_does_not_take_along_the_last_complete_one_that_the_vault_
 
 @pytest.mark.parametrize(("number", "left"), [(errno.ENOSPC, [20, 30, 40]), (errno.EAGAIN, [10, 20, 30, 40])])
 def test_a_save_makes_room_only_in_a_full_store_and_keeps_what_a_new_job_would_take(
-    tmp_path: Path, number: int, left: list[int]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, left: list[int]
 ) -> None:
-    def fail(*_: object) -> None:
+    def fail(*_: object, **__: object) -> None:
         raise DurableError("not written") from OSError(number, "no")
 
     for step in (10, 20, 30):
         write(tmp_path, step, 0, 1)
-    mark_banned(tmp_path, RUN, Key(30, 1))
+    mark(tmp_path, RUN, Key(30, 1), layout.BANNED)
     write(tmp_path, 40, 0, 1, of=3)
-    unused = dict.fromkeys(("copies", "files", "on_disk", "is_held", "round_s", "until"))
-    saver = Saver(SimpleNamespace(options=SimpleNamespace(keep_every=0, run_id=RUN)), world_size=lambda: 2, **unused)
-    saver._write_once = fail
+    monkeypatch.setattr(job, "write_image", fail)
+    snapshots = [job.SnapshotToWrite(make(step=50, length=8).image, {})]
     with pytest.raises(DurableError):
-        saver._write_image(str(tmp_path), make(step=50, length=8).image)
+        job.WriteJob(job.STOP, tmp_path, RUN, Key(50, 1), snapshots, retention=Retention()).run()
     assert steps(tmp_path) == left
+
+
+@pytest.mark.parametrize(("for_room", "left"), [(False, [10, 20, 30, 40]), (True, [10, 20, 40])])
+def test_a_new_rule_of_retention_holds_also_when_room_is_made(tmp_path: Path, for_room: bool, left: list[int]) -> None:
+    class AlsoTheFirst(Retention):
+        def stays(self, key: Key, steps: Collection[Key]) -> bool:
+            return key == min(steps) or Retention.stays(self, key, steps)
+
+    for step in (10, 15, 20, 25, 30, 40):
+        write(tmp_path, step, 0, 1)
+    assert layout.prune_history(tmp_path, RUN, 1, AlsoTheFirst(every=20), for_room=for_room)
+    assert steps(tmp_path) == left
+
+
+def test_at_least_one_checkpoint_must_stay() -> None:
+    with pytest.raises(ValueError, match="at least one"):
+        Retention(newest=0)

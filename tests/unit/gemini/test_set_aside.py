@@ -5,13 +5,14 @@ import threading
 from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
-from lmres.gemini.files import layout
+from lmres.gemini.files import job, layout
 from lmres.gemini.files.write import write_image
 from lmres.gemini.memory import Segment
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import SetAside
-from lmres.gemini.vault import set_aside
-from lmres.gemini.vault.persisting import Persister
+from lmres.gemini.protocol.retention import Retention
+from lmres.gemini.vault.listing import KnownFiles
+from lmres.gemini.vault.saving import Saver
 from tests.samples import PART, copy_of
 
 BOUND_S = 30
@@ -25,18 +26,20 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
         assert directory != hung or answers.wait(BOUND_S)
         return write_image(directory, **more)
 
-    monkeypatch.setattr(set_aside, "write_image", write)
+    monkeypatch.setattr(job, "write_image", write)
     order = SetAside(
         key=Key(7, 1), ranks=(2, 3), sharing=(1, 2, 3), directories=(hung, spare), for_good=True, within_s=60
     )
     with closing(Segment(PART.length)) as segment:
         services = SimpleNamespace(
             loop=SimpleNamespace(call=calls.put, after=lambda _, then: timers.append(then)),
-            options=SimpleNamespace(run_id="run", durable_directory=hung),
+            options=SimpleNamespace(run_id="run", durable_directory=hung, retention=Retention()),
             contents=SimpleNamespace(reading=lambda _: nullcontext(SimpleNamespace(segment=segment))),
             emit=lambda _, fields: events.append(fields),
         )
-        set_aside.SetAsideJob(services, order, [copy_of(2), copy_of(3)], on_disk=(), on_end=lambda: None)
+        unused = dict.fromkeys(("is_held", "round_s", "until"))
+        saver = Saver(services, KnownFiles(), copies=lambda: [copy_of(2), copy_of(3)], on_change=lambda: None, **unused)
+        saver.set_aside(order)
         timers[0]()
         calls.get(timeout=BOUND_S)()
         answers.set()
@@ -50,14 +53,13 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
     assert layout.scan(hung, "run").images == ()
 
 
-def test_a_listing_that_ends_late_does_not_undo_what_was_written_meanwhile(tmp_path):
-    persister = Persister(SimpleNamespace(emit=lambda *_: None), on_change=lambda: None)
-    persister.note_files([copy_of(0, step=5)])
-    persister.listing_begins()
-    persister._jobs = [SimpleNamespace(copy=copy_of(0), close=lambda: None)]
-    persister._written(persister._jobs[0], tmp_path, None)
-    persister.note_files([copy_of(1), copy_of(0, step=6)])
-    assert [persister.on_disk(Key(step, 1)) for step in (5, 6, 7)] == [set(), {0}, {0, 1}]
-    persister.listing_begins()
-    persister.note_files([])
-    assert persister.on_disk(Key(7, 1)) == set()
+def test_a_listing_that_ends_late_does_not_undo_what_was_written_meanwhile():
+    files = KnownFiles()
+    files.note_listed([copy_of(0, step=5)])
+    files.listing_begins()
+    files.note_written([copy_of(0)])
+    files.note_listed([copy_of(1), copy_of(0, step=6)])
+    assert [files.ranks(Key(step, 1)) for step in (5, 6, 7)] == [set(), {0}, {0, 1}]
+    files.listing_begins()
+    files.note_listed([])
+    assert files.ranks(Key(7, 1)) == set()

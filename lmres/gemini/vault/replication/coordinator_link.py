@@ -99,8 +99,7 @@ class CoordinatorLink:
                 members=members,
                 safe=safe,
                 durable_interval=options.durable_every,
-                keep=options.durable_keep,
-                keep_every=options.keep_every,
+                retention=options.retention,
                 has_files=options.durable_directory is not None,
                 certifier=certifier,
             )
