@@ -13,7 +13,7 @@ from lmres.gemini.files.folder import Folder
 from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks
 from lmres.gemini.protocol.messages import Prepare, SetAside
 from lmres.gemini.reading import FilesSource
-from lmres.gemini.vault.restoring import DurableFiles
+from lmres.gemini.vault.fetch import DurableFiles
 from tests.contract.slow_vault_kit import (
     SMALL,
     fixture_stack,  # noqa: F401

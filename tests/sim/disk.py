@@ -20,8 +20,7 @@ def removed_by(
         for copy in files:
             folder = layout.step_folder(layout.run_folder(directory, RUN), copy.key)
             folder.mkdir(parents=True, exist_ok=True)
-            for name, parts in layout.data_files(copy).items():
-                Path(folder, name).write_bytes(bytes(sum(copy.part(part).length for part in parts)))
+            layout.data_file(folder, copy).write_bytes(bytes(layout.data_bytes(copy)))
             Path(folder, layout.manifest_name(copy.rank)).write_bytes(layout.encode_manifest(RUN, copy))
             if copy.key in aside:
                 Path(folder, layout.SET_ASIDE).touch()

@@ -36,9 +36,9 @@ passed.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import InitVar, dataclass, field, replace
-from typing import Literal
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Literal, TypeAlias
 
 from lmres.gemini.protocol.inventory import Key
 
@@ -50,6 +50,7 @@ NOT_FINITE = "not finite"
 _MAX_KEYS = 16
 _MAX_REPLAYS = 3
 _CLEARED = 2
+_ReplicaSets: TypeAlias = tuple[frozenset[int], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,20 +136,22 @@ class _Turn:
             self.share += replayed.share if is_compared else -replayed.share
 
 
-@dataclass(slots=True)
-class Certifier:
-    """The checks of one generation.
+@dataclass(slots=True, kw_only=True)
+class LearnedChecks:
+    """What the checks of one generation hand on to those of the next.
 
-    - ``base``: the restored key, unless it is of another number of ranks. ``certified``: whether it was an anchor.
-    - ``late``: an earlier coordinator of this generation died with what it knew, so there is no base.
-    - ``holds_back``: a key whose replicas differ does not become safe.
-    - ``before``: the certifier of an earlier generation. The following is learned from it.
-    - ``questioned``: keys whose replicas differed in an earlier generation without a majority, with the digests.
+    About states:
+
+    - ``questioned``: a key whose replicas differed without a majority, with the digests.
     - ``differed``: the same for any difference. If the same digests come again, the program makes the difference.
+    - ``were_equal``: the replicas agreed until the generation ended.
+
+    About replays:
+
     - ``doubted``, ``doubted_at``, ``doubted_on``: the part of the model (``part_name``) that differed, after which
       step, and on which ranks. Another stage of a pipeline may have a part of the same name.
 
-    These are kept by part of the model:
+    By part of the model:
 
     - ``agreed``: ranks that agreed once, and so must agree.
     - ``circles``: with generated parameters, a number for each rank that is the same on those that agreed. A module may
@@ -158,63 +161,93 @@ class Certifier:
     - ``unlike``: parts that are not compared, since the program makes the difference.
     """
 
-    members: frozenset[str]
-    origin: int
-    base: Key | None = None
-    certified: bool = False
-    late: bool = False
-    holds_back: bool = True
-    before: InitVar[Certifier | None] = None
     questioned: tuple[Key, dict[int, str]] | None = None
     differed: tuple[Key, dict[int, str]] | None = None
+    were_equal: bool = False
     doubted: str = ""
     doubted_at: int = 0
     doubted_on: frozenset[int] = frozenset()
-    anchor: Key | None = None
-    candidate: Key | None = None
-    findings: list[ReplicaMismatch] = field(default_factory=list)
-    coverage: list[Covered] = field(default_factory=list)
-    verified: set[Key] = field(default_factory=set)
-    differing: dict[Key, dict[int, str]] = field(default_factory=dict)
     agreed: dict[str, frozenset[int]] = field(default_factory=dict)
     circles: dict[str, dict[int, int]] = field(default_factory=dict)
     strangers: dict[str, frozenset[int]] = field(default_factory=dict)
     accused: dict[str, dict[int, str]] = field(default_factory=dict)
     unlike: set[str] = field(default_factory=set)
-    _were_equal: bool = False  # before this generation, and no key has been compared in it yet
-    _has_passed: bool = False
-    _ranks: dict[str, frozenset[int]] = field(default_factory=dict)
-    _rooms: dict[str, bool] = field(default_factory=dict)
-    _prints: dict[Key, dict[int, StateDigest]] = field(default_factory=dict)
-    _replica_sets: tuple[frozenset[int], ...] | None = None
-    _replays: dict[int, dict[int, Replayed]] = field(default_factory=dict)
-    _replayed_to: int = -1
-    _passed: dict[tuple[int, int], int] = field(default_factory=dict)  # steps, by ``parts`` and ``part``
-    _turns: dict[int, _Turn] = field(default_factory=dict)  # by rank
-    _replay_coverage_reported: bool = False
-    _state_found: bool = False
-    _replay_found: bool = False
-    _cleared: int = 0
-    _suspected: tuple[str, int, frozenset[int]] = ("", 0, frozenset())  # what the next generation doubts
 
-    def __post_init__(self, before: Certifier | None) -> None:
-        if before is not None:
-            first = min(before.differing.items(), default=None)
-            self.differed = first or before.differed
-            undecided = first is not None and not _outvoted(_groups(first[1]))
-            self.questioned = first if undecided else before.questioned
-            self.doubted, self.doubted_at, self.doubted_on = before._suspected
-            self.agreed, self.circles, self.strangers = before.agreed, before.circles, before.strangers
-            self.accused, self.unlike = before.accused, before.unlike
-            had_passed = before._has_passed and bool(before._replica_sets) and first is None
-            self._were_equal = self.base is not None and (had_passed or before._were_equal)
-        self._suspected = self.doubted, self.doubted_at, self.doubted_on
-        if self.certified:
-            self.anchor = self.base
-        else:
-            self.candidate = self.base
 
-    # -- reports of the vaults
+@dataclass(slots=True)
+class _Group:
+    """The vaults whose ranks are compared, and the results that are not taken yet. ``by_node``: their ranks."""
+
+    members: frozenset[str]
+    by_node: dict[str, frozenset[int]] = field(default_factory=dict)
+    rooms: dict[str, bool] = field(default_factory=dict)
+    findings: list[ReplicaMismatch] = field(default_factory=list)
+    coverage: list[Covered] = field(default_factory=list)
+
+    @property
+    def ranks(self) -> frozenset[int]:
+        return frozenset().union(*self.by_node.values())
+
+    @property
+    def has_all_reported(self) -> bool:
+        return self.members <= self.by_node.keys()
+
+    @property
+    def has_room(self) -> bool:
+        return all(self.rooms.get(member, False) for member in self.members)
+
+
+class Certifier:
+    """Runs both checks for the coordinator of one generation."""
+
+    def __init__(
+        self,
+        *,
+        members: frozenset[str],
+        origin: int,
+        base: Key | None = None,
+        certified: bool = False,
+        late: bool = False,
+        holds_back: bool = True,
+        learned: LearnedChecks | None = None,
+    ) -> None:
+        """
+        Args:
+            members: The ids of the group's nodes.
+            origin: That of the keys of this generation.
+            base: The restored key, unless it is of another number of ranks.
+            certified: The base was an anchor.
+            late: An earlier coordinator of this generation died with what it knew, so there is no base.
+            holds_back: A key whose replicas differ does not become safe.
+            learned: What ``hand_on`` of an earlier generation has returned.
+        """
+        self.learned = learned or LearnedChecks()
+        self._origin, self._base, self._late = origin, base, late
+        self._group = _Group(members)
+        self._states = _StateCheck(self._group, self.learned, base=base, holds_back=holds_back)
+        self._replays = _ReplayCheck(self._group, self.learned, origin=origin, base=base, certified=certified)
+
+    @property
+    def verified(self) -> set[Key]:
+        """The recent keys whose replicas agree."""
+        return self._states.verified
+
+    @property
+    def anchor(self) -> Key | None:
+        return self._replays.anchor
+
+    @property
+    def kept(self) -> tuple[Key, ...]:
+        """The keys older than the safe one that must not be overwritten."""
+        return self._replays.kept
+
+    @property
+    def replayed_share(self) -> float:
+        """The fraction of its parameters whose modules were compared, on the rank where it is least."""
+        return self._replays.replayed_share
+
+    def set_members(self, members: frozenset[str]) -> None:
+        self._group.members = members
 
     def take(
         self,
@@ -226,184 +259,285 @@ class Certifier:
         replays: Iterable[tuple[int, Replayed]],
     ) -> None:
         """Add what a vault reports. ``ranks``: those of this vault. ``room``: it has memory for the two kept keys."""
-        self._ranks[node_id] = frozenset(ranks)
-        self._rooms[node_id] = room
-        for key, found in prints.items():
-            if key.origin == self.origin or key == self.base:
-                self._prints.setdefault(key, {}).update(found)
-        for key in sorted(self._prints)[:-_MAX_KEYS]:
-            del self._prints[key]
-        for rank, replayed in replays:
-            if replayed.step > self._replayed_to:
-                self._replays.setdefault(replayed.step, {}).setdefault(rank, replayed)
-        for step in sorted(self._replays)[:-_MAX_KEYS]:
-            del self._replays[step]
-
-    @property
-    def _all_ranks(self) -> frozenset[int]:
-        return frozenset().union(*self._ranks.values())
-
-    @property
-    def _all_reported(self) -> bool:
-        return self.members <= self._ranks.keys()
-
-    # -- state
+        self._group.by_node[node_id] = frozenset(ranks)
+        self._group.rooms[node_id] = room
+        self._states.take({key: of for key, of in prints.items() if key.origin == self._origin or key == self._base})
+        self._replays.take(replays)
 
     def allows(self, key: Key, safe: Key | None) -> bool:
-        """Return whether a key that is whole everywhere may become safe. ``safe``: the newest good key before it."""
-        if key in self.differing:
-            return not self.holds_back
-        if self._replica_sets is None and self.base is not None:
-            self._learn_base(self.base)
-        prints = _comparable(self._prints.get(key, {}))
-        if self._replica_sets is None and prints:
-            self._learn(prints, by_layout=True)
-            if self.late:  # some ranks reported their earlier replays to the coordinator that died
-                self._replayed_to = key.step
-                self._replays = {step: replays for step, replays in self._replays.items() if step > key.step}
-        replicas = list(self._replicas(prints))
-        unequal = [group for group in replicas if len({prints[rank].digest for rank in group}) > 1]
-        is_finite = not any(prints[rank].digest == NOT_FINITE for group in unequal for rank in group)
-        if len(unequal) > 1 and is_finite and not self._were_equal:
-            self._stop_comparing(f"at {key} several shards differ from their replicas at once")
-            return True
-        if not unequal:
-            if replicas and key != self.base:
-                self._were_equal, self._has_passed = False, True
-            self._split_by_layout(prints)
-            alone = self._all_ranks - frozenset().union(*replicas)
-            if replicas and not alone and all(prints[rank].finite for rank in self._all_ranks):
-                self.verified = {*sorted(self.verified)[-_MAX_KEYS:], *self.verified.intersection(self.kept), key}
-            self._attribute_earlier(key, {rank: prints[rank] for group in replicas for rank in group})
-            return True
-        return self._differs(key, {rank: prints[rank].digest for rank in unequal[0]}, safe)
+        """Return whether a key that all vaults have may become safe. ``safe``: the newest good key before it."""
+        knew_replicas = self._states.knows_replicas
+        is_allowed = self._states.allows(key, safe, self.kept)
+        if self._late and not knew_replicas and self._states.knows_replicas:
+            self._replays.skip_to(key.step)  # some ranks reported their earlier ones to the coordinator that died
+        return is_allowed
 
     def excuses(self, key: Key, safe: Key | None) -> bool:
         """Compare a key of which a shared part was not stored. Return whether training goes on with ranks that differ.
 
         Replicas are not learned from such a key, since checksums cannot be compared with every digest.
         """
-        return (self._replica_sets is None and self.base is None) or self.allows(key, safe)
+        return not self._states.knows_replicas or self.allows(key, safe)
 
-    def _find_not_finite(self, safe: Key | None) -> None:
+    def advanced(self, safe: Key | None) -> None:
+        """Update the kept keys and compare replays, after each report. ``safe``: the key that is safe now."""
+        states = self._states
+        states.find_not_finite(safe)
+        is_in_buffers = safe is not None and (self._late or safe == self._base or safe.origin == self._origin)
+        self._replays.choose_candidate(safe, is_usable=is_in_buffers and safe not in states.differing)
+        if safe is not None:
+            if not states.differing and (states.replica_sets is not None or not self._late):  # else a key shows them
+                self._replays.compare(safe, states.replica_sets or ())
+            states.forget_before(safe)
+
+    def take_findings(self) -> list[ReplicaMismatch]:
+        """Return the findings since the last call."""
+        findings, self._group.findings = self._group.findings, []
+        return findings
+
+    def take_coverage(self) -> list[Covered]:
+        """Return how the coverage has changed since the last call."""
+        coverage, self._group.coverage = self._group.coverage, []
+        return coverage
+
+    def hand_on(self) -> LearnedChecks:
+        """Return what the next generation needs to know."""
+        first = min(self._states.differing.items(), default=None)
+        is_undecided = first is not None and not _outvoted(_groups(first[1]))
+        part, step, ranks = self._replays.suspected
+        return replace(
+            self.learned,
+            questioned=first if is_undecided else self.learned.questioned,
+            differed=first or self.learned.differed,
+            were_equal=self._states.were_equal_to_the_end,
+            doubted=part,
+            doubted_at=step,
+            doubted_on=ranks,
+        )
+
+
+class _StateCheck:
+    """Compares the digests of replicas. ``replica_sets``: None until they are learned; empty if none are compared."""
+
+    def __init__(self, group: _Group, learned: LearnedChecks, *, base: Key | None, holds_back: bool) -> None:
+        self._group, self._learned, self._base, self._holds_back = group, learned, base, holds_back
+        self.replica_sets: _ReplicaSets | None = None
+        self.verified: set[Key] = set()
+        self.differing: dict[Key, dict[int, str]] = {}
+        self._digests: dict[Key, dict[int, StateDigest]] = {}
+        self._were_equal = base is not None and learned.were_equal  # and no key has been compared since
+        self._has_passed = False
+
+    @property
+    def knows_replicas(self) -> bool:
+        """Whether the replicas are learned, or can be learned from the base."""
+        return self.replica_sets is not None or self._base is not None
+
+    @property
+    def were_equal_to_the_end(self) -> bool:
+        return self._were_equal or (self._has_passed and bool(self.replica_sets) and not self.differing)
+
+    def take(self, reported: Mapping[Key, Mapping[int, StateDigest]]) -> None:
+        for key, found in reported.items():
+            self._digests.setdefault(key, {}).update(found)
+        for key in sorted(self._digests)[:-_MAX_KEYS]:
+            del self._digests[key]
+
+    def forget_before(self, safe: Key) -> None:
+        self._digests = {key: found for key, found in self._digests.items() if key >= safe or key == self._base}
+
+    def allows(self, key: Key, safe: Key | None, kept: Collection[Key]) -> bool:
+        """See ``Certifier.allows``. ``kept``: older keys that stay verified."""
+        if key in self.differing:
+            return not self._holds_back
+        if self.replica_sets is None and self._base is not None:
+            self._learn_base(self._base)
+        reported = _comparable(self._digests.get(key, {}))
+        if self.replica_sets is None and reported:
+            self._learn(reported, by_layout=True)
+        replicas = list(self._replicas(reported))
+        unequal = [group for group in replicas if len({reported[rank].digest for rank in group}) > 1]
+        is_finite = not any(reported[rank].digest == NOT_FINITE for group in unequal for rank in group)
+        if len(unequal) > 1 and is_finite and not self._were_equal:
+            self._stop_comparing(f"at {key} several shards differ from their replicas at once")
+            return True
+        if not unequal:
+            if replicas and key != self._base:
+                self._were_equal, self._has_passed = False, True
+            self._split_by_layout(reported)
+            alone = self._group.ranks - frozenset().union(*replicas)
+            if replicas and not alone and all(reported[rank].finite for rank in self._group.ranks):
+                self.verified = {*sorted(self.verified)[-_MAX_KEYS:], *self.verified.intersection(kept), key}
+            self._attribute_earlier(key, {rank: reported[rank] for group in replicas for rank in group})
+            return True
+        return self._differs(key, {rank: reported[rank].digest for rank in unequal[0]}, safe)
+
+    def find_not_finite(self, safe: Key | None) -> None:
         """Find ranks that have no snapshot, since a value is not finite, while their replicas have one."""
-        for key in sorted(key for key in self._prints if safe is None or key > safe):
-            prints = _comparable(self._prints[key])
-            for group in self._replicas(prints) if self._all_ranks <= prints.keys() else ():
-                digests = {rank: prints[rank].digest for rank in group}
+        for key in sorted(key for key in self._digests if safe is None or key > safe):
+            reported = _comparable(self._digests[key])
+            for group in self._replicas(reported) if self._group.ranks <= reported.keys() else ():
+                digests = {rank: reported[rank].digest for rank in group}
                 if NOT_FINITE in digests.values() and len(set(digests.values())) > 1 and key not in self.differing:
                     self._differs(key, digests, safe)
 
     def _differs(self, key: Key, digests: dict[int, str], safe: Key | None) -> bool:
         groups = _groups(digests)
         all_differ = len(groups) > 2 and all(len(group) == 1 for group in groups) and NOT_FINITE not in digests.values()
-        earlier = [found for found in (self.questioned, self.differed) if found is not None]
+        earlier = [found for found in (self._learned.questioned, self._learned.differed) if found is not None]
         is_again = any((then.step, known) == (key.step, digests) for then, known in earlier)
         if (all_differ or is_again) and not self._were_equal:
             why = "all replicas differ from each other" if all_differ else "replicas differ in the same way as before"
             self._stop_comparing(f"at {key} {why}")
             return True
+        is_first = not self.differing
         self.differing[key] = digests
-        if not self._state_found:
-            self._state_found = True
+        if is_first:
             not_finite = tuple(sorted(rank for rank in digests if digests[rank] == NOT_FINITE))
-            self.findings.append(ReplicaMismatch(check="state", key=key, groups=groups, ranks=not_finite, trusted=safe))
-        return not self.holds_back
+            self._group.findings.append(
+                ReplicaMismatch(check="state", key=key, groups=groups, ranks=not_finite, trusted=safe)
+            )
+        return not self._holds_back
 
     def _stop_comparing(self, reason: str) -> None:
         """Stop comparing states: the program makes the difference."""
-        self._replica_sets = ()
-        self.coverage.append(Covered(check="state", ranks=(), alone=tuple(sorted(self._all_ranks)), reason=reason))
+        self.replica_sets = ()
+        self._group.coverage.append(
+            Covered(check="state", ranks=(), alone=tuple(sorted(self._group.ranks)), reason=reason)
+        )
 
     def _learn_base(self, base: Key) -> None:
-        prints = self._prints.get(base, {})
-        self._learn(prints, by_layout=False)
-        covered = frozenset().union(*(self._replica_sets or ()))
-        if covered == self._all_ranks and all(entry.finite for entry in prints.values()):
+        reported = self._digests.get(base, {})
+        self._learn(reported, by_layout=False)
+        covered = frozenset().union(*(self.replica_sets or ()))
+        if covered == self._group.ranks and all(entry.finite for entry in reported.values()):
             self.verified.add(base)
 
-    def _learn(self, prints: Mapping[int, StateDigest], *, by_layout: bool) -> None:
+    def _learn(self, reported: Mapping[int, StateDigest], *, by_layout: bool) -> None:
         found: dict[tuple[str, str], set[int]] = {}
-        for rank, entry in prints.items():
+        for rank, entry in reported.items():
             found.setdefault((entry.layout if by_layout else "", entry.digest), set()).add(rank)
-        self._replica_sets = tuple(frozenset(ranks) for ranks in found.values() if len(ranks) > 1)
-        covered = frozenset().union(*self._replica_sets)
-        alone = tuple(sorted(self._all_ranks - covered))
-        self.coverage.append(Covered(check="state", ranks=tuple(sorted(covered)), alone=alone))
+        self.replica_sets = tuple(frozenset(ranks) for ranks in found.values() if len(ranks) > 1)
+        covered = frozenset().union(*self.replica_sets)
+        alone = tuple(sorted(self._group.ranks - covered))
+        self._group.coverage.append(Covered(check="state", ranks=tuple(sorted(covered)), alone=alone))
 
-    def _replicas(self, prints: Mapping[int, StateDigest]) -> Iterator[list[int]]:
+    def _replicas(self, reported: Mapping[int, StateDigest]) -> Iterator[list[int]]:
         """Yield each group of ranks that must hold the same state now."""
-        for known in self._replica_sets or ():
+        for known in self.replica_sets or ():
             by_layout: dict[str, list[int]] = {}
-            for rank in sorted(known & prints.keys()):
-                by_layout.setdefault(prints[rank].layout, []).append(rank)
+            for rank in sorted(known & reported.keys()):
+                by_layout.setdefault(reported[rank].layout, []).append(rank)
             yield from (ranks for ranks in by_layout.values() if len(ranks) > 1)
 
-    def _split_by_layout(self, prints: Mapping[int, StateDigest]) -> None:
+    def _split_by_layout(self, reported: Mapping[int, StateDigest]) -> None:
         """Separate ranks that no longer hold the same tensors. They are not compared in a replay either."""
         split: list[frozenset[int]] = []
-        for known in self._replica_sets or ():
-            if not known <= prints.keys():
+        for known in self.replica_sets or ():
+            if not known <= reported.keys():
                 split.append(known)  # their layouts are not known yet
                 continue
             by_layout: dict[str, set[int]] = {}
             for rank in sorted(known):
-                by_layout.setdefault(prints[rank].layout, set()).add(rank)
+                by_layout.setdefault(reported[rank].layout, set()).add(rank)
             split += [frozenset(ranks) for ranks in by_layout.values() if len(ranks) > 1]
-        before, after = (frozenset().union(*sets) for sets in (self._replica_sets or (), split))
-        self._replica_sets = tuple(split) if self._replica_sets is not None else None
+        before, after = (frozenset().union(*sets) for sets in (self.replica_sets or (), split))
+        self.replica_sets = tuple(split) if self.replica_sets is not None else None
         if before != after:
-            alone = tuple(sorted(self._all_ranks - after))
+            alone = tuple(sorted(self._group.ranks - after))
             reason = "the other ranks no longer hold the same tensors"
-            self.coverage.append(Covered(check="state", ranks=tuple(sorted(after)), alone=alone, reason=reason))
+            self._group.coverage.append(Covered(check="state", ranks=tuple(sorted(after)), alone=alone, reason=reason))
 
     def _attribute_earlier(self, key: Key, now: Mapping[int, StateDigest]) -> None:
         """Find out who was wrong in an earlier generation: the rank that now gets another digest for the same step."""
-        if self.questioned is None or self.questioned[0].step != key.step:
+        if self._learned.questioned is None or self._learned.questioned[0].step != key.step:
             return
-        before, then = self.questioned
+        before, then = self._learned.questioned
         if not then.keys() <= now.keys():
             return
         wrong = tuple(sorted(rank for rank in then if then[rank] not in (now[rank].digest, now[rank].checksum)))
         if wrong and len(wrong) < len(then):
-            self.questioned = None
-            self.findings.append(
+            self._learned.questioned = None
+            self._group.findings.append(
                 ReplicaMismatch(
                     check="again", key=key, groups=_groups(then), ranks=wrong, trusted=key, then=before.origin
                 )
             )
 
-    # -- replay
 
-    def _compare_replays(self, safe: Key) -> None:
+class _ReplayCheck:
+    """Compares the results of replays, and moves the anchor. ``suspected``: what the next generation doubts."""
+
+    def __init__(
+        self, group: _Group, learned: LearnedChecks, *, origin: int, base: Key | None, certified: bool
+    ) -> None:
+        self._group, self._learned, self._origin = group, learned, origin
+        self._certified_base = base if certified else None
+        self.anchor = self._certified_base
+        self._candidate = None if certified else base
+        self.suspected = learned.doubted, learned.doubted_at, learned.doubted_on
+        self._replays: dict[int, dict[int, Replayed]] = {}  # by step and rank
+        self._replayed_to = -1
+        self._passed: dict[tuple[int, int], int] = {}  # steps, by ``parts`` and ``part``
+        self._turns: dict[int, _Turn] = {}  # by rank
+        self._has_reported_coverage = self._has_found = False
+        self._cleared = 0
+
+    def take(self, replays: Iterable[tuple[int, Replayed]]) -> None:
+        for rank, replayed in replays:
+            if replayed.step > self._replayed_to:
+                self._replays.setdefault(replayed.step, {}).setdefault(rank, replayed)
+        for step in sorted(self._replays)[:-_MAX_KEYS]:
+            del self._replays[step]
+
+    def skip_to(self, step: int) -> None:
+        """Compare no replay up to this step."""
+        self._replayed_to = step
+        self._replays = {later: replays for later, replays in self._replays.items() if later > step}
+
+    def choose_candidate(self, safe: Key | None, *, is_usable: bool) -> None:
+        """Let the safe key be the next candidate, if there is none. ``is_usable``: all ranks have it, and agree."""
+        if not self._group.has_room:  # a vault may have overwritten the older keys
+            if self._candidate != safe:
+                self._candidate = None
+            if self.anchor != safe:
+                self.anchor = None
+        elif self._candidate is None and safe is not None and self._passed and is_usable:
+            self._candidate = safe if self.anchor is None or safe > self.anchor else None
+
+    def compare(self, safe: Key, replica_sets: _ReplicaSets) -> None:
         """Compare replays up to the newest step at which the states agree.
 
         A replay on a state with a flipped bit would look like wrong computing. Generated parameters need no state.
         """
-        everyone = self._all_ranks
-        whole = [step for step, replays in self._replays.items() if self._all_reported and everyone <= replays.keys()]
+        everyone = self._group.ranks
+        complete = [
+            step
+            for step, replays in self._replays.items()
+            if self._group.has_all_reported and everyone <= replays.keys()
+        ]
         for step in sorted(self._replays):
-            is_open = step > max(whole, default=-1)
+            is_open = step > max(complete, default=-1)
             if step > safe.step and (is_open or not all(each.is_generated for each in self._replays[step].values())):
                 return
             if is_open and len(self._replays) <= _MAX_REPLAYS:
                 return  # the other ranks may still report
             self._replayed_to = step
-            self._compare_replay(step, self._replays.pop(step))
+            self._compare_step(step, self._replays.pop(step), replica_sets)
 
-    def _compare_replay(self, step: int, replays: Mapping[int, Replayed]) -> None:
+    def _compare_step(self, step: int, replays: Mapping[int, Replayed], replica_sets: _ReplicaSets) -> None:
         """Compare the replays of one step among equals. A part that cannot be compared passes, if other parts of each
         rank are compared: ``replayed_share`` says how far a certificate goes."""
         able = frozenset(
-            rank for rank in replays if replays[rank].what and part_name(replays[rank].what) not in self.unlike
+            rank for rank in replays if replays[rank].what and part_name(replays[rank].what) not in self._learned.unlike
         )
-        equals = [ranks for ranks in self._equals(able, replays) if len(ranks) > 1]
+        equals = [ranks for ranks in self._equals(able, replays, replica_sets) if len(ranks) > 1]
         covered = frozenset(rank for ranks in equals for rank in ranks)
-        if not self._replay_coverage_reported and able:
-            self._replay_coverage_reported = True
-            alone = tuple(sorted(self._all_ranks - covered))
-            self.coverage.append(Covered(check="replay", ranks=tuple(sorted(covered)), alone=alone))
-        key, well, equal = Key(step, self.origin), True, set[int]()
+        if not self._has_reported_coverage and able:
+            self._has_reported_coverage = True
+            alone = tuple(sorted(self._group.ranks - covered))
+            self._group.coverage.append(Covered(check="replay", ranks=tuple(sorted(covered)), alone=alone))
+        key, well, equal = Key(step, self._origin), True, set[int]()
         for ranks in equals:
             unsteady = tuple(rank for rank in ranks if not replays[rank].steady)
             digests = {rank: replays[rank].digest for rank in ranks if replays[rank].steady}
@@ -411,27 +545,29 @@ class Certifier:
             equal.update(*(group for group in groups if len(group) > 1))
             if unsteady:
                 well = False
-                self.findings.append(
+                self._group.findings.append(
                     ReplicaMismatch(check="once", key=key, groups=groups, ranks=unsteady, what=replays[ranks[0]].what)
                 )
             if len(groups) > 1:
                 well = False
-                self._replay_differs(key, groups, replays[ranks[0]])
+                self._differs(key, groups, replays[ranks[0]])
             elif len(set(digests.values())) > 1:
                 well = False  # ranks that never agreed on this part
         for rank, replayed in replays.items():
             if rank not in self._turns or self._turns[rank].parts != replayed.parts:
                 self._turns[rank] = _Turn(replayed.parts)
             self._turns[rank].note(replayed, is_compared=rank in equal)
-        if well and all(rank in self._turns and self._turns[rank].compared for rank in self._all_ranks):
-            if self.doubted and self.doubted_on <= equal:
-                self._clear(step, [replays[rank] for rank in sorted(self.doubted_on or equal)])
+        if well and all(rank in self._turns and self._turns[rank].compared for rank in self._group.ranks):
+            if self._learned.doubted and self._learned.doubted_on <= equal:
+                self._clear(step, [replays[rank] for rank in sorted(self._learned.doubted_on or equal)])
             self._pass(step, replays.values())
 
-    def _equals(self, able: frozenset[int], replays: Mapping[int, Replayed]) -> Iterator[list[int]]:
+    def _equals(
+        self, able: frozenset[int], replays: Mapping[int, Replayed], replica_sets: _ReplicaSets
+    ) -> Iterator[list[int]]:
         """Yield each group of ranks that have computed the same."""
         generated = frozenset(rank for rank in able if replays[rank].is_generated)
-        for known in (generated, *(replicas & able - generated for replicas in self._replica_sets or ())):
+        for known in (generated, *(replicas & able - generated for replicas in replica_sets)):
             for ranks in _groups({rank: replays[rank].what for rank in known}):
                 if known is generated:
                     yield from self._circles({rank: replays[rank] for rank in ranks})
@@ -444,7 +580,7 @@ class Certifier:
         groups = _groups({rank: replayed.digest for rank, replayed in replays.items()})
         first, outvoted = groups[0][0], _outvoted(groups)
         part = part_name(replays[first].what)
-        circles = self.circles.setdefault(part, {})
+        circles = self._learned.circles.setdefault(part, {})
         for group in (group for group in groups if len(group) > 1):
             if circles.keys().isdisjoint(group) and group in outvoted and self._is_one_node(group, without=groups[0]):
                 self._estrange(part, frozenset(group), replays[first].step)
@@ -454,12 +590,12 @@ class Certifier:
         yield from map(list, _groups({rank: str(circles.get(rank, circles.get(first))) for rank in replays}))
 
     def _is_one_node(self, group: tuple[int, ...], *, without: tuple[int, ...]) -> bool:
-        return any(ranks.issuperset(group) and not ranks.issuperset(without) for ranks in self._ranks.values())
+        return any(ranks.issuperset(group) and not ranks.issuperset(without) for ranks in self._group.by_node.values())
 
     @property
     def replayed_share(self) -> float:
         """Return the fraction of its parameters whose modules were compared, on the rank where it is least."""
-        shares = (self._turns[rank].share if rank in self._turns else 0.0 for rank in self._all_ranks)
+        shares = (self._turns[rank].share if rank in self._turns else 0.0 for rank in self._group.ranks)
         return max(0.0, math.floor(min(shares, default=0.0) * 10_000 + 1e-6) / 10_000)
 
     def _held_to(self, part: str, digests: Mapping[int, str], step: int) -> dict[int, str]:
@@ -467,105 +603,85 @@ class Certifier:
 
         This is learned when a rank is compared in the part for the first time.
         """
-        known = self.agreed.get(part, frozenset())
-        strangers = self.strangers.get(part, frozenset())
+        known = self._learned.agreed.get(part, frozenset())
+        strangers = self._learned.strangers.get(part, frozenset())
         new = digests.keys() - known - strangers
         if new:
             alike = frozenset(r for group in _groups(digests) if len(set(group) - strangers) > 1 for r in group)
-            self.agreed[part] = known = known | (new & alike)
+            self._learned.agreed[part] = known = known | (new & alike)
             self._estrange(part, frozenset(new - alike), step)
         return {rank: digest for rank, digest in digests.items() if rank in known}
 
     def _estrange(self, part: str, ranks: frozenset[int], step: int) -> None:
-        known = self.strangers.get(part, frozenset())
+        known = self._learned.strangers.get(part, frozenset())
         if new := ranks - known:
-            self.strangers[part] = known | new
+            self._learned.strangers[part] = known | new
             self._report_unlike(part, tuple(sorted(new)), f"since their first comparison at step {step}")
 
     def _report_unlike(self, part: str, ranks: tuple[int, ...], when: str) -> None:
         reason = f"{part}: these ranks compute different results {when}. The program causes it, so it is not compared"
-        covered = tuple(sorted(self.agreed.get(part, frozenset()) - frozenset(ranks)))
-        self.coverage.append(Covered(check="replay", ranks=covered, alone=ranks, reason=reason))
+        covered = tuple(sorted(self._learned.agreed.get(part, frozenset()) - frozenset(ranks)))
+        self._group.coverage.append(Covered(check="replay", ranks=covered, alone=ranks, reason=reason))
 
     def _blame_program(self, part: str, groups: tuple[tuple[int, ...], ...], step: int) -> bool:
         """Note who differs. Report and return whether the program makes the difference: all ranks differ, or one
         differs on another node too."""
         all_differ = len(groups) > 2 and len(groups[0]) == 1
         wrong = [rank for group in _outvoted(groups) for rank in group]
-        nodes = {rank: node for node, ranks in self._ranks.items() for rank in ranks}
-        before = self.accused.setdefault(part, {})
+        nodes = {rank: node for node, ranks in self._group.by_node.items() for rank in ranks}
+        before = self._learned.accused.setdefault(part, {})
         again = [rank for rank in wrong if rank in before and before[rank] != nodes.get(rank, "")]
         before.update({rank: nodes.get(rank, "") for rank in wrong})
         if not all_differ and not again:
             return False
-        self.unlike.add(part)
+        self._learned.unlike.add(part)
         when = f"at step {step}, all different" if all_differ else f"at step {step}, on another node too"
         self._report_unlike(part, tuple(again) or tuple(sorted(r for group in groups for r in group)), when)
         return True
 
-    def _replay_differs(self, key: Key, groups: tuple[tuple[int, ...], ...], one: Replayed) -> None:
-        if self._replay_found or self._blame_program(part_name(one.what), groups, key.step):
+    def _differs(self, key: Key, groups: tuple[tuple[int, ...], ...], one: Replayed) -> None:
+        if self._has_found or self._blame_program(part_name(one.what), groups, key.step):
             return
-        self._replay_found = True
-        self._suspected = part_name(one.what), key.step, frozenset().union(*groups)
+        self._has_found = True
+        self.suspected = part_name(one.what), key.step, frozenset().union(*groups)
         suspects = _outvoted(groups) or groups
         turns = (self._turns.get(rank, _Turn(one.parts)) for group in suspects for rank in group)
         right_at = min(self._passed.get((one.parts, one.part), -1), *(t.equal_at.get(one.part, -1) for t in turns))
         trusted = max((k for k in self.kept if k.step <= right_at), default=None)
-        if trusted is None and self.certified and self.anchor == self.base:
+        if trusted is None and self._certified_base is not None and self.anchor == self._certified_base:
             trusted = self.anchor
-        self.findings.append(ReplicaMismatch(check="replay", key=key, groups=groups, what=one.what, trusted=trusted))
+        self._group.findings.append(
+            ReplicaMismatch(check="replay", key=key, groups=groups, what=one.what, trusted=trusted)
+        )
 
     def _clear(self, step: int, equal: Iterable[Replayed]) -> None:
         """Count a pass of the doubted part. ``equal``: the results of the doubted ranks, which have agreed."""
-        one = next((each for each in equal if part_name(each.what) == self.doubted), None)
-        if one is not None and step >= self.doubted_at:
+        one = next((each for each in equal if part_name(each.what) == self._learned.doubted), None)
+        if one is not None and step >= self._learned.doubted_at:
             self._cleared += 1
             if self._cleared == _CLEARED:
-                self._suspected = "", step, frozenset()
-                key = Key(step, self.origin)
-                self.findings.append(ReplicaMismatch(check="cleared", key=key, groups=(), what=one.what))
+                self.suspected = "", step, frozenset()
+                key = Key(step, self._origin)
+                self._group.findings.append(ReplicaMismatch(check="cleared", key=key, groups=(), what=one.what))
 
     def _pass(self, step: int, replays: Iterable[Replayed]) -> None:
         reached: dict[int, int] = {}
         for each in replays:  # in their first turn, ranks may be at different parts
             reached[each.parts] = min(each.part, reached.get(each.parts, each.part))
         self._passed.update(dict.fromkeys(reached.items(), step))
-        candidate = self.candidate
-        if candidate is None or self._replay_found:
+        candidate = self._candidate
+        if candidate is None or self._has_found:
             return
         lengths = {turn.parts for turn in self._turns.values()}
         if all(self._passed.get((parts, part), -1) >= candidate.step for parts in lengths for part in range(parts)):
-            self.anchor, self.candidate = candidate, None
-
-    @property
-    def _has_room(self) -> bool:
-        return all(self._rooms.get(member, False) for member in self.members)
+            self.anchor, self._candidate = candidate, None
 
     @property
     def kept(self) -> tuple[Key, ...]:
         """Return the keys older than the safe one that must not be overwritten."""
-        if not self._has_room:
+        if not self._group.has_room:
             return ()
-        return tuple(sorted(key for key in (self.anchor, self.candidate) if key is not None))
-
-    def advanced(self, safe: Key | None) -> None:
-        """Update the kept keys and compare replays, after each report. ``safe``: the key that is safe now."""
-        self._find_not_finite(safe)
-        if not self._has_room:
-            # A vault without room may have overwritten them.
-            if self.candidate != safe:
-                self.candidate = None
-            if self.anchor != safe:
-                self.anchor = None
-        elif self.candidate is None and safe is not None and self._passed and safe not in self.differing:
-            is_kept = self.late or safe == self.base or safe.origin == self.origin  # else it is in no rank's buffers
-            self.candidate = safe if is_kept and (self.anchor is None or safe > self.anchor) else None
-        knows_replicas = self._replica_sets is not None or not self.late  # else the next key shows them
-        if safe is not None and not self._state_found and knows_replicas:
-            self._compare_replays(safe)
-        for key in [key for key in self._prints if safe is not None and key < safe and key != self.base]:
-            del self._prints[key]
+        return tuple(sorted(key for key in (self.anchor, self._candidate) if key is not None))
 
 
 def part_name(what: str) -> str:
@@ -573,12 +689,12 @@ def part_name(what: str) -> str:
     return what.partition("|")[0]
 
 
-def _comparable(prints: Mapping[int, StateDigest]) -> dict[int, StateDigest]:
+def _comparable(reported: Mapping[int, StateDigest]) -> dict[int, StateDigest]:
     """Fill in missing digests: that of a stored part with the same checksum on any host, else the checksum itself."""
-    stored = {entry.checksum: entry.digest for _, entry in sorted(prints.items()) if entry.digest}
+    stored = {entry.checksum: entry.digest for _, entry in sorted(reported.items()) if entry.digest}
     return {
         rank: entry if entry.digest else replace(entry, digest=stored.get(entry.checksum, entry.checksum))
-        for rank, entry in prints.items()
+        for rank, entry in reported.items()
     }
 
 

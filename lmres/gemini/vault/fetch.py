@@ -3,7 +3,7 @@
 Rules:
 
 1. A part counts only after its digest was checked here, in the memory that the worker will read.
-2. Each part is taken from the nearest source: its place in the slot, other memory of this vault, other vaults, files.
+2. Each part is taken from the nearest source: its place in the buffer, other memory of this vault, other vaults, files.
    If one source has a damaged part, only this part is taken from the next source.
 3. If no source is left, the error names the rank, the step and what was tried. A vault that does not answer may still
    have the part. So it is asked again for a while, and then the error does not blame the snapshot (``VaultError``).
@@ -14,20 +14,23 @@ Rules:
 
 from __future__ import annotations
 
+import _thread
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from itertools import islice
 
-from lmres.errors import DigestMismatch, PartMissing, StateError, TransferError, VaultError
+from lmres.errors import DigestMismatch, DurableError, PartMissing, StateError, TransferError, VaultError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket import is_outage
 from lmres.gemini.files.damage import DamagedFile
 from lmres.gemini.memory import Segment, copy_with_digest, digest_of
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, StatePart, whole_in_files
+from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.locator import PartHolder, PartLocator
 from lmres.gemini.vault.replication.transfer import Puller
@@ -35,6 +38,7 @@ from lmres.gemini.vault.services import Services
 
 PATIENCE_S = 30.0
 ASK_EVERY_S = 1.0
+_new_lock = _thread.RLock  # a type of C, so no other thread runs while one is created
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,45 +57,93 @@ class Fetched:
     fetch_ms: float
 
 
-class Fetch:
-    """Loads the snapshot of one rank, in a thread. Meanwhile no one else uses its slot ``index``.
+class DurableFiles:
+    """The snapshots in the run's files, read only as far as they are needed. Any thread.
 
-    ``locks``: one for each digest. One thread loads a part, and the others then find it in memory. ``loaded``: the
-    shared parts that the threads of this restore have checked so far. ``on_progress`` is called after every few
-    megabytes of work.
+    The local ranks come first, then those that their manifests name as writers of the shared parts. Then come the other
+    ranks of that step from 0 on, since the lowest replica has written such a part. The whole directory is read last. A
+    snapshot may come twice. ``listed``: all, if they are known.
     """
 
-    def __init__(
-        self,
-        services: Services,
-        rank: LocalRank,
-        index: int,
-        *,
-        key: Key,
-        manifests: Sequence[Copy],
-        where: PartLocator,
-        files: Callable[[], Iterable[Copy]],
-        locks: Mapping[str, threading.RLock],
-        loaded: dict[StatePart, Segment],
-        on_progress: Callable[[], None],
-    ) -> None:
-        self._on_progress = on_progress
+    def __init__(self, directory: str | None, run_id: str, prepare: Prepare, listed: Sequence[Copy] | None) -> None:
+        self._directory = directory
+        self._run_id = run_id
+        self._prepare = prepare
+        self._lock = threading.Lock()
+        self._found: dict[Collection[int] | None, layout.Scanned] = {}
+        if listed is not None:
+            self._found[None] = layout.Scanned(images=tuple(listed))
+
+    def __call__(self) -> Iterator[Copy]:
+        """Raises DurableError if the directory cannot be read at present."""
+        if None not in self._found:
+            own = self._read(self._prepare.ranks)
+            yield from own.images
+            yield from self._read(own.writers).images
+            for first in range(0, own.images[0].world_size if own.images else 0, FIRST_RANKS):
+                yield from self._read(range(first, first + FIRST_RANKS)).images
+        yield from self._read(None).images
+
+    def _read(self, ranks: Collection[int] | None) -> layout.Scanned:
+        with self._lock:
+            if ranks not in self._found and self._directory is not None:
+                found = layout.scan(self._directory, self._run_id, ranks, None if ranks is None else self._prepare.key)
+                if found.unlisted or (found.unreadable and not found.images):
+                    raise DurableError(found.unlisted or found.unreadable)
+                self._found[ranks] = found
+            return self._found.get(ranks, layout.Scanned())
+
+
+class PartSources:
+    """Where the loads of one restore find their parts. All their threads share it.
+
+    - ``manifests``: the descriptions of the snapshots that are known without reading files.
+    - ``locks``: one for each digest. One thread loads a part, and the others then find it in memory.
+    - ``loaded``: the shared parts that these threads have checked so far.
+    """
+
+    def __init__(self, services: Services, prepare: Prepare, here: Sequence[Copy], listed: Sequence[Copy]) -> None:
+        """``here``: the sealed snapshots of the ranks to load. ``listed``: those in files, as they were last listed."""
+        options, self.key = services.options, prepare.key
+        self.manifests = [c for c in (*prepare.manifests, *here) if c.key == self.key and c.rank in prepare.ranks]
+        digests = [part.digest for copy in self.manifests for _, part in copy.parts()]
+        self.vaults = PartLocator(
+            prepare.sources, digests, run_id=options.run_id, node_id=options.node_id, secret=services.secret
+        )
+        is_listed = bool(whole_in_files([copy for copy in listed if copy.key == self.key]))
+        known = listed if is_listed else None  # a slow directory is not read twice
+        self.files = DurableFiles(options.durable_directory, options.run_id, prepare, known)
+        self.locks: defaultdict[str, threading.RLock] = defaultdict(_new_lock)  # atomic, also for several threads
+        self.loaded: dict[StatePart, Segment] = {}
+        self._has_progressed = False
+
+    def note_progress(self) -> None:
+        """Note that bytes were allocated, moved or checked."""
+        self._has_progressed = True
+
+    def take_progress(self) -> bool:
+        """Return whether there was progress since the last call."""
+        has_progressed, self._has_progressed = self._has_progressed, False
+        return has_progressed
+
+
+class Fetch:
+    """Loads the snapshot of one rank into one of its buffers, in a thread. Nothing else uses the buffer meanwhile."""
+
+    def __init__(self, services: Services, rank: LocalRank, sources: PartSources) -> None:
         self._services = services
         self._rank = rank
-        self._index = index
-        self._slot = rank.slots[index]
-        self._key = key
-        self._manifests = [copy for copy in manifests if copy.key == key and copy.rank == rank.rank]
-        self._where = where
-        self._files = files
-        self._locks = locks
-        self._loaded = loaded
+        self._sources = sources
+        self._on_progress = sources.note_progress
+        self._manifests = [copy for copy in sources.manifests if copy.rank == rank.rank]
+        self.index = rank.begin_restore(sources.key, self._manifests)
+        self._buffer = rank.slots[self.index]
         self._lock = threading.Lock()
         self._puller: Puller | None = None
         self._cancelled = False
         self._source_failed = False  # a vault or a bucket could not send a part that it has
         self._tried: list[str] = []
-        self._sources: dict[str, str] = {}
+        self._label = "local"
         self._moved = 0
 
     def run(self) -> Fetched:
@@ -99,14 +151,14 @@ class Fetch:
         began_s = time.monotonic()
         while (manifest := self._fetch_once()) is None:
             if not self._wait_for_silent_vaults(began_s + PATIENCE_S):
-                tried = "; ".join([*self._tried, *self._where.problems]) or "no vault and no file describes it"
+                tried = "; ".join([*self._tried, *self._sources.vaults.problems]) or "no vault and no file describes it"
                 why = f"no whole copy is left for rank {self._rank.rank}: {tried}"
-                raise VaultError(why) if self._source_failed or self._where.problems else StateError(why)
+                raise VaultError(why) if self._source_failed or self._sources.vaults.problems else StateError(why)
         return Fetched(
             copy=replace(manifest, has=PART_NAMES, place="memory", for_all=False),
-            shared=self._slot.segments.get("shared") or self._loaded[manifest.shared],
-            index=self._index,
-            source=self._label(),
+            shared=self._buffer.segments.get("shared") or self._sources.loaded[manifest.shared],
+            index=self.index,
+            source=self._label,
             bytes=sum(part.length for _, part in manifest.parts()),
             moved=self._moved,
             fetch_ms=(time.monotonic() - began_s) * 1000,
@@ -118,21 +170,21 @@ class Fetch:
         self._moved = 0
         for manifest in self._variants():
             try:
-                self._sources["shared"] = self._shared(manifest.shared)
-                self._sources["own"] = self._part("own", manifest.own)
+                labels = self._shared(manifest.shared), self._part("own", manifest.own)
             except _PartUnavailable as error:
                 self._tried.append(str(error))
                 continue
+            self._label = next((label for label in ("durable", "replica", "peer") if label in labels), "local")
             return manifest
         return None
 
     def _wait_for_silent_vaults(self, end_s: float) -> bool:
         """Ask silent vaults again, since they may have a missing part. Return whether one has answered."""
-        silent = self._where.silent
+        silent = self._sources.vaults.silent
         while silent and not self._cancelled and time.monotonic() < end_s:
             began_s = time.monotonic()
-            self._where.ask(self._where.rounds)
-            if self._where.silent != silent:
+            self._sources.vaults.ask(self._sources.vaults.rounds)
+            if self._sources.vaults.silent != silent:
                 return True
             time.sleep(max(0.0, began_s + ASK_EVERY_S - time.monotonic()))
         return False
@@ -147,67 +199,60 @@ class Fetch:
 
     def _variants(self) -> list[Copy]:
         """Return the descriptions of the snapshot by different holders. Normally they are all the same."""
-        in_files = (copy for copy in self._files() if copy.key == self._key and copy.rank == self._rank.rank)
+        in_files = (
+            copy for copy in self._sources.files() if copy.key == self._sources.key and copy.rank == self._rank.rank
+        )
         known = self._manifests or list(islice(in_files, 1))
         ordered = sorted(known, key=lambda copy: (copy.place != "memory", -len(copy.has)))
-        if self._slot.copy is not None and self._slot.copy.key == self._key:
-            ordered.insert(0, self._slot.copy)
+        if self._buffer.copy is not None and self._buffer.copy.key == self._sources.key:
+            ordered.insert(0, self._buffer.copy)
         found: dict[tuple[StatePart, ...], Copy] = {}
         for copy in ordered:
             found.setdefault(tuple(part for _, part in copy.parts()), copy)
         return list(found.values())
 
-    def _label(self) -> str:
-        found = set(self._sources.values())
-        for label in ("durable", "replica", "peer"):
-            if label in found:
-                return label
-        return "local"
-
-    # -- parts in memory
-
     def _shared(self, part: StatePart) -> str:
-        has_memory = "shared" in self._slot.next
-        with nullcontext() if has_memory else self._locks[part.digest]:
-            if not has_memory and part in self._loaded:
+        has_memory = "shared" in self._buffer.next
+        with nullcontext() if has_memory else self._sources.locks[part.digest]:
+            if not has_memory and part in self._sources.loaded:
                 return "local"
             label = self._part("shared", part)
-            self._loaded.setdefault(part, self._slot.segments["shared"])
+            self._sources.loaded.setdefault(part, self._buffer.segments["shared"])
             return label
 
     def _part(self, name: str, part: StatePart) -> str:
-        slot = self._slot
-        segment = slot.segments.get(name)
-        if slot.copy is not None and segment is not None and slot.copy.part(name) == part:
+        buffer = self._buffer
+        segment = buffer.segments.get(name)
+        if buffer.copy is not None and segment is not None and buffer.copy.part(name) == part:
             with segment.view(0, part.length) as view:
                 if digest_of(view, self._on_progress) == part.digest:
                     return "local"
-            self._tried.append(f"the {name} part in the slot of rank {self._rank.rank} has another digest")
+            self._tried.append(f"the {name} part in the buffer of rank {self._rank.rank} has another digest")
         segment = self._segment(name, part)
-        with segment.view(0, part.length) as view, self._locks[part.digest]:
+        with segment.view(0, part.length) as view, self._sources.locks[part.digest]:
             label = self._fill(name, part, view, segment)
             # From now on other ranks of this host find it here.
-            slot.places.append(self._services.contents.add(part, segment, self._rank.rank))
+            buffer.places.append(self._services.contents.add(part, segment, self._rank.rank))
         return label
 
     def _segment(self, name: str, part: StatePart) -> Segment:
-        """Return memory of the slot for the part. The current memory is used if it is large enough."""
-        slot = self._slot
-        segment = slot.segments.get(name)
-        for place in [place for place in slot.places if place.segment is segment]:
+        """Return memory of the buffer for the part. The current memory is used if it is large enough."""
+        buffer = self._buffer
+        segment = buffer.segments.get(name)
+        for place in [place for place in buffer.places if place.segment is segment]:
             self._services.contents.remove(place)
-            slot.places.remove(place)
+            buffer.places.remove(place)
         if segment is not None and segment.capacity >= part.length:
             return segment
         if segment is not None:
-            del slot.segments[name]
+            del buffer.segments[name]
             self._services.memory.give_back(segment)
-        if name in slot.coming and slot.coming[name].capacity >= part.length:
-            slot.segments[name] = slot.coming.pop(name)
-            return slot.segments[name]
+        if name in buffer.coming and buffer.coming[name].capacity >= part.length:
+            buffer.segments[name] = buffer.coming.pop(name)
+            return buffer.segments[name]
         what = f"restoring the {name} part of rank {self._rank.rank}"
-        slot.segments[name] = self._services.memory.take_touched(part.length, what, self._on_progress)
-        return slot.segments[name]
+        buffer.segments[name] = self._services.memory.take_touched(part.length, what, self._on_progress)
+        return buffer.segments[name]
 
     def _fill(self, name: str, part: StatePart, view: memoryview, segment: Segment) -> str:
         self._moved += part.length
@@ -234,7 +279,7 @@ class Fetch:
         return self._from_memory(part, view, segment)
 
     def _from_peers(self, name: str, part: StatePart, view: memoryview) -> str | None:
-        for holder in self._where.holders(part.digest):
+        for holder in self._sources.vaults.holders(part.digest):
             try:
                 self._pull(holder, part, view)
             except VaultError as error:
@@ -257,7 +302,7 @@ class Fetch:
     def _from_files(self, name: str, part: StatePart, view: memoryview) -> bool:
         options = self._services.options
         tried = set()
-        for copy in self._files():
+        for copy in self._sources.files():
             if copy.part(name) != part or name not in copy.has or options.durable_directory is None or copy in tried:
                 continue
             tried.add(copy)

@@ -1,4 +1,4 @@
-"""One local rank: the snapshots that its worker seals, and their digests. ``rank_memory`` has its slots.
+"""One local rank: the snapshots that its worker seals, and their digests. ``rank_memory`` has its buffers.
 
 Parts are added to the index only when their digests are known.
 """
@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
 
 from lmres.gemini.memory import Segment, digest_of
 from lmres.gemini.protocol import messages
@@ -21,6 +23,14 @@ from lmres.gemini.vault.rank_memory import RankMemory, Worker
 from lmres.gemini.vault.services import Services
 
 MAX_REPLAYED = 8
+
+
+class _Generation(NamedTuple):
+    """What all snapshots of a generation have in common."""
+
+    number: int = 0
+    topology: str = ""
+    history: int = 0
 
 
 class LocalRank:
@@ -36,9 +46,7 @@ class LocalRank:
         self.memory = RankMemory(rank, services)
         self.table, self.slots = self.memory.table, self.memory.slots
         self._step_hashes = Segment(STEP_HASHES_BYTES, name="lmres-hashes")
-        self.generation = 0
-        self.topology = ""
-        self._history = 0
+        self._generation = _Generation()
         self.last_step = self.insisted = -1
         self.soon = 0
         """See ``messages.Missed``."""
@@ -48,8 +56,7 @@ class LocalRank:
         self.pace = messages.Pace()
         """The worker's last message about capture intervals and the cost of protection."""
         self._not_finite: tuple[Key, StateDigest] | None = None
-        self._to_hash: deque[Callable[[], None]] = deque()
-        self._hashing = False
+        self._to_hash: deque[tuple[int, Key, messages.Seal]] = deque()  # a thread is at the first one
         self._unwanted: set[Key] = set()
 
     @property
@@ -64,7 +71,7 @@ class LocalRank:
 
     def attach(self, worker: Worker, generation: int) -> None:
         self.memory.attach(worker)
-        self.generation = generation
+        self._generation = self._generation._replace(number=generation)
         worker.send(messages.WorkerWelcome(pid=os.getpid()), (self._step_hashes.fd,))
 
     def adopt_step_hashes(self, fd: int) -> None:
@@ -84,7 +91,7 @@ class LocalRank:
                 raise ValueError(f"the {name} part has {length} bytes, its slot only {segment.capacity}")
         if self.memory.granted_checksum and not message.checksum:
             raise ValueError(f"the seal of step {message.step} has no checksum, but its grant wants one")
-        key = Key(message.step, self.generation)
+        key = Key(message.step, self._generation.number)
         if key.step <= self.last_step or self.table.find(key) is not None:
             self._services.log(f"rank {self.rank}: {key} was sealed twice or out of order and is dropped")
             self.table.clear(index)
@@ -92,8 +99,9 @@ class LocalRank:
         self.last_step = key.step
         self.table.fill(index, key)
         self._unwanted.discard(key)
-        self._to_hash.append(lambda: self._hash(index, key, message))
-        self._hash_next()
+        self._to_hash.append((index, key, message))
+        if len(self._to_hash) == 1:
+            self._hash_first()
 
     def discard(self, message: messages.Discard) -> None:
         self.table.clear(self.memory.granted(message))
@@ -102,7 +110,7 @@ class LocalRank:
         """Note that a step has no snapshot because its parameters are not finite. Only the first such step matters."""
         if self._not_finite is None:
             entry = StateDigest(layout=message.layout, digest=NOT_FINITE, finite=False)
-            self._not_finite = Key(message.step, self.generation), entry
+            self._not_finite = Key(message.step, self._generation.number), entry
 
     @property
     def not_finite_step(self) -> int | None:
@@ -114,7 +122,7 @@ class LocalRank:
 
     def withdraw(self, step: int, *, safe: Key | None) -> Copy | None:
         """Withdraw the snapshot of this step. Return it marked as not finite, or None if it was not sealed."""
-        key = Key(step, self.generation)
+        key = Key(step, self._generation.number)
         index = self.table.find(key)
         if index is None:
             return None
@@ -141,7 +149,7 @@ class LocalRank:
     @property
     def has_new_key(self) -> bool:
         """Whether a snapshot of this generation is sealed."""
-        return any(key.origin == self.generation for _, key in self.table.sealed())
+        return any(key.origin == self._generation.number for _, key in self.table.sealed())
 
     def copies(self) -> list[Copy]:
         """Return the sealed snapshots. One whose shared part a replica has stored may have lost that part."""
@@ -188,7 +196,7 @@ class LocalRank:
         for index, slot in enumerate(self.slots):
             if slot.unmatched is not None and (key := self.table.key(index)) is not None and key in complete:
                 prints[key] = _print(slot.unmatched[0], "")
-        if self._not_finite is not None and self._not_finite[0].origin == self.generation:
+        if self._not_finite is not None and self._not_finite[0].origin == self._generation.number:
             prints[self._not_finite[0]] = self._not_finite[1]
         for index, key in self.table.sealed():
             entry, copy = self.slots[index].print, self.slots[index].copy
@@ -205,7 +213,7 @@ class LocalRank:
     @property
     def busy(self) -> bool:
         """Return whether digests are being computed."""
-        return self._hashing or bool(self._to_hash)
+        return bool(self._to_hash)
 
     def unwanted(self, key: Key) -> bool:
         """Return whether this key was dropped while its digests were being computed."""
@@ -227,6 +235,37 @@ class LocalRank:
             if key is not None and not keep(key):
                 self.drop(key)
 
+    def has_shared_memory_for(self, key: Key) -> bool:
+        """Return whether a restore would load this key into a buffer that has memory for a shared part."""
+        index = self.table.find(key)
+        return bool(self.memory.shared_buffers) if index is None else "shared" in self.slots[index].next
+
+    def begin_restore(self, key: Key, wanted: Sequence[Copy]) -> int:
+        """Return the buffer for a snapshot: the one that has most parts of it, otherwise the least useful with memory.
+
+        ``wanted``: the descriptions of the snapshot. The buffers are left to a thread until ``end_restore``.
+        """
+
+        def worth(index: int) -> tuple[int, int, int]:
+            copy, memory = self.slots[index].copy, len(self.slots[index].next)
+            if copy is None or self.table.state(index) is not SlotState.SEALED:
+                return 0, memory, 1
+            if copy.key == key:
+                return 9, 0, 0
+            same = max((sum(copy.part(name) == part for name, part in want.parts()) for want in wanted), default=0)
+            return same, memory, 0
+
+        usable = [index for index in range(len(self.slots)) if not self.memory.has_former_writer(index)]
+        best = max(usable or range(len(self.slots)), key=worth)
+        self.memory.replace_memory(best)
+        if worth(best)[0] == 0:
+            self.memory.clear(best)
+        self.restoring = True
+        return best
+
+    def end_restore(self) -> None:
+        self.restoring = False
+
     def put(self, index: int, copy: Copy) -> None:
         """Register a complete snapshot whose parts are in the slot's memory."""
         if self.table.state(index) is not SlotState.SEALED or self.table.key(index) != copy.key:
@@ -238,9 +277,7 @@ class LocalRank:
 
     def begin(self, generation: int, safe: Key | None, topology: str, history: int) -> None:
         """Start a generation. Its steps count from the restored key."""
-        self.generation = generation
-        self.topology = topology
-        self._history = history
+        self._generation = _Generation(generation, topology, history)
         self.replayed, self._not_finite, self.pace = (), None, messages.Pace()
         self.insisted, self.soon = -1, 0
         self.memory.forget_sizes()
@@ -255,7 +292,7 @@ class LocalRank:
     def reopen(self, step: int) -> None:
         """Accept a snapshot of this step, although it was skipped or has been overwritten."""
         keys = (self.table.key(index) for index in range(len(self.table)))
-        steps = [key.step for key in keys if key is not None and key.origin == self.generation]
+        steps = [key.step for key in keys if key is not None and key.origin == self._generation.number]
         self.last_step = min(self.last_step, max([step - 1, *steps]))
 
     def close(self) -> None:
@@ -264,12 +301,8 @@ class LocalRank:
 
     # -- inside
 
-    def _hash_next(self) -> None:
-        if not self._hashing and self._to_hash:
-            self._hashing = True
-            self._to_hash.popleft()()
-
-    def _hash(self, index: int, key: Key, message: messages.Seal) -> None:
+    def _hash_first(self) -> None:
+        index, _, message = self._to_hash[0]
         segments = dict(self.slots[index].segments)
         kept = [segment for segment in segments.values() if segment.acquire()]
 
@@ -280,34 +313,28 @@ class LocalRank:
                     parts[name] = StatePart(digest=digest_of(view), length=len(view))
             return parts
 
-        def done(parts: dict[str, StatePart] | None, error: Exception | None) -> None:
-            self._hashing = False
-            for segment in kept:
-                segment.release()
-            if parts is None or key in self._unwanted or self.is_closed:
-                self._unwanted.discard(key)
-                self.table.clear(index)
-                if error is not None:
-                    reason = f"the digest of {key} could not be computed: {error}"
-                    self._services.emit("problem", {"rank": self.rank, "reason": reason})
-            elif "shared" in parts:
-                self._seal(index, key, parts, message)
-            else:
-                self.slots[index].unmatched = message, parts
-            self._hash_next()
-            self.on_change()
+        self._services.hashing.run(digests, partial(self._hashed, kept))
 
-        self._services.hashing.run(digests, done)
+    def _hashed(self, kept: list[Segment], parts: dict[str, StatePart] | None, error: Exception | None) -> None:
+        index, key, message = self._to_hash.popleft()
+        if self._to_hash:
+            self._hash_first()
+        for segment in kept:
+            segment.release()
+        if parts is None or key in self._unwanted or self.is_closed:
+            self._unwanted.discard(key)
+            self.table.clear(index)
+            if error is not None:
+                reason = f"the digest of {key} could not be computed: {error}"
+                self._services.emit("problem", {"rank": self.rank, "reason": reason})
+        elif "shared" in parts:
+            self._seal(index, key, parts, message)
+        else:
+            self.slots[index].unmatched = message, parts
+        self.on_change()
 
     def _seal(self, index: int, key: Key, parts: dict[str, StatePart], message: messages.Seal) -> None:
-        self.table.seal(index)
-        copy = self._copy(key, parts, message)
-        self._publish(index, copy)
-        self.slots[index].print = _print(message, copy.shared.digest)
-        self._on_sealed(copy, message.blocking_ms)
-
-    def _copy(self, key: Key, parts: dict[str, StatePart], message: messages.Seal) -> Copy:
-        return Copy(
+        copy = Copy(
             rank=self.rank,
             step=key.step,
             origin=key.origin,
@@ -317,9 +344,13 @@ class LocalRank:
             place="memory",
             finite=message.finite,
             trust="unverified",
-            topology=message.topology or self.topology,
-            history=self._history,
+            topology=message.topology or self._generation.topology,
+            history=self._generation.history,
         )
+        self.table.seal(index)
+        self._publish(index, copy)
+        self.slots[index].print = _print(message, copy.shared.digest)
+        self._on_sealed(copy, message.blocking_ms)
 
     def _publish(self, index: int, copy: Copy) -> None:
         slot = self.slots[index]

@@ -1,12 +1,20 @@
 """Comparing replicas: which ranks are replicas, what differs, and what replay certifies."""
 
 from collections.abc import Collection, Mapping
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import Any
 
 import pytest
 
-from lmres.gemini.protocol.certify import NOT_FINITE, Certifier, Covered, Replayed, ReplicaMismatch, StateDigest
+from lmres.gemini.protocol.certify import (
+    NOT_FINITE,
+    Certifier,
+    Covered,
+    LearnedChecks,
+    Replayed,
+    ReplicaMismatch,
+    StateDigest,
+)
 from lmres.gemini.protocol.coordinator import Coordinator, VaultReport
 from lmres.gemini.protocol.inventory import Key
 from tests.unit.gemini.reports import key
@@ -20,7 +28,9 @@ class Group:
     def __init__(self, ranks: int = 3, *, base: Key | None = None, **settings: Any) -> None:
         self.names = [f"n{rank}" for rank in range(ranks)]
         self.coordinator = Coordinator(members=frozenset(self.names), safe=base)
-        self.certifier = Certifier(members=self.coordinator.members, origin=1, base=base, **settings)
+        known = {field.name: settings.pop(field.name) for field in fields(LearnedChecks) if field.name in settings}
+        learned = settings.pop("before").hand_on() if "before" in settings else LearnedChecks(**known)
+        self.certifier = Certifier(members=self.coordinator.members, origin=1, base=base, learned=learned, **settings)
         self.coordinator.certifier = self.certifier
         self.newest = base.step if base is not None else 0
         if base is not None:
@@ -45,12 +55,10 @@ class Group:
             replays = ((rank, replay[rank]),) if replay is not None and rank in replay else ()
             self.reports(rank, at, settled_step=step, prints={at: {rank: said}}, replays=replays, room=room)
 
-    def reports(self, rank: int, *whole: Key, **fields: Any) -> None:
+    def reports(self, rank: int, *whole: Key, **more: Any) -> None:
         """Let the vault of one rank report these keys as whole."""
         held = frozenset(whole)
-        self.coordinator.report(
-            VaultReport(node_id=self.names[rank], complete=held, seen=held, ranks=(rank,), **fields)
-        )
+        self.coordinator.report(VaultReport(node_id=self.names[rank], complete=held, seen=held, ranks=(rank,), **more))
 
     def replayed(
         self,
@@ -70,12 +78,10 @@ class Group:
         return self.coordinator.safe
 
     def findings(self) -> list[ReplicaMismatch]:
-        found, self.certifier.findings = self.certifier.findings, []
-        return found
+        return self.certifier.take_findings()
 
     def told(self) -> list[Covered]:
-        found, self.certifier.coverage = self.certifier.coverage, []
-        return found
+        return self.certifier.take_coverage()
 
 
 @pytest.fixture
@@ -174,7 +180,7 @@ def test_if_ranks_differ_in_the_same_way_again_the_program_causes_it() -> None:
     first.step(1)
     first.step(2, {0: "a", 1: "b"})
     again = Group(2, base=Key(1, 0), before=first.certifier)
-    assert again.certifier.questioned == (key(2), {0: "a", 1: "b"})
+    assert again.certifier.learned.questioned == (key(2), {0: "a", 1: "b"})
     again.step(2, {0: "a", 1: "b"})
     assert again.safe == key(2) and again.findings() == []
 
@@ -197,7 +203,7 @@ def test_a_majority_decides_at_once() -> None:
     group = Group(3)
     group.step(1)
     group.step(2, {1: "flipped"})
-    assert Group(base=Key(1, 0), before=group.certifier).certifier.questioned is None
+    assert Group(base=Key(1, 0), before=group.certifier).certifier.learned.questioned is None
 
 
 def test_without_holding_back_a_key_that_differs_is_safe_but_not_verified() -> None:
@@ -363,7 +369,8 @@ def test_if_a_replay_still_differs_on_another_node_the_program_causes_it() -> No
     assert first.findings()[0].groups == ((0, 2), (1,))
     again = Group(base=Key(1, 0), **known)
     again.names[1] = "other"
-    again.certifier.members = again.coordinator.members = frozenset(again.names)
+    again.coordinator.members = frozenset(again.names)
+    again.certifier.set_members(again.coordinator.members)
     again.replayed(2, 0, differs={1: "later"})
     assert again.findings() == [] and known["unlike"] == {"part 0"}
     again.replayed(3, 0, differs={1: "later"})
@@ -373,7 +380,7 @@ def test_if_a_replay_still_differs_on_another_node_the_program_causes_it() -> No
 def test_if_all_ranks_differ_in_a_part_the_program_causes_it() -> None:
     group = Group(agreed=agreed(0))
     group.replayed(1, 0, differs={0: "a", 1: "b", 2: "c"})
-    assert group.findings() == [] and group.certifier.unlike == {"part 0"}
+    assert group.findings() == [] and group.certifier.learned.unlike == {"part 0"}
 
 
 def test_a_replay_with_two_results_is_reported_and_certifies_nothing(group: Group) -> None:
@@ -478,9 +485,9 @@ def test_a_late_hub_learns_the_replicas_from_the_next_key() -> None:
         said = ((2, Replayed(step=step, part=0, parts=PARTS, what="part 0", digest="same")),)
         for rank in range(3):
             group.reports(rank, settled_step=4, replays=said if rank == 2 else (), room=True)
-    assert group.certifier.coverage == [], "no rank is reported as not covered"
+    assert group.certifier.take_coverage() == [], "no rank is reported as not covered"
     group.step(5)
-    assert group.certifier.coverage == [Covered(check="state", ranks=(0, 1, 2), alone=())]
+    assert group.certifier.take_coverage() == [Covered(check="state", ranks=(0, 1, 2), alone=())]
     group.replayed(6, 1, differs={2: "wrong"})
     (finding,) = group.findings()
     assert finding.trusted is None
@@ -593,15 +600,15 @@ def of_four_nodes() -> Certifier:
 def test_the_ranks_of_a_node_do_not_vouch_for_each_other(of_four_nodes: Certifier) -> None:
     for step in (1, 2):
         generated(of_four_nodes, step, 0, wrong=(6, 7))
-    assert of_four_nodes.replayed_share == 0 and of_four_nodes.findings == []
-    assert [each.alone for each in of_four_nodes.coverage if each.reason] == [(6, 7)]
+    assert of_four_nodes.replayed_share == 0 and of_four_nodes.take_findings() == []
+    assert [each.alone for each in of_four_nodes.take_coverage() if each.reason] == [(6, 7)]
 
 
 def test_a_long_first_turn_is_compared_before_the_next_capture(of_four_nodes: Certifier) -> None:
     for part in range(24):
         generated(of_four_nodes, 1 + part, part)
     generated(of_four_nodes, 25, 0, wrong=(5,))
-    assert [finding.groups[1] for finding in of_four_nodes.findings] == [(5,)]
+    assert [finding.groups[1] for finding in of_four_nodes.take_findings()] == [(5,)]
 
 
 def test_nearly_all_is_not_rounded_to_all(of_four_nodes: Certifier) -> None:

@@ -93,7 +93,7 @@ class CoordinatorLink:
                     certified=base in self._anchors,
                     late=assignment.late,
                     holds_back=options.compare == "hold",
-                    before=self._certifier,
+                    learned=None if self._certifier is None else self._certifier.hand_on(),
                 )
             self._local = Coordinator(
                 members=members,
@@ -105,7 +105,7 @@ class CoordinatorLink:
             )
         self._local.members = members
         if self._local.certifier is not None:
-            self._local.certifier.members = members
+            self._local.certifier.set_members(members)
         early, self._early = self._early, {}
         for message, channel in early.values():
             if not channel.closed:
@@ -196,15 +196,13 @@ class CoordinatorLink:
             self._send_verdict(verdict, to=[c for _, _, c in collected if c is not None and not c.closed])
 
     def _report_findings(self, certifier: Certifier) -> None:
-        findings, certifier.findings = certifier.findings, []
-        for finding in findings:
+        for finding in certifier.take_findings():
             step, origin = finding.key
             then = origin if finding.then is None else finding.then
             fields = {**msgspec.to_builtins(finding), "step": step, "origin": origin, "then": then}
             self._services.log(f"replicas differ: {fields}")
             self._services.emit("corruption", fields)
-        coverage, certifier.coverage = certifier.coverage, []
-        for covered in coverage:
+        for covered in certifier.take_coverage():
             self._services.emit("covered", msgspec.to_builtins(covered))
 
     def _report_files(self, files: FileOrders) -> None:
