@@ -19,7 +19,7 @@ from lmres.errors import ConfigError, StateError
 from lmres.export.directory import Directory
 from lmres.export.running_job import RunningJob
 from lmres.export.steps import Checkpoints, KeptStep, choose, defaults, first_few, select
-from lmres.export.target import Target
+from lmres.export.target import ExportTarget
 from lmres.export.verify import verify
 from lmres.gemini.files.damage import REMEDIES, explain
 from lmres.policy.paths import local_path
@@ -214,7 +214,7 @@ def _export(
     path = Path(local_path(arguments.to, what="--to")).absolute()
     if isinstance(checkpoints, Directory | RunningJob) and checkpoints.contains(path):
         raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write: give another place")
-    target = Target.of(path, arguments.format, overwrite=arguments.overwrite)
+    target = ExportTarget.of(path, arguments.format, overwrite=arguments.overwrite)
     step, notes = choose(steps, where=checkpoints.where, is_named=arguments.rdzv_id is not None)
 
     from lmres.export.write import Wanted, export  # imports torch

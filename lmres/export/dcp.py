@@ -13,15 +13,15 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch.distributed.checkpoint import ChunkStorageMetadata, DefaultSavePlanner, FileSystemWriter, WriteItem
-from torch.distributed.checkpoint.planner import WriteItemType
+from torch.distributed.checkpoint.metadata import MetadataIndex
+from torch.distributed.checkpoint.planner import SavePlan, WriteItemType
 from torch.utils._pytree import tree_map_only
 
 from lmres.errors import ConfigError
-from lmres.export.stages import Whole
+from lmres.export.stages import WholeTensor
 
 _LEAST_FILE_BYTES = 1 << 20
 _LEAST_CHUNK_BYTES = 256 << 10
@@ -32,13 +32,13 @@ _ROW_CHUNKS = 64
 class _Planner(DefaultSavePlanner):  # type: ignore[misc]
     """Reads a tensor when the writer asks for it."""
 
-    def __init__(self, state: dict[str, Any]) -> None:
+    def __init__(self, state: dict[str, object]) -> None:
         super().__init__()
-        self._wholes: dict[int, Whole] = {}
-        self._last: dict[Whole, torch.Tensor] = {}
-        self.set_up_planner(tree_map_only(Whole, self._stand_in, state), is_coordinator=True)
+        self._wholes: dict[int, WholeTensor] = {}
+        self._last: dict[WholeTensor, torch.Tensor] = {}
+        self.set_up_planner(tree_map_only(WholeTensor, self._stand_in, state), is_coordinator=True)
 
-    def _stand_in(self, whole: Whole) -> torch.Tensor:
+    def _stand_in(self, whole: WholeTensor) -> torch.Tensor:
         tensor = torch.empty(whole.shape, dtype=whole.dtype, device="meta")
         self._wholes[id(tensor)] = whole
         return tensor
@@ -47,7 +47,7 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
     def largest_bytes(self) -> int:
         return max((whole.nbytes for whole in self._wholes.values()), default=0)
 
-    def create_local_plan(self) -> Any:
+    def create_local_plan(self) -> SavePlan:
         plan = super().create_local_plan()
         self.plan = replace(plan, items=[chunk for item in plan.items for chunk in self._chunks(item)])
         return self.plan
@@ -64,7 +64,7 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
             index, data = replace(item.index, offset=chunk.offsets), replace(item.tensor_data, chunk=chunk)
             yield replace(item, index=index, type=WriteItemType.SHARD, tensor_data=data)
 
-    def resolve_data(self, write_item: WriteItem) -> Any:
+    def resolve_data(self, write_item: WriteItem) -> object:
         if write_item.type != WriteItemType.SHARD:
             return super().resolve_data(write_item)
         whole, chunk = self._wholes[id(self.state_dict[write_item.index.fqn])], write_item.tensor_data.chunk
@@ -74,12 +74,12 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
         index = tuple(slice(at, at + size) for at, size in zip(chunk.offsets, chunk.sizes, strict=True))
         return self._last[whole][index].clone(memory_format=torch.contiguous_format)
 
-    def lookup_object(self, index: Any) -> Any:
+    def lookup_object(self, index: MetadataIndex) -> object:
         """Torch stores a tuple as one object, also if it has tensors, as the ``betas`` of Adam may."""
         return tree_map_only(torch.Tensor, lambda each: self._wholes[id(each)].read(), self.state_dict[index.fqn])
 
 
-def _chunk_shape(whole: Whole) -> tuple[int, ...]:
+def _chunk_shape(whole: WholeTensor) -> tuple[int, ...]:
     """Double or halve the rows of a shard, so that the borders fit other numbers of ranks too."""
     rows, *rest = whole.shard
     row_bytes = math.prod(rest) * whole.dtype.itemsize
@@ -90,8 +90,8 @@ def _chunk_shape(whole: Whole) -> tuple[int, ...]:
     return rows, *rest
 
 
-def write_dcp(folder: Path, state: dict[str, Any]) -> None:
-    """Write nested dictionaries in which each tensor is a ``Whole``. Raises ConfigError and OSError."""
+def write_dcp(folder: Path, state: dict[str, object]) -> None:
+    """Write nested dictionaries in which each tensor is a ``WholeTensor``. Raises ConfigError and OSError."""
     try:
         planner = _Planner(state)
     except ValueError as error:  # two paths give the same key

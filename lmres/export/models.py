@@ -1,22 +1,23 @@
 """Find the models in a step, with the names of their ``state_dict``, and choose the one to export.
 
-A model is a root of the capture, or a dictionary of tensors in a state that the program has added. In a pipeline the
+A model is a root of the snapshot, or a dictionary of tensors in a state that the program has added. In a pipeline the
 ranks have different roots. Then the model is all that they train, and a name that several stages have must mean the
 same bytes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from lmres.adapters.capture.naming import WRAPPED
-from lmres.adapters.capture.upgrade import state_dicts
+from lmres.adapters.capture.upgrade import Meta, state_dicts
 from lmres.errors import ConfigError
-from lmres.export.stages import Held, Stage, Stages, Whole
+from lmres.export.stages import Stage, StageItem, Stages, WholeTensor
 from lmres.export.steps import first_few
 
+T = TypeVar("T")
 ALL = "all"
 _FSDP1 = ("_fsdp_wrapped_module", "_flat_param")
 _OLD_FORMAT = (
@@ -27,18 +28,21 @@ _OLD_FORMAT = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Model:
-    """``name``, ``kind``: what ``--model`` accepts. ``parameters``: the first name of each item that is one.
+    """A model that can be exported.
+
+    ``name``, ``kind``: what ``--model`` accepts. ``parameters``: the first name of each item that is one.
     ``files``: see ``naming``. ``refusal``: why its tensors are only pieces. ``optimizers``: the dictionaries of
-    optimizers beside it in an added state."""
+    optimizers beside it in an added state.
+    """
 
     name: str
     kind: str
-    tensors: Mapping[str, Whole]
-    parameters: Mapping[Held, str] = field(default_factory=dict)
+    tensors: Mapping[str, WholeTensor]
+    parameters: Mapping[StageItem, str] = field(default_factory=dict)
     files: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     refusal: str = ""
-    optimizers: tuple[Any, ...] = ()
+    optimizers: tuple[dict[str, object], ...] = ()
 
     def __str__(self) -> str:
         return f"{self.name} ({self.kind})" if self.kind else self.name
@@ -47,7 +51,7 @@ class Model:
 def choose_model(stages: Stages, name: str | None, submodule: str | None) -> Model:
     """Return the model that is meant. Raises ConfigError."""
     roots = [_roots(stages, stage) for stage in stages.all]
-    trained = {Held(stage, item) for stage in stages.all for item in stage.trained}
+    trained = {StageItem(stage, item) for stage in stages.all for item in stage.trained}
     main = [[root for root in of_stage if root.parameters.keys() & trained] or of_stage for of_stage in roots]
     if len(stages.all) > 1:
         note = f"the model is joined from {len(stages.all)} groups of ranks, which hold different parts of it"
@@ -89,15 +93,15 @@ def _roots(stages: Stages, stage: Stage) -> list[Model]:
     return [_root(stages, stage, str(number), at, naming) for number, (at, naming) in enumerate(kept)]
 
 
-def _root(stages: Stages, stage: Stage, number: str, index: int, naming: dict[str, Any]) -> Model:
+def _root(stages: Stages, stage: Stage, number: str, index: int, naming: Meta) -> Model:
     root = stage.meta["roots"][index]
     wrapped, transient = set(naming["wrapped"]), set(naming["transient"] or ())
-    tensors: dict[str, Whole] = {}
-    parameters: dict[Held, str] = {}
+    tensors: dict[str, WholeTensor] = {}
+    parameters: dict[StageItem, str] = {}
     for is_parameter, pairs in ((True, root["parameters"]), (False, root["buffers"])):
         for path, item in pairs:
             if path not in transient:
-                name, held = _unwrapped(path, wrapped), Held(stage, item)
+                name, held = _unwrapped(path, wrapped), StageItem(stage, item)
                 # Replicas keep running statistics of their own. DDP takes those of its first rank, too.
                 tensors[name] = stages.whole((held,), name, is_compared=is_parameter, shape=naming["shapes"].get(path))
                 if is_parameter:
@@ -127,7 +131,7 @@ def _unwrapped(path: str, wrapped: set[str]) -> str:
     return ".".join(p for p, prefix in zip(parts, prefixes, strict=True) if p not in WRAPPED and prefix not in wrapped)
 
 
-def _refusal(root: dict[str, Any], parameters: Sequence[Whole]) -> str:
+def _refusal(root: Meta, parameters: Sequence[WholeTensor]) -> str:
     """Name the layouts that have lost the shapes. With a single rank, no comparison would show that."""
     if any(part in _FSDP1 for path, _ in root["parameters"] for part in path.split(".")):
         return "FSDP1 keeps the parameters as flat pieces"
@@ -149,10 +153,10 @@ def _added(stages: Stages, stage: Stage) -> Iterator[Model]:
                 yield Model(name=path, kind="", tensors=renamed, optimizers=optimizers)
 
 
-def _dictionaries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+def _dictionaries(path: str, value: object) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the parts of a value that look like the ``state_dict`` of a model or an optimizer."""
     if isinstance(value, dict):
-        if _is_optimizer(value) or (value and all(type(k) is str and type(v) is Whole for k, v in value.items())):
+        if _is_optimizer(value) or (value and all(type(k) is str and type(v) is WholeTensor for k, v in value.items())):
             yield path, value
             return
         for key, part in value.items():
@@ -162,14 +166,14 @@ def _dictionaries(path: str, value: Any) -> Iterator[tuple[str, Any]]:
             yield from _dictionaries(f"{path}.{at}", part)
 
 
-def _is_optimizer(value: dict[Any, Any]) -> bool:
+def _is_optimizer(value: Container[object]) -> bool:
     return "state" in value and "param_groups" in value
 
 
 def _moved(model: Model, old: str, new: str) -> Model:
     """Return what is below the prefix ``old``, below ``new``."""
 
-    def moved(by_name: Mapping[str, Any]) -> dict[str, Any]:
+    def moved(by_name: Mapping[str, T]) -> dict[str, T]:
         return {new + name.removeprefix(old): each for name, each in by_name.items() if name.startswith(old)}
 
     parameters = moved({name: held for held, name in model.parameters.items()})
@@ -190,7 +194,7 @@ def _part(model: Model, submodule: str) -> Model:
 
 
 def _joined(stages: Stages, name: str, parts: Sequence[Model], *notes: str) -> Model:
-    by_name: dict[str, list[Whole]] = {}
+    by_name: dict[str, list[WholeTensor]] = {}
     for part in parts:
         for key, whole in part.tensors.items():
             by_name.setdefault(key, []).append(whole)

@@ -11,20 +11,19 @@ import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from lmres.adapters.capture.tensors import FORMAT_NAMES, NAMES, borrowed
 from lmres.errors import ConfigError
-from lmres.export.stages import Whole
+from lmres.export.stages import WholeTensor
 
 _CODES = FORMAT_NAMES | {"complex64": "C64", "float8_e4m3fnuz": "F8_E4M3FNUZ", "float8_e5m2fnuz": "F8_E5M2FNUZ"}
 
 
-def write_safetensors(path: Path, tensors: Mapping[str, Whole], metadata: Mapping[str, str]) -> None:
+def write_safetensors(path: Path, tensors: Mapping[str, WholeTensor], metadata: Mapping[str, str]) -> None:
     """Raises ConfigError for a type that the format does not have, and OSError."""
     first = {whole: name for name, whole in reversed(list(tensors.items()))}
     tied = {name: first[whole] for name, whole in tensors.items() if name != first[whole]}
-    header: dict[str, Any] = {"__metadata__": {**tied, "format": "pt", **metadata}}
+    header: dict[str, object] = {"__metadata__": {**tied, "format": "pt", **metadata}}
     stored = sorted(dict.fromkeys(tensors.values()), key=lambda whole: -whole.dtype.itemsize)  # this aligns each one
     end = 0
     for whole in stored:

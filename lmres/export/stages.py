@@ -1,6 +1,6 @@
 """Turn the items of all ranks into whole tensors, which are read when they are written.
 
-An image says where a shard of DTensor belongs, but any other tensor only looks whole. Megatron's tensor parallelism,
+A snapshot says where a shard of DTensor belongs, but any other tensor only looks whole. Megatron's tensor parallelism,
 for one, keeps pieces in plain tensors. So ranks that claim the same part of a tensor must have the same bytes. Equal
 digests of their snapshots prove that without reading.
 """
@@ -8,7 +8,7 @@ digests of their snapshots prove that without reading.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -16,6 +16,7 @@ import torch
 
 from lmres.adapters.capture import values
 from lmres.adapters.capture.stored import StoredItem, StoredStep
+from lmres.adapters.capture.upgrade import Meta
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.reading import StepSource
 
@@ -25,7 +26,7 @@ class Stage:
     """The ranks whose models have the same parameter names: all ranks, except in a pipeline. ``meta``: of the first."""
 
     ranks: Sequence[int]
-    meta: Any
+    meta: Meta
 
     @property
     def trained(self) -> set[str]:
@@ -33,15 +34,15 @@ class Stage:
         return {item for optimizer in self.meta["optimizers"] for group in optimizer["groups"] for item in group}
 
 
-class Held(NamedTuple):
-    """An item. Its name means something only within a stage."""
+class StageItem(NamedTuple):
+    """A stored tensor of a stage. Its name means something only within a stage."""
 
     stage: Stage
     item: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class Whole:
+class WholeTensor:
     """A tensor that is not read yet. Tied names have the same object. ``held``: by each stage that has it.
     ``shard``: the shape of what the first rank had."""
 
@@ -49,9 +50,9 @@ class Whole:
     dtype: torch.dtype
     shape: tuple[int, ...]
     shard: tuple[int, ...]
-    held: tuple[Held, ...]
+    held: tuple[StageItem, ...]
     is_compared: bool
-    reader: Callable[[Whole], torch.Tensor]
+    reader: Callable[[WholeTensor], torch.Tensor]
 
     @property
     def nbytes(self) -> int:
@@ -72,47 +73,49 @@ class Stages:
     def __init__(self, source: StepSource, *, only_rank: int | None = None) -> None:
         self.stored = StoredStep(source)
         self._only_rank = only_rank
-        self._wholes: dict[Any, Whole] = {}
+        self._wholes: dict[Hashable, WholeTensor] = {}
         ranks = list(self.stored.ranks)
         if only_rank is not None and only_rank not in ranks:
             raise ConfigError(f"--rank: found {only_rank}, but the step has the ranks 0 to {len(ranks) - 1}")
-        by_names: dict[Any, list[int]] = {}
+        by_names: dict[Hashable, list[int]] = {}
         with self.stored.checked():
             for rank in sorted(ranks, key=lambda rank: rank != only_rank):
                 roots = self.stored.header(rank).meta["roots"]
                 names = tuple(tuple(map(tuple, root["parameters"])) for root in roots)
                 by_names.setdefault(names, []).append(rank)
-        stages = [Stage(ranks=ranks, meta=self.stored.header(ranks[0]).meta) for ranks in by_names.values()]
+        stages = [Stage(ranks=ranks, meta=dict(self.stored.header(ranks[0]).meta)) for ranks in by_names.values()]
         self.all = stages if only_rank is None else stages[:1]
         self.has_others = len(stages) > len(self.all)
 
     def whole(
-        self, held: tuple[Held, ...], name: str, *, is_compared: bool = True, shape: Sequence[int] | None = None
-    ) -> Whole:
+        self, held: tuple[StageItem, ...], name: str, *, is_compared: bool = True, shape: Sequence[int] | None = None
+    ) -> WholeTensor:
         """``name``: for messages. ``shape``: if the tensor repeats what is stored."""
         entry = self.stored.header(held[0].stage.ranks[0]).entries[held[0].item]
         size = entry.whole_shape if shape is None else tuple(shape)
         shard = entry.shape if size == entry.whole_shape and all(entry.shape) else size
-        made = Whole(
+        made = WholeTensor(
             name=name, dtype=entry.dtype, shape=size, shard=shard, held=held, is_compared=is_compared, reader=self._read
         )
         return self._wholes.setdefault((held, size), made)
 
-    def same(self, wholes: Sequence[Whole]) -> Whole:
+    def same(self, wholes: Sequence[WholeTensor]) -> WholeTensor:
         """Return one tensor for several that have the same name."""
         held, first = tuple(dict.fromkeys(each for whole in wholes for each in whole.held)), wholes[0]
         return self.whole(held, first.name, is_compared=first.is_compared, shape=first.shape)
 
-    def decode(self, stage: Stage, encoded: Any, name: str, *, is_compared: bool = True) -> Any:
-        """Return a captured value, with a ``Whole`` for each of its tensors."""
-        return values.decode(encoded, lambda item, _: self.whole((Held(stage, item),), name, is_compared=is_compared))
+    def decode(self, stage: Stage, encoded: object, name: str, *, is_compared: bool = True) -> Any:
+        """Return a captured value, with a ``WholeTensor`` for each of its tensors."""
+        return values.decode(
+            encoded, lambda item, _: self.whole((StageItem(stage, item),), name, is_compared=is_compared)
+        )
 
-    def differ(self, stage: Stage, part_of: Callable[[Any], Any]) -> bool:
+    def differ(self, stage: Stage, part_of: Callable[[Meta], object]) -> bool:
         """Return whether this part of the meta data differs between the ranks of a stage."""
         first = part_of(stage.meta)
-        return any(part_of(self.stored.header(rank).meta) != first for rank in stage.ranks)
+        return any(part_of(dict(self.stored.header(rank).meta)) != first for rank in stage.ranks)
 
-    def _read(self, whole: Whole) -> torch.Tensor:
+    def _read(self, whole: WholeTensor) -> torch.Tensor:
         stage, item = whole.held[0]
         if whole.is_compared:
             self._compare(whole)
@@ -121,9 +124,9 @@ class Stages:
         except CaptureError as error:
             raise ConfigError(f"{whole.name} cannot be exported: {error}") from error
 
-    def _compare(self, whole: Whole) -> None:
+    def _compare(self, whole: WholeTensor) -> None:
         first: tuple[int, StoredItem] | None = None
-        places: dict[Any, dict[Any, tuple[int, str]]] = {}
+        places: dict[Hashable, dict[Hashable, tuple[int, str]]] = {}
         for stage, item in whole.held:
             for rank in stage.ranks:
                 entry = self.stored.header(rank).entries.get(item)
@@ -143,7 +146,7 @@ class Stages:
                     raise _differs(whole, rank, other)
 
 
-def _differs(whole: Whole, rank: int, other: int) -> ConfigError:
+def _differs(whole: WholeTensor, rank: int, other: int) -> ConfigError:
     return ConfigError(
         f"{whole.name} differs between rank {rank} and rank {other}, and nothing says how the two belong together. So"
         " it is with Megatron's parallelism, ZeRO, and stages of a pipeline that use the same names: export these with"

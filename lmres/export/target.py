@@ -24,8 +24,8 @@ _DCP_DATA = "__*.distcp"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Target:
-    """``main``: the file in ``folder`` without which the export cannot be loaded. It is moved last."""
+class ExportTarget:
+    """Where an export goes. ``main``: the file in ``folder`` without which it cannot be loaded. It is moved last."""
 
     path: Path
     folder: Path
@@ -33,7 +33,7 @@ class Target:
     overwrite: bool
 
     @staticmethod
-    def of(path: Path, form: str, *, overwrite: bool) -> Target:
+    def of(path: Path, form: str, *, overwrite: bool) -> ExportTarget:
         """Raises ConfigError if the export would replace something, or cannot be there."""
         if path.suffix in _OF_TORCH_SAVE and not path.is_dir():
             raise ConfigError(
@@ -43,7 +43,7 @@ class Target:
         if is_file and form == "dcp":
             raise ConfigError(f"--to {path}: the format dcp is a folder; give a name that does not end in {_SUFFIX}")
         main = path.name if is_file else _DCP_INDEX if form == "dcp" else WEIGHTS
-        target = Target(path=path, folder=path.parent if is_file else path, main=main, overwrite=overwrite)
+        target = ExportTarget(path=path, folder=path.parent if is_file else path, main=main, overwrite=overwrite)
         if not target._existing().is_dir():
             raise ConfigError(
                 f"--to {path}: {target._existing()} is a file; give a folder, or a name that ends in {_SUFFIX}"

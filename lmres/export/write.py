@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from torch.utils._pytree import tree_leaves
 
 from lmres.export.models import Model, choose_model
 from lmres.export.optimizers import optimizer_of
 from lmres.export.safetensors_file import write_safetensors
-from lmres.export.stages import Stages, Whole
+from lmres.export.stages import Stages, WholeTensor
 from lmres.export.steps import first_few
-from lmres.export.target import WEIGHTS, Target
+from lmres.export.target import WEIGHTS, ExportTarget
 from lmres.gemini.reading import StepSource
 from lmres.system import linux
 from lmres.system.words import counted
@@ -31,6 +30,8 @@ class Wanted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exported:
+    """What an export has written."""
+
     model: str
     has_optimizer: bool
     tensors: int
@@ -38,14 +39,16 @@ class Exported:
     notes: list[str]
 
 
-def export(source: StepSource, target: Target, wanted: Wanted) -> Exported:
+def export(source: StepSource, target: ExportTarget, wanted: Wanted) -> Exported:
     """Raises ConfigError if the step cannot be exported in this way, and VaultError if reading or writing fails."""
     linux.give_back_blocks(1 << 20)  # else the gaps between freed tensors add up
     stages = Stages(source, only_rank=wanted.rank)
     with stages.stored.checked():  # a damaged header must not be reported as a layout that cannot be exported
         model = choose_model(stages, wanted.model, wanted.submodule)
         optimizer, notes = optimizer_of(stages, model) if wanted.form == "dcp" else (None, _left_out(stages))
-    state: dict[str, Any] = {"model": dict(model.tensors)} | ({} if optimizer is None else {"optimizer": optimizer})
+    state: dict[str, object] = {"model": dict(model.tensors)}
+    if optimizer is not None:
+        state["optimizer"] = optimizer
     with target.staged() as folder:
         with stages.stored.checked():
             if wanted.form == "dcp":
@@ -56,7 +59,7 @@ def export(source: StepSource, target: Target, wanted: Wanted) -> Exported:
                 write_safetensors(folder / target.main, model.tensors, {"step": str(source.key.step)})
                 notes += _write_side_files(folder, target, model)
         stages.stored.finish()
-    wholes = [leaf for leaf in tree_leaves(state) if isinstance(leaf, Whole)]
+    wholes = [leaf for leaf in tree_leaves(state) if isinstance(leaf, WholeTensor)]
     wholes = wholes if wanted.form == "dcp" else list(dict.fromkeys(wholes))
     return Exported(
         model=f"model {model}",
@@ -79,7 +82,7 @@ def _left_out(stages: Stages) -> list[str]:
     return []
 
 
-def _write_side_files(folder: Path, target: Target, model: Model) -> list[str]:
+def _write_side_files(folder: Path, target: ExportTarget, model: Model) -> list[str]:
     """Write what a framework needs beside the weights, and return notes."""
     files = model.files.get("", {})
     if not files and model.files:
@@ -90,5 +93,5 @@ def _write_side_files(folder: Path, target: Target, model: Model) -> list[str]:
     kept = [name for name in files if target.keeps(name)]
     for name, text in files.items():
         if name not in kept:
-            (folder / Path(name).name).write_text(text, encoding="utf-8")  # an image must not name another folder
+            (folder / Path(name).name).write_text(text, encoding="utf-8")  # a snapshot must not name another folder
     return [f"{target.folder / name} exists and stays as it is" for name in kept]

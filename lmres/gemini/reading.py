@@ -94,7 +94,7 @@ class FilesSource:
     def _scan(self, ranks: Collection[int] | None) -> None:
         found = layout.scan(self._directory, self._run_id, ranks, only=self.key)
         self._writers |= found.writers
-        self._copies |= {copy.rank: copy for copy in found.images}
+        self._copies |= {copy.rank: copy for copy in found.copies}
         if problem := found.unlisted or found.unreadable:
             raise DurableError(problem)
 

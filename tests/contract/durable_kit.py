@@ -15,7 +15,7 @@ from pathlib import Path
 import xxhash
 
 from lmres.gemini.files.layout import read_part, scan
-from lmres.gemini.files.write import write_image
+from lmres.gemini.files.write import write_snapshot
 from lmres.gemini.protocol.inventory import Copy, StatePart
 from lmres.system import linux
 
@@ -40,7 +40,7 @@ class Made:
     ) -> Path | None:
         """Write the snapshot. ``changed``: parts whose memory has other bytes."""
         with self.memory(**changed) as fds:
-            return write_image(directory, run_id=run_id, image=self.image, fds=fds, cancel=cancel)
+            return write_snapshot(directory, run_id=run_id, copy=self.image, fds=fds, cancel=cancel)
 
     @contextmanager
     def memory(self, **changed: bytes) -> Iterator[dict[str, int]]:
@@ -78,7 +78,7 @@ def make(*, step: int = 10, origin: int = 1, rank: int = 0, length: int = 50_000
 
 def check_whole(directory: Path) -> None:
     """Check that every snapshot in the files has the bytes that its manifest names."""
-    for image in scan(directory, RUN).images:
+    for image in scan(directory, RUN).copies:
         for name, wanted in image.parts():
             into = memoryview(bytearray(wanted.length))
             read_part(directory, RUN, image, name, into)

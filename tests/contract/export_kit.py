@@ -18,7 +18,7 @@ from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import as_bytes, bytes_of
 from lmres.adapters.frameworks import builtin
 from lmres.cli.main import main
-from lmres.gemini.files.write import write_image
+from lmres.gemini.files.write import write_snapshot
 from lmres.gemini.memory import digest_of
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, StatePart
 from lmres.system.linux import memfd_create
@@ -77,7 +77,7 @@ def save(
         for name, file in files.items():
             file.write(data[name])
             file.flush()
-        return write_image(directory, run_id=run, image=copy, fds={name: f.fileno() for name, f in files.items()})
+        return write_snapshot(directory, run_id=run, copy=copy, fds={name: f.fileno() for name, f in files.items()})
 
 
 def save_all(directory: Path, *states: TrainingState, **options: Any) -> Path:

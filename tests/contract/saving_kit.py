@@ -33,7 +33,7 @@ def saved(node: Node) -> str:
 
 def on_disk(place: Path) -> list[tuple[int, int]]:
     """Return step and rank of each complete snapshot."""
-    return sorted((found.key.step, found.rank) for found in layout.scan(place, RUN).images)
+    return sorted((found.key.step, found.rank) for found in layout.scan(place, RUN).copies)
 
 
 def writing(stack: ExitStack, folder: Path, files: Path, *, steps: int) -> tuple[Node, WorkerVault]:

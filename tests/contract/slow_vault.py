@@ -19,7 +19,7 @@ from typing import Any
 from lmres.errors import DurableError
 from lmres.gemini.files import job
 from lmres.gemini.files.folder import Folder
-from lmres.gemini.files.write import write_image
+from lmres.gemini.files.write import write_snapshot
 from lmres.gemini.protocol.limits import MemoryRoom
 from lmres.gemini.vault import fetch, persisting, ranks, restoring, saving
 from lmres.gemini.vault import main as vault
@@ -41,8 +41,8 @@ def main(argv: list[str]) -> None:
         def held(*arguments: Any, **named: Any) -> Any:
             while (folder / gate).exists():
                 (folder / f"{gate}-reached").touch()
-                if "image" in named:
-                    (folder / f"{gate}-reached-by-{named['image'].rank}").touch()
+                if "copy" in named:
+                    (folder / f"{gate}-reached-by-{named['copy'].rank}").touch()
                 time.sleep(0.005)
             if gate == "link" and (folder / "trickle").exists():
                 time.sleep(0.1)
@@ -58,7 +58,7 @@ def main(argv: list[str]) -> None:
     def write(*arguments: Any, **named: Any) -> Any:
         if (folder / "full").exists():
             raise DurableError("No space left on device")
-        return write_image(*arguments, **named)
+        return write_snapshot(*arguments, **named)
 
     def remove(*arguments: Any, **named: Any) -> None:
         if (folder / "keeps").exists():
@@ -71,7 +71,7 @@ def main(argv: list[str]) -> None:
     transfer._receive = held_by("link", transfer._receive)
     ranks.digest_of = fetch.digest_of = held_by("digest", ranks.digest_of)
     ranks.digest_of = partial(_after, float(os.environ.get("SLOW_DIGEST_S", "0")), ranks.digest_of)
-    job.write_image = held_by("disk", write)
+    job.write_snapshot = held_by("disk", write)
     restoring._PROGRESS_S, saving.SEAL_S = 0.05, 0.0
     persisting.HOLD_S, persisting.SILENT_S = (0.2, 0.4) if (folder / "brief").exists() else (600.0, 600.0)
     restoring.MEMORY_S = 0.2 if (folder / "brief").exists() else 600.0

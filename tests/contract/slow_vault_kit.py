@@ -91,6 +91,6 @@ class Replicas:
 
     def written(self) -> dict[int, list[int]]:
         found: dict[int, list[int]] = {}
-        for copy in layout.scan(self.files, RUN).images:
+        for copy in layout.scan(self.files, RUN).copies:
             found.setdefault(copy.step, []).append(copy.rank)
         return found

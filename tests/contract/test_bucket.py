@@ -28,7 +28,7 @@ def place(tmp_path: Path) -> Iterator[Path]:
 
 
 def steps(folder: Path) -> list[int]:
-    return [image.step for image in scan(folder, RUN).images]
+    return [image.step for image in scan(folder, RUN).copies]
 
 
 @pytest.mark.parametrize("code", [errno.ENOSYS, errno.EPERM, errno.ENOTSUP, errno.EXDEV])
@@ -70,7 +70,7 @@ def test_what_a_killed_writer_leaves_is_no_snapshot_and_no_damage(place: Path, c
         assert writer.exitcode == -signal.SIGKILL
         assert bool(list((place / name).rglob("rank-*.json"))) == (calls == 3)
         found = scan(place / name, RUN)
-        assert (found.images, found.damaged, found.unreadable, found.unlisted) == ((), "", "", "")
+        assert (found.copies, found.damaged, found.unreadable, found.unlisted) == ((), "", "", "")
     make().write(place / "written again")
     assert steps(place / "written again") == [10]
     check_whole(place / "written again")

@@ -89,7 +89,7 @@ def test_a_directory_bucket_of_s3_keeps_steps(express: ThreadingHTTPServer) -> N
     made = [make(step=step, length=8) for step in (20, 10)]
     for each in made:
         each.write(directory)
-    assert layout.scan(directory, RUN, [0, 1]) == layout.Scanned(images=tuple(each.image for each in made))
+    assert layout.scan(directory, RUN, [0, 1]) == layout.Scanned(copies=tuple(each.image for each in made))
     check_whole(directory)
     assert layout.prune(directory, RUN, [Key(20, 1)]).removed == (Key(10, 1),)
     assert len(express.objects) == 3

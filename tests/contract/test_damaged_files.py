@@ -65,7 +65,7 @@ def step_3(directory: str) -> Place:
         program.train(step)
         program.session._files.wait()
     program.session.detach()
-    return layout.step_folder(layout.run_folder(directory, RUN), layout.scan(directory, RUN).images[0].key)
+    return layout.step_folder(layout.run_folder(directory, RUN), layout.scan(directory, RUN).copies[0].key)
 
 
 def harm(path: Place, change: Callable[[bytes], bytes | None]) -> None:

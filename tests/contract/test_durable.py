@@ -29,7 +29,7 @@ KILLS = 50
 
 
 def keys(directory: Path) -> list[tuple[int, int, int]]:
-    return [(found.key.step, found.key.origin, found.rank) for found in scan(directory, RUN).images]
+    return [(found.key.step, found.key.origin, found.rank) for found in scan(directory, RUN).copies]
 
 
 def left(directory: Path) -> list[str]:
@@ -42,7 +42,7 @@ def left(directory: Path) -> list[str]:
 def test_a_written_snapshot_is_found_with_all_its_fields(tmp_path: Path) -> None:
     made = make()
     done = made.write(tmp_path)
-    (found,) = scan(tmp_path, RUN).images
+    (found,) = scan(tmp_path, RUN).copies
     assert found == made.image
     assert done == run_folder(tmp_path, RUN) / "step-000000000010-g000001"
     assert sorted(path.name for path in done.iterdir()) == ["rank-000000.json", "rank-000000.safetensors"]
@@ -77,7 +77,7 @@ def test_newest_first_then_by_rank(tmp_path: Path) -> None:
 def test_a_directory_without_any_files(tmp_path: Path) -> None:
     for directory in (tmp_path, tmp_path / "missing"):
         found = scan(directory, RUN)
-        assert (found.images, found.problems) == ((), ())
+        assert (found.copies, found.problems) == ((), ())
         assert prune(directory, RUN, {(1, 1)}).removed == ()
 
 
@@ -109,7 +109,7 @@ def test_any_run_id_stays_in_the_directory(tmp_path: Path, run_id: str) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["inside"]
     (folder,) = inside.iterdir()
     assert folder == run_folder(inside, run_id) and len(folder.name.encode()) < 80
-    assert len(scan(inside, run_id).images) == 1
+    assert len(scan(inside, run_id).copies) == 1
 
 
 def test_runs_with_similar_names_have_different_folders(tmp_path: Path) -> None:
@@ -118,7 +118,7 @@ def test_runs_with_similar_names_have_different_folders(tmp_path: Path) -> None:
     for number, run_id in enumerate(ids):
         make(step=number).write(tmp_path, run_id=run_id)
     for number, run_id in enumerate(ids):
-        assert [found.key.step for found in scan(tmp_path, run_id).images] == [number]
+        assert [found.key.step for found in scan(tmp_path, run_id).copies] == [number]
 
 
 # -- killed, cancelled, overtaken
@@ -238,7 +238,7 @@ def test_a_snapshot_stays_readable_while_it_is_written_again(tmp_path: Path) -> 
     try:
         for _ in range(200):
             found = scan(tmp_path, RUN)
-            assert len(found.images) == 1, found.problems
+            assert len(found.copies) == 1, found.problems
     finally:
         over.set()
         thread.join(30)
@@ -288,7 +288,7 @@ def _write_limited(directory: Path, told: object) -> None:
     with made.memory() as fds:
         resource.setrlimit(resource.RLIMIT_FSIZE, (2 << 20, 2 << 20))
         try:
-            durable_write.write_image(directory, run_id=RUN, image=made.image, fds=fds)
+            durable_write.write_snapshot(directory, run_id=RUN, copy=made.image, fds=fds)
         except DurableError as error:
             told.send(str(error))  # type: ignore[attr-defined]
 
@@ -354,7 +354,7 @@ def test_a_flipped_byte_is_found_by_the_digest(tmp_path: Path, name: str) -> Non
     done = made.write(tmp_path)
     assert done is not None
     flip_bit(done / "rank-000000.safetensors", len(made.own) + 5 if name == "shared" else 5)
-    (found,) = scan(tmp_path, RUN).images
+    (found,) = scan(tmp_path, RUN).copies
     for each in ("shared", "own"):
         into = memoryview(bytearray(found.part(each).length))
         if each == name:
@@ -372,11 +372,11 @@ def test_any_changed_byte_of_a_manifest_is_noticed(tmp_path: Path) -> None:
     data = path.read_bytes()
     for at in range(len(data)):
         path.write_bytes(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
-        for found in scan(tmp_path, RUN).images:  # if only white space has changed
+        for found in scan(tmp_path, RUN).copies:  # if only white space has changed
             assert found == made.image
     path.write_bytes(data[: len(data) // 2])
     found = scan(tmp_path, RUN)
-    assert found.images == () and "is not valid" in found.problems[0]
+    assert found.copies == () and "is not valid" in found.problems[0]
 
 
 @pytest.mark.parametrize(
@@ -403,7 +403,7 @@ def test_invalid_manifests_are_skipped_and_reported(tmp_path: Path, changed: dic
     assert done is not None
     rewrite(done / "rank-000000.json", **changed)
     found = scan(tmp_path, RUN)
-    assert [image.rank for image in found.images] == [1]
+    assert [image.rank for image in found.copies] == [1]
     (problem,) = found.problems
     assert re.search(why, problem)
 
@@ -430,7 +430,7 @@ def test_files_of_another_size_or_kind_are_skipped(tmp_path: Path) -> None:
     (folder.parent / "step-000000000030-g000001").write_text("a file")
     (folder.parent / "notes.txt").write_text("mine")
     found = scan(tmp_path, RUN)
-    assert [image.rank for image in found.images] == [5]
+    assert [image.rank for image in found.copies] == [5]
     assert len(found.problems) == 13, found.problems
     assert all(str(tmp_path) in problem for problem in found.problems)
 
@@ -438,7 +438,7 @@ def test_files_of_another_size_or_kind_are_skipped(tmp_path: Path) -> None:
 def test_a_file_that_changes_after_the_scan(tmp_path: Path) -> None:
     done = make().write(tmp_path)
     assert done is not None
-    (found,) = scan(tmp_path, RUN).images
+    (found,) = scan(tmp_path, RUN).copies
     into = memoryview(bytearray(100_000))
     os.truncate(done / "rank-000000.safetensors", 10)
     for name in ("own", "shared"):
@@ -454,7 +454,7 @@ def test_a_file_that_changes_after_the_scan(tmp_path: Path) -> None:
 
 def test_too_little_memory_for_a_part_is_refused(tmp_path: Path) -> None:
     make().write(tmp_path)
-    (found,) = scan(tmp_path, RUN).images
+    (found,) = scan(tmp_path, RUN).copies
     with pytest.raises(DurableError, match="do not fit"):
         read_part(tmp_path, RUN, found, "own", memoryview(bytearray(9)))
 
@@ -469,7 +469,7 @@ def test_prune_keeps_named_and_newer_steps(tmp_path: Path) -> None:
     assert prune(tmp_path, RUN, set()).removed == ()
     assert prune(tmp_path, RUN, {(20, 1), (40, 1)}).removed == (Key(10, 1), Key(30, 1))
     assert keys(tmp_path) == [(50, 1, 0), (40, 1, 0), (20, 1, 0)]
-    assert len(scan(tmp_path, "other").images) == 1
+    assert len(scan(tmp_path, "other").copies) == 1
     assert left(tmp_path) == []
 
 
@@ -529,7 +529,7 @@ def test_concurrent_prunes_scans_and_writes(tmp_path: Path) -> None:
 
     def tidy() -> None:
         while not over.is_set():
-            newest = sorted({image.key for image in scan(tmp_path, RUN).images})[-2:]
+            newest = sorted({image.key for image in scan(tmp_path, RUN).copies})[-2:]
             prune(tmp_path, RUN, newest)
 
     threads = [threading.Thread(target=guard, args=(lambda rank=rank: write(rank),)) for rank in (0, 1)]

@@ -105,7 +105,7 @@ def fixture_start(tmp_path: Path) -> Iterator[Callable[[Path, int], Job]]:
 
 
 def newest(place: Path) -> int:
-    return max((key.step for key in complete(scan(place, RUN).images)), default=0)
+    return max((key.step for key in complete(scan(place, RUN).copies)), default=0)
 
 
 def stopped_while_writing(job: Job, place: Path) -> bool:

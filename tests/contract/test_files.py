@@ -313,7 +313,7 @@ def test_a_new_job_continues_from_the_saved_step_and_from_a_banned_one_last(stac
     def next_job() -> tuple[int, int]:
         found = layout.scan(files, RUN)
         assert not found.problems
-        copies = to_report((), [image for image in found.images if image.origin])
+        copies = to_report((), [image for image in found.copies if image.origin])
         return chosen(Holdings(node_id="n0", incarnation="i", generation=0, address="a", port=1, copies=copies))
 
     def end_with(step: int) -> None:
@@ -418,7 +418,7 @@ def test_copies_of_a_lost_host_are_set_aside_while_the_next_generation_begins(st
     for step in (2, 3, 4):
         capture(worker, step)
     assert until(lambda: node.told("set_aside"), "it is set aside")[0]["problem"] == ""
-    assert [(copy.key, copy.rank) for copy in layout.scan(tmp_path / "files", RUN).images] == [
+    assert [(copy.key, copy.rank) for copy in layout.scan(tmp_path / "files", RUN).copies] == [
         ((1, 1), 0),
         ((1, 1), 1),
     ]
@@ -457,4 +457,4 @@ def test_the_last_finite_state_is_written_and_stays(stack: ExitStack, tmp_path: 
         until(lambda node=node: node.told("durable") and not node.status()["is_rescuing"], "step 7 is written")
     assert {(copy.step, copy.place) for copy in group.freeze(1)[0]} == {(7, "memory"), (7, "durable")}
     assert layout.prune(files, RUN, {(100, 1)}).removed == ()
-    assert [(copy.step, copy.rank) for copy in layout.scan(files, RUN).images] == [(7, 0), (7, 1)]
+    assert [(copy.step, copy.rank) for copy in layout.scan(files, RUN).copies] == [(7, 0), (7, 1)]

@@ -19,10 +19,10 @@ def read_images(files, images):
     """Read the stored state as a vault does, and put it where the nursery looks for it."""
     images.mkdir()
     scanned = layout.scan(files / "durable", RUN_ID)
-    assert not scanned.problems and {(each.step, each.rank) for each in scanned.images} == {(STEP, 0), (STEP, 1)}
-    for image in scanned.images:
+    assert not scanned.problems and {(each.step, each.rank) for each in scanned.copies} == {(STEP, 0), (STEP, 1)}
+    for image in scanned.copies:
         for part in PART_NAMES:
-            writer = next(each for each in scanned.images if part in each.has and each.part(part) == image.part(part))
+            writer = next(each for each in scanned.copies if part in each.has and each.part(part) == image.part(part))
             data = bytearray(image.part(part).length)
             layout.read_part(files / "durable", RUN_ID, writer, part, memoryview(data))
             (images / f"{STEP}-{part}{image.rank}").write_bytes(data)

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from lmres.gemini.files import layout
-from lmres.gemini.files.write import CHUNK_BYTES, write_image
+from lmres.gemini.files.write import CHUNK_BYTES, write_snapshot
 from lmres.gemini.memory import Segment
 from lmres.gemini.protocol.inventory import Key
 from lmres.rendezvous.agent.reporting.reporter import AgentReporter
@@ -118,7 +118,7 @@ def test_a_store_that_never_answers_stops_no_capture_and_no_recovery(
         train(group, worker, 8, 9, 10)
     until(lambda: node.told("files_back"), "files are written again")
     assert len(node.told("problem")) == 1
-    keys = [copy.key for copy in layout.scan(tmp_path / "files", RUN).images]
+    keys = [copy.key for copy in layout.scan(tmp_path / "files", RUN).copies]
     assert keys == ([Key(10, 2)] if buffers < 3 else [Key(10, 2), Key(2, 1)])
 
 
@@ -146,7 +146,7 @@ def test_a_write_goes_on_from_a_copy_when_its_memory_is_reused(tmp_path: Path) -
                 fds["shared"] = second
                 os.pwrite(first, bytes(len(data)), 0)
 
-        folder = write_image(tmp_path, run_id=RUN, image=image, fds=fds, moved=moved)
+        folder = write_snapshot(tmp_path, run_id=RUN, copy=image, fds=fds, moved=moved)
     assert (folder / "rank-000000.safetensors").read_bytes() == data
 
 

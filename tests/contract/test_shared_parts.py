@@ -104,7 +104,7 @@ def test_the_stored_manifest_of_version_4_is_read(tmp_path: Path) -> None:
     folder = write_stages(tmp_path, lambda _: None)
     (folder / layout.manifest_name(RANKS - 1)).write_bytes((HERE / "manifest-4.json").read_bytes())
     found = layout.scan(tmp_path, RUN, [RANKS - 1])
-    assert (found.images, found.writers) == ((image_of(RANKS - 1).for_files(HOST),), {LAST_STAGE})
+    assert (found.copies, found.writers) == ((image_of(RANKS - 1).for_files(HOST),), {LAST_STAGE})
 
 
 @pytest.mark.parametrize("how", ["periodic", "stop", "set aside"])
@@ -125,7 +125,7 @@ def test_vaults_name_the_writer_and_restore_from_it(stack: ExitStack, tmp_path: 
         elif how == "set aside":
             where = {"directories": (str(files),), "for_good": False, "within_s": BOUND_S}
             node.vault.set_aside(SetAside(key=Key(1, 1), ranks=(rank,), sharing=(21,), shared_by=(20,), **where))
-    until(lambda: len(layout.scan(files, RUN).images) == 2, "both ranks are in files")
+    until(lambda: len(layout.scan(files, RUN).copies) == 2, "both ranks are in files")
     assert layout.scan(files, RUN, [21]).writers == {20}
 
     new = node_of(stack, tmp_path, "new", durable_directory=str(files))

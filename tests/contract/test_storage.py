@@ -61,7 +61,7 @@ def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 def found(directory: str, **options: object) -> list[tuple[int, int]]:
     scanned = layout.scan(directory, RUN, **options)
     assert not (scanned.unlisted or scanned.unreadable or scanned.damaged), scanned
-    return [(image.step, image.rank) for image in scanned.images]
+    return [(image.step, image.rank) for image in scanned.copies]
 
 
 def names(folder: Place) -> list[str]:
@@ -84,7 +84,7 @@ def test_what_is_written_is_read(directory: str, length: int) -> None:
     assert str(folder).startswith(directory)
     assert names(folder) == ["rank-000000.json", "rank-000000.safetensors"]
     scanned = layout.scan(directory, RUN)
-    assert scanned == layout.Scanned(images=(made.image,), damage=scanned.damage)
+    assert scanned == layout.Scanned(copies=(made.image,), damage=scanned.damage)
     assert [(each.file, each.kind) for each in scanned.damage] == [(f"{folder}/rank-000001.json", "missing")]
     check_whole(directory)
     for offset, count in ((0, 0), (1, 3), (3, len(made.shared) - 3)):
@@ -114,7 +114,7 @@ def test_marks_and_removal(directory: str) -> None:
     for step, banned in ((30, [40]), (40, [])):
         write.ban_after(directory, RUN, make(step=step).image)
         for ranks in (None, [0]):
-            images = layout.scan(directory, RUN, ranks).images
+            images = layout.scan(directory, RUN, ranks).copies
             assert [image.step for image in images if image.is_banned] == banned
             assert [image.step for image in images if image.is_aside] == [40, 10]
     assert layout.discard_after(directory, RUN, make(step=10).image).removed == (Key(30, 1),)
@@ -341,6 +341,6 @@ def test_a_finished_step_is_listed_as_such_and_pruned_like_any_other(directory: 
         write.mark(directory, RUN, Key(20, 1), layout.FINISHED)
     for ranks in (None, [0]):
         scanned = layout.scan(directory, RUN, ranks)
-        assert [image.step for image in scanned.images if image.is_finished] == [20] and not scanned.problems
+        assert [image.step for image in scanned.copies if image.is_finished] == [20] and not scanned.problems
     assert [step.key.step for step in Directory(directory).steps() if step.copies[0].is_finished] == [20]
     assert layout.prune(directory, RUN, {(30, 1)}).removed == (Key(10, 1), Key(20, 1))

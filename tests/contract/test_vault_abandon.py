@@ -26,5 +26,5 @@ def test_a_new_job_would_take_the_step_that_only_memory_had_and_not_the_abandone
         doubts = (Doubt(step=1, origin=1, until=1),)
         node.vault.prepare(Prepare(generation=2, step=1, origin=1, ranks=(0,), manifests=copies, abandoned=doubts))
         node.assign(2, 0, safe=(1, 1))
-        until(lambda: newest_first(layout.scan(directory, RUN).images) == [Key(1, 1), Key(2, 1)], "step 1 comes first")
+        until(lambda: newest_first(layout.scan(directory, RUN).copies) == [Key(1, 1), Key(2, 1)], "step 1 comes first")
         assert node.told("problem") == []

@@ -160,7 +160,7 @@ def test_what_must_outlast_the_host_lies_in_files_below_the_agents_folder(
         agent.safe.save(Save(step=1, origin=1, ranks=(0,)))
         saved = until(lambda: agent.safe.saved, "it is said what became of it")
         assert (saved.step, saved.origin, saved.problem) == (1, 1, "")
-        assert [found.key.step for found in layout.scan(tmp_path / "kept", RUN).images] == [1]
+        assert [found.key.step for found in layout.scan(tmp_path / "kept", RUN).copies] == [1]
         worker.close()
     finally:
         agent.safe.close()

@@ -15,7 +15,7 @@ from lmres.gemini.client.mapped import Restored, has_ended
 from lmres.gemini.client.source import ask_vaults
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Holdings, Key, topology_text, whole_in_files
+from lmres.gemini.protocol.inventory import Holdings, Key, complete_in_files, topology_text
 from lmres.gemini.protocol.restore import RestoreChoice, choose
 from lmres.gemini.protocol.retention import Retention
 from lmres.rendezvous.protocol.plan import Plan
@@ -145,7 +145,7 @@ class Run:
 
     def in_files(self, name: str = "files") -> dict[int, int]:
         """Return the number of ranks of each complete step."""
-        whole = whole_in_files(layout.scan(str(self.folder / name), RUN).images)
+        whole = complete_in_files(layout.scan(str(self.folder / name), RUN).copies)
         return {key.step: copy.world_size for key, copy in whole.items()}
 
     def until_held_twice(self, step: int, ranks: int) -> None:
@@ -302,7 +302,7 @@ def test_files_serve_a_new_job_and_stay_until_newer_ones_replace_them(run_of, tm
     run.start("bc", local=2, step=3, old=3)
     run.train_into_files(4, 5)
     until(lambda: run.in_files() == {4: 4, 5: 4}, "the steps of the other sizes are removed")
-    assert {copy.history for copy in layout.scan(str(tmp_path / "files"), RUN).images} == {1}
+    assert {copy.history for copy in layout.scan(str(tmp_path / "files"), RUN).copies} == {1}
 
 
 def test_an_incomplete_step_of_more_ranks_does_not_displace_the_complete_one(run_of, tmp_path: Path) -> None:

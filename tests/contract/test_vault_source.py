@@ -101,7 +101,7 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
     coordinator = group.nodes[0].peer
 
     def in_files() -> set[int]:
-        return {copy.step for copy in layout.scan(directory, RUN).images}
+        return {copy.step for copy in layout.scan(directory, RUN).copies}
 
     def write(step: int) -> None:
         group.advance(workers, step, SIZE)

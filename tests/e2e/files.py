@@ -12,7 +12,7 @@ from tests.e2e.running import Run, running
 
 def wait_for_files(run: Run, directory: Path) -> None:
     """Wait until one step is in files. The vaults write them in the background."""
-    wait_until("the files of all ranks", lambda: complete(scan(directory, run.cluster.run_id).images))
+    wait_until("the files of all ranks", lambda: complete(scan(directory, run.cluster.run_id).copies))
 
 
 def killed_run(tmp_path: Path, program: str, *, interval_steps: int, steps: int, run_id: str) -> str:

@@ -13,7 +13,7 @@ import pytest
 from lmres.adapters.enabled.files import RUN
 from lmres.drill.cluster import C10D, ClusterError
 from lmres.gemini.files.layout import scan
-from lmres.gemini.protocol.inventory import whole_in_files
+from lmres.gemini.protocol.inventory import complete_in_files
 from tests.e2e.cluster import wait_until
 from tests.e2e.files import assert_continues, assert_refuses
 from tests.e2e.running import Run, running
@@ -41,7 +41,7 @@ class Store:
 
     def complete(self) -> list[int]:
         """Return the steps that all ranks have in files, newest first."""
-        return [key.step for key in whole_in_files(scan(self.directory, RUN).images)]
+        return [key.step for key in complete_in_files(scan(self.directory, RUN).copies)]
 
     def wait_complete(self, step: int) -> int:
         """Return the first step from this one on that is in files. A busy host does not capture each step."""

@@ -34,7 +34,7 @@ def test_multiples_of_keep_every_are_written_exactly_whatever_the_interval(tmp_p
     with cluster(tmp_path, nnodes="2:2", policy=policy, program=KEPT_OUTPUTS, env=env, run_id="kept") as made:
         assert [node.wait_exit() for node in made.form("a", "b")] == [0, 0]
     run_id, ranks = ("kept", (0, 1)) if mode == "restart" else ("kept.0", (0,))
-    written = {(copy.step, copy.rank) for copy in scan(files, run_id).images if copy.step < 55}
+    written = {(copy.step, copy.rank) for copy in scan(files, run_id).copies if copy.step < 55}
     assert written == {(step, rank) for step in (11, 22, 33, 44) for rank in ranks}
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lmres.gemini.files.layout import scan
-from lmres.gemini.protocol.inventory import whole_in_files
+from lmres.gemini.protocol.inventory import complete_in_files
 from lmres.rendezvous.protocol.planner.resume import TELL_MS
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
 from tests.e2e.cluster import wait_until
@@ -38,7 +38,7 @@ def files(earlier: Path, tmp_path: Path) -> Path:
 
 def newest(files: Path) -> tuple[int, Path]:
     """Return the newest complete step, and its folder."""
-    step = max(whole_in_files(scan(files, RUN).images)).step
+    step = max(complete_in_files(scan(files, RUN).copies)).step
     return step, next(files.glob(f"*/step-{step:012d}-*"))
 
 

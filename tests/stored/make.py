@@ -31,7 +31,7 @@ def write(source: Path, scratch: Path, files: Path) -> None:
     with Cluster(scratch / "run", program=[str(PROGRAMS / "train.py")], env=env, **settings(files)) as cluster:
         cluster.start("a")
         try:
-            wait_until("the files", lambda: len(layout.scan(files / "durable", RUN_ID).images) == RANKS, 60)
+            wait_until("the files", lambda: len(layout.scan(files / "durable", RUN_ID).copies) == RANKS, 60)
         finally:
             print(ends_of_logs(cluster.folder))
     if (source / "lmres" / "adapters" / "enabled").exists():

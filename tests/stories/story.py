@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from lmres.gemini.files.layout import scan
-from lmres.gemini.protocol.inventory import whole_in_files
+from lmres.gemini.protocol.inventory import complete_in_files
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.status import status_of
 from lmres.rendezvous.protocol.records import VaultSummary
@@ -101,7 +101,7 @@ class Story(Run):
 
     def in_files(self, directory: str) -> list[int]:
         """Return the steps that all ranks have in files."""
-        return [key.step for key in whole_in_files(scan(directory, self.cluster.run_id).images)]
+        return [key.step for key in complete_in_files(scan(directory, self.cluster.run_id).copies)]
 
     def end(self) -> None:
         """Let the program end. The agents that still live succeed, and the result is that of a run without faults."""

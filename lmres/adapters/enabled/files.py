@@ -45,7 +45,7 @@ from lmres.gemini.files.job import ENABLED, SnapshotToWrite, WriteJob
 from lmres.gemini.files.place import Place, Url
 from lmres.gemini.files.storage import storage_of
 from lmres.gemini.memory import MemoryRefused, Segment, digest_of, host_room
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, donor_of, whole_in_files
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, complete_in_files, donor_of
 from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.reading import FilesSource
 from lmres.gemini.wire.loop import lower_priority
@@ -97,7 +97,7 @@ def _is_damage(error: LmresError) -> bool:
 
 def complete(copies: Sequence[Copy]) -> list[Key]:
     """Return the steps that all ranks have saved, newest first."""
-    return sorted(whole_in_files(copies), reverse=True)
+    return sorted(complete_in_files(copies), reverse=True)
 
 
 def interval(*, write_s: float, step_s: float) -> int:
@@ -322,7 +322,7 @@ class StateFiles:
             raise ConfigError(f"{listed.unlisted}. It may hold a state: start the program again when it can be read")
         if listed.unreadable:
             raise ConfigError(f"{listed.unreadable}, {_ANEW}")
-        copies = self._listed = listed.images
+        copies = self._listed = listed.copies
         other = next((copy.topology for copy in copies if copy.topology != _topology(copy.world_size)), None)
         if other is not None:
             raise ConfigError(

@@ -62,14 +62,14 @@ def enable(
     return session
 
 
-def _all_of(kind: type[T], name: str, given: Any) -> tuple[T, ...]:
+def _all_of(kind: type[T], name: str, given: object) -> tuple[T, ...]:
     found = (given,) if isinstance(given, kind) else tuple(given) if isinstance(given, (list, tuple)) else ()
     if not found or not all(isinstance(each, kind) for each in found):
         raise TypeError(f"{name}: expected {kind.__name__} or a list of them, found {given!r:.80}")
     return found
 
 
-def _innermost(optimizer: Any) -> Any:
+def _innermost(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     """Return the optimizer that has hooks. Accelerate's wrapper has none."""
     while not hasattr(optimizer, "_optimizer_step_pre_hooks"):
         optimizer = optimizer.optimizer
@@ -102,7 +102,7 @@ class EnabledSession(Session):
     ) -> None:
         """Restore the newest state. Raises ConfigError."""
         self._state = TrainingState(roots=tuple(models), optimizers=tuple(optimizers))
-        self._added: dict[str, Any] = {}
+        self._added: dict[str, object] = {}
         self._files = files
         self._is_ddp = all(any(isinstance(m, DistributedDataParallel) for m in each.modules()) for each in models)
         self._rounds = LoopRounds(lambda: self._guarded(self._capture))
@@ -166,7 +166,7 @@ class EnabledSession(Session):
         counted.register_step_post_hook(self._after_step)
         original = torch.amp.GradScaler.step
 
-        def step(scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        def step(scaler: torch.amp.GradScaler, optimizer: object, *args: object, **kwargs: object) -> object:
             before = self._step
             result = original(scaler, optimizer, *args, **kwargs)
             if optimizer is counted and self._step == before:
@@ -237,7 +237,7 @@ class EnabledSession(Session):
             self._rounds.stop()
             say(f"no more states are saved, and training continues: {error}")
 
-    def _after_step(self, *_: Any) -> None:
+    def _after_step(self, *_: object) -> None:
         self._step += 1
         self._guarded(self._watch_if_due)
 
@@ -278,7 +278,7 @@ class EnabledSession(Session):
             self._capture_now = False
             self._hand_over(waits=True)
 
-    def _before_step(self, optimizer: Any, *_: Any) -> None:
+    def _before_step(self, optimizer: object, *_: object) -> None:
         self._guarded(self._hand_over)
         if optimizer is self._state.optimizers[-1] and self._rounds.is_watching:
             self._rounds.stop()

@@ -14,9 +14,11 @@ import time
 from collections.abc import Hashable, Iterator, Sequence
 from pathlib import Path
 
-from lmres.gemini.files import layout, mount
+from lmres.errors import DurableError
+from lmres.gemini.files import layout
 from lmres.gemini.files.place import Place
 from lmres.gemini.files.storage import storage_of
+from lmres.gemini.files.write import mark
 from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks
 
 LEAST_BYTES = 64 << 10
@@ -27,7 +29,7 @@ _LEAST_PAUSE_S = 0.005
 
 
 class SharedParts:
-    """``beginnings``: for each rank, a value that is equal on replicas."""
+    """Finds the rank that writes this one's shared part. ``beginnings``: for each rank, a value equal on replicas."""
 
     def __init__(self, directory: Place, run_id: str, rank: int, beginnings: Sequence[Hashable]) -> None:
         sharing = sharing_ranks(dict(enumerate(beginnings)))
@@ -37,18 +39,16 @@ class SharedParts:
     @contextlib.contextmanager
     def writing(self, key: Key, shared_bytes: int) -> Iterator[None]:
         """Let the replicas of this rank wait meanwhile."""
-        mark, is_marked = self._mark(key, self._rank), False
+        path, is_marked = self._mark(key, self._rank), False
         if self._is_writer and shared_bytes >= LEAST_BYTES:
-            with contextlib.suppress(OSError):  # the write of the state reports it
-                if isinstance(mark, Path):
-                    mount.make_folder(mark.parent)
-                storage_of(mark).put(mark)
+            with contextlib.suppress(DurableError):  # the write of the state reports it
+                mark(self._directory, self._run_id, key, path.name)
                 is_marked = True
         try:
             yield
         finally:
             if is_marked:
-                storage_of(mark).remove(mark)
+                storage_of(path).remove(path)
 
     def writer_of(self, copy: Copy, within_s: float) -> int | None:
         """Return the rank whose files have the shared part of this snapshot. None: this rank must write it."""
@@ -65,11 +65,11 @@ class SharedParts:
             if _exists(self._mark(key, writer)):
                 has_begun = True
             elif (
-                (found := layout.scan(self._directory, self._run_id, [writer], key)).images
+                (found := layout.scan(self._directory, self._run_id, [writer], key)).copies
                 or found.unlisted
                 or has_begun
             ):
-                return next(iter(found.images), None)
+                return next(iter(found.copies), None)
             waited_s = time.monotonic() - began_s
             if waited_s > (within_s if has_begun else BEGIN_S):
                 break
@@ -80,12 +80,12 @@ class SharedParts:
         return layout.step_folder(layout.run_folder(self._directory, self._run_id), key) / f".writing-{rank:06d}"
 
 
-def _exists(mark: Place) -> bool:
+def _exists(path: Place) -> bool:
     try:
-        if isinstance(mark, Path):  # NFS remembers that a name was missing, until its folder is opened
-            for folder in (mark.parent.parent, mark.parent):
+        if isinstance(path, Path):  # NFS remembers that a name was missing, until its folder is opened
+            for folder in (path.parent.parent, path.parent):
                 os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-        storage_of(mark).look(mark)
+        storage_of(path).look(path)
     except OSError:
         return False
     return True

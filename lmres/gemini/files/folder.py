@@ -18,6 +18,8 @@ _REMOVED = ".gone-"
 
 
 class Folder:
+    """The files in a folder of this host. It remembers nothing."""
+
     def list(self, folder: Path) -> Sequence[Path]:
         return sorted(folder.iterdir())
 

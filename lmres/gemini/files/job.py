@@ -24,7 +24,7 @@ from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.place import Place
-from lmres.gemini.files.write import ban_after, mark, write_image
+from lmres.gemini.files.write import ban_after, mark, write_snapshot
 from lmres.gemini.protocol.inventory import Copy, Key
 from lmres.gemini.protocol.retention import Retention
 
@@ -68,7 +68,7 @@ def setting_aside(*, for_good: bool, is_abandoned: bool) -> WriteReason:
 
 @dataclass(slots=True, eq=False)
 class SnapshotToWrite:
-    """A snapshot and its memory. ``fds``, ``shared_by``: see ``write_image``. The job sets the other two fields."""
+    """A snapshot and its memory. ``fds``, ``shared_by``: see ``write_snapshot``. The job sets the other two fields."""
 
     copy: Copy
     fds: dict[str, int]
@@ -152,10 +152,10 @@ class WriteJob:
             snapshot.read_bytes = read_bytes
             self._on_progress()
 
-        folder = write_image(
+        folder = write_snapshot(
             self._directory,
             run_id=self._run_id,
-            image=snapshot.copy,
+            copy=snapshot.copy,
             fds=snapshot.fds,
             shared_by=snapshot.shared_by,
             cancel=self._cancel,

@@ -55,7 +55,7 @@ from lmres.errors import DurableError, RecordError
 from lmres.gemini.files.damage import Damage, DamagedFile, Misplaced, UnknownFormat
 from lmres.gemini.files.place import Place, Url, place_of
 from lmres.gemini.files.storage import Storage, storage_of
-from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, Key, StatePart, Trust, whole_in_files
+from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, Key, StatePart, Trust, complete_in_files
 from lmres.gemini.protocol.retention import Retention
 
 MAX_PROBLEMS = 50
@@ -74,14 +74,14 @@ _RANK = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scanned:
-    """The result of a scan. ``images``: newest key first, then by rank. ``problems``: a line for each skipped file.
+    """The result of a scan. ``copies``: newest key first, then by rank. ``problems``: a line for each skipped file.
 
     ``unlisted``, ``unreadable``: see ``inventory.Holdings``. ``damaged``: names a snapshot that was complete once.
     ``writers``: the ranks that these manifests name as having their shared parts. ``damage``: the files to tell
     the user of, newest step first. A rank that has written nothing is among them, a directory that fails is not.
     """
 
-    images: tuple[Copy, ...] = ()
+    copies: tuple[Copy, ...] = ()
     problems: tuple[str, ...] = ()
     unlisted: str = ""
     unreadable: str = ""
@@ -92,7 +92,7 @@ class Scanned:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pruned:
-    """``refused``: the first of the ``problems`` that came from removing, and not from reading."""
+    """The result of a removal. ``refused``: the first of the ``problems`` that did not come from reading."""
 
     removed: tuple[Key, ...]
     problems: tuple[str, ...]
@@ -121,18 +121,18 @@ def manifest_name(rank: int) -> str:
     return f"rank-{rank:06d}.json"
 
 
-def data_file(folder: Place, image: Copy) -> Place:
+def data_file(folder: Place, copy: Copy) -> Place:
     """Return the file beside the manifest, in the folder of a step. It has the ``data_parts`` of the snapshot."""
-    return folder / f"rank-{image.rank:06d}.{'safetensors' if 'shared' in image.has else 'own'}"
+    return folder / f"rank-{copy.rank:06d}.{'safetensors' if 'shared' in copy.has else 'own'}"
 
 
-def data_parts(image: Copy) -> tuple[str, ...]:
+def data_parts(copy: Copy) -> tuple[str, ...]:
     """Return the parts in the file beside the manifest, in their order."""
-    return ("own", "shared") if "shared" in image.has else ("own",)
+    return ("own", "shared") if "shared" in copy.has else ("own",)
 
 
-def data_bytes(image: Copy) -> int:
-    return sum(image.part(name).length for name in data_parts(image))
+def data_bytes(copy: Copy) -> int:
+    return sum(copy.part(name).length for name in data_parts(copy))
 
 
 def key_of(folder: Place) -> Key | None:
@@ -166,22 +166,22 @@ class _Manifest(msgspec.Struct, omit_defaults=True):
     shared_by: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
-def encode_manifest(run_id: str, image: Copy, shared_by: int | None = None) -> bytes:
+def encode_manifest(run_id: str, copy: Copy, shared_by: int | None = None) -> bytes:
     """Return the manifest of a snapshot. ``shared_by``: the rank that writes the shared part."""
-    is_named = shared_by is not None and shared_by >= FIRST_RANKS and "shared" not in image.has
+    is_named = shared_by is not None and shared_by >= FIRST_RANKS and "shared" not in copy.has
     manifest = _Manifest(
         format="lmres-image",
         version=_VERSIONS[-1],
         run_id=run_id,
-        rank=image.rank,
-        step=image.step,
-        origin=image.origin,
-        topology=image.topology,
-        finite=image.finite,
-        trust=image.trust,
-        parts={name: _Part(xxh3_128=part.digest, length=part.length) for name, part in image.parts()},
-        history=image.history,
-        has=image.has,
+        rank=copy.rank,
+        step=copy.step,
+        origin=copy.origin,
+        topology=copy.topology,
+        finite=copy.finite,
+        trust=copy.trust,
+        parts={name: _Part(xxh3_128=part.digest, length=part.length) for name, part in copy.parts()},
+        history=copy.history,
+        has=copy.has,
         shared_by=shared_by if is_named else None,
     )
     fields = msgspec.to_builtins(manifest)
@@ -205,7 +205,7 @@ def _decode_manifest(data: bytes) -> tuple[str, Copy, int | None]:
         manifest = msgspec.convert(fields, _Manifest)
         has = manifest.has or (PART_NAMES if version == 1 else ("own",))
         parts = {name: StatePart(digest=part.xxh3_128, length=part.length) for name, part in manifest.parts.items()}
-        image = Copy(
+        copy = Copy(
             rank=manifest.rank,
             step=manifest.step,
             origin=manifest.origin,
@@ -220,7 +220,7 @@ def _decode_manifest(data: bytes) -> tuple[str, Copy, int | None]:
         )
     except (KeyError, ValueError, RecursionError) as error:
         raise RecordError(f"the manifest of version {version} is not valid: {error!s:.200}") from None
-    return manifest.run_id, image, manifest.shared_by
+    return manifest.run_id, copy, manifest.shared_by
 
 
 def _check(fields: dict[str, object]) -> str:
@@ -296,7 +296,7 @@ class _Reader:
         try:
             if key is not None and name is not None:
                 _read_manifest(self.storage, manifest.parent, self.run_id, key, int(name[1]))
-        except (OSError, RecordError) as error:  # ``image`` reports what says nothing about the file's content
+        except (OSError, RecordError) as error:  # ``copy`` reports what says nothing about the file's content
             return isinstance(error, (FileNotFoundError, RecordError)) and not isinstance(error, UnknownFormat)
         return False
 
@@ -311,19 +311,19 @@ class _Reader:
                 self._skip_stray(path)
         return found
 
-    def image(self, folder: Place, key: Key, rank: int) -> Copy | None:
+    def copy(self, folder: Place, key: Key, rank: int) -> Copy | None:
         files = [folder / manifest_name(rank)]
         if files[0] in self._unfinished:
             self._skip(Damage(file=str(files[0]), problem="is not completely written", kind="missing", step=key.step))
             return None
         try:
-            image, shared_by = _read_manifest(self.storage, folder, self.run_id, key, rank, checking=files.append)
+            copy, shared_by = _read_manifest(self.storage, folder, self.run_id, key, rank, checking=files.append)
         except (OSError, RecordError) as error:
             self._note(files[-1], error, key.step)
             return None
         if shared_by is not None:
             self.writers.add(shared_by)
-        return image
+        return copy
 
     def _skip_stray(self, path: Place) -> None:
         name = str(path).encode(errors="backslashreplace").decode()  # messages are UTF-8, and a name need not be
@@ -355,9 +355,9 @@ def _names_in(folder: Place, ranks: Collection[int]) -> list[Place]:
     return [folder / name for name in (*_MARKS, *map(manifest_name, ranks))]
 
 
-def with_marks(image: Copy, names: Collection[str]) -> Copy:
+def with_marks(copy: Copy, names: Collection[str]) -> Copy:
     """Return the snapshot with the marks that are among these names in the folder of its step."""
-    return replace(image, is_aside=SET_ASIDE in names, is_banned=BANNED in names, is_finished=FINISHED in names)
+    return replace(copy, is_aside=SET_ASIDE in names, is_banned=BANNED in names, is_finished=FINISHED in names)
 
 
 def _is_manifest(name: str) -> bool:
@@ -371,7 +371,7 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
     returns only those of this key.
     """
     reader, run = _reader(directory, run_id)
-    images: list[Copy] = []
+    copies: list[Copy] = []
     steps = reader.steps(run) if only is None else {only: step_folder(run, only)}
     if ranks is None:
         reader.storage.ahead(reader.storage.list, steps.values())
@@ -386,13 +386,13 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
         folder = steps[key]
         names = {path.name for path in entries}
         there = reader.ranks(entries)
-        found = [image for rank in there if (image := reader.image(folder, key, rank)) is not None]
-        images += [with_marks(image, names) for image in found]
+        found = [copy for rank in there if (copy := reader.copy(folder, key, rank)) is not None]
+        copies += [with_marks(copy, names) for copy in found]
         wanted = range(found[0].world_size if found and ranks is None else 0)
         if (absent := next((rank for rank in wanted if rank not in there), None)) is not None:
             reader.damage.append(Damage.of(folder / manifest_name(absent), FileNotFoundError(), key.step))
     return Scanned(
-        images=tuple(sorted(images, key=lambda found: (-found.step, -found.origin, found.rank))),
+        copies=tuple(sorted(copies, key=lambda found: (-found.step, -found.origin, found.rank))),
         problems=tuple(reader.problems[:MAX_PROBLEMS]),
         unlisted=reader.unlisted,
         unreadable=reader.unreadable,
@@ -402,13 +402,13 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
     )
 
 
-def set_aside_after(directory: str | Place, run_id: str, image: Copy) -> list[Place]:
+def set_aside_after(directory: str | Place, run_id: str, copy: Copy) -> list[Place]:
     """Return the folders of the newer steps of this snapshot's history that are set aside."""
     (reader, run), found = _reader(directory, run_id), []
     for key, folder in reader.steps(run).items():
-        if key > image.key and folder / SET_ASIDE in (entries := reader.entries(folder)):
-            images = (reader.image(folder, key, rank) for rank in reader.ranks(entries))
-            if next((other.root for other in images if other is not None), None) == image.root:
+        if key > copy.key and folder / SET_ASIDE in (entries := reader.entries(folder)):
+            copies = (reader.copy(folder, key, rank) for rank in reader.ranks(entries))
+            if next((other.root for other in copies if other is not None), None) == copy.root:
                 found.append(folder)
     return found
 
@@ -416,13 +416,13 @@ def set_aside_after(directory: str | Place, run_id: str, image: Copy) -> list[Pl
 def read_part(
     directory: str | Place,
     run_id: str,
-    image: Copy,
+    copy: Copy,
     part: str,
     into: memoryview,
     moved: Callable[[], None] = lambda: None,
 ) -> None:
     """Read the part into ``into[:length]`` and check its digest. If it raises ``DurableError``, ignore the bytes."""
-    wanted = image.part(part)
+    wanted = copy.part(part)
     if len(into) < wanted.length:
         raise DurableError(f"{wanted.length} bytes do not fit into memory of {len(into)}")
     state, hashed = xxhash.xxh3_128(), 0
@@ -434,31 +434,31 @@ def read_part(
         hashed = end
         moved()
 
-    folder = step_folder(run_folder(directory, run_id), image.key)
-    with _opened(folder, image, part) as (storage, path, start), into[: wanted.length] as view:
-        _check_size(storage, path, image)
+    folder = step_folder(run_folder(directory, run_id), copy.key)
+    with _opened(folder, copy, part) as (storage, path, start), into[: wanted.length] as view:
+        _check_size(storage, path, copy)
         storage.read(path, start, view, reached)
     if state.hexdigest() != wanted.digest:
         problem = f"has changed: the digest of its {part} part is not that in the manifest"
-        raise DamagedFile(Damage(file=str(path), problem=problem, step=image.step))
+        raise DamagedFile(Damage(file=str(path), problem=problem, step=copy.step))
 
 
-def read_range(folder: Place, image: Copy, part: str, offset: int, into: memoryview) -> None:
+def read_range(folder: Place, copy: Copy, part: str, offset: int, into: memoryview) -> None:
     """Fill ``into`` from this offset of a part in a step's folder. No digest is checked. Raises ``DurableError``."""
-    if not 0 <= offset <= image.part(part).length - len(into):
-        raise DurableError(f"the {part} part has {image.part(part).length} bytes, not {len(into)} from {offset} on")
-    with _opened(folder, image, part) as (storage, path, start):
+    if not 0 <= offset <= copy.part(part).length - len(into):
+        raise DurableError(f"the {part} part has {copy.part(part).length} bytes, not {len(into)} from {offset} on")
+    with _opened(folder, copy, part) as (storage, path, start):
         storage.read(path, start + offset, into)
 
 
 @contextlib.contextmanager
-def _opened(folder: Place, image: Copy, part: str) -> Iterator[tuple[Storage[Place], Place, int]]:
+def _opened(folder: Place, copy: Copy, part: str) -> Iterator[tuple[Storage[Place], Place, int]]:
     """Yield the file of a part, and where the part begins in it. Errors of reading become ``DurableError``."""
-    path = data_file(folder, image)
+    path = data_file(folder, copy)
     try:
-        yield storage_of(path), path, image.own.length if part == "shared" else 0
+        yield storage_of(path), path, copy.own.length if part == "shared" else 0
     except (OSError, RecordError) as error:
-        raise DamagedFile(Damage.of(path, error, image.step)) from error
+        raise DamagedFile(Damage.of(path, error, copy.step)) from error
 
 
 def open_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy]:
@@ -483,20 +483,20 @@ def _read_manifest(
 ) -> tuple[Copy, int | None]:
     """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError if it is not complete.
     ``checking`` gets the file beside the manifest before that is checked."""
-    its_run, image, shared_by = _load_manifest(storage, folder / manifest_name(rank))
+    its_run, copy, shared_by = _load_manifest(storage, folder / manifest_name(rank))
     if its_run != run_id:
         raise Misplaced(f"it belongs to the run {its_run!r:.100}")
-    if (image.key, image.rank) != (key, rank):
-        raise Misplaced(f"it says {image.key}, rank {image.rank}, but it is stored as {key}, rank {rank}")
-    path = data_file(folder, image)
+    if (copy.key, copy.rank) != (key, rank):
+        raise Misplaced(f"it says {copy.key}, rank {copy.rank}, but it is stored as {key}, rank {rank}")
+    path = data_file(folder, copy)
     checking(path)
-    _check_size(storage, path, image)
+    _check_size(storage, path, copy)
     storage.check_readable(path)
-    return image, shared_by
+    return copy, shared_by
 
 
-def _check_size(storage: Storage[Place], path: Place, image: Copy) -> None:
-    if (size := storage.size(path)) != (wanted := data_bytes(image)):
+def _check_size(storage: Storage[Place], path: Place, copy: Copy) -> None:
+    if (size := storage.size(path)) != (wanted := data_bytes(copy)):
         raise RecordError(f"it has {size} bytes but should have {wanted}")
 
 
@@ -527,7 +527,7 @@ def prune(
     def lacks_rank(key: Key) -> bool:
         found = scan(directory, run_id, only=key)
         is_known = not (found.unlisted or found.unreadable)
-        return is_known and (not found.images or len(found.images) < found.images[0].world_size)
+        return is_known and (not found.copies or len(found.copies) < found.copies[0].world_size)
 
     def is_unwanted(key: Key, steps: Collection[Key]) -> bool:
         if key in also:
@@ -545,15 +545,15 @@ def prune_history(
     ``for_room``: the store is full, so only the step from which a new job would continue counts as recent.
     """
     found = scan(directory, run_id)
-    copies = [] if found.unlisted else [copy for copy in found.images if copy.root == history and not copy.is_aside]
-    complete = list(whole_in_files(copies))
+    copies = [] if found.unlisted else [copy for copy in found.copies if copy.root == history and not copy.is_aside]
+    complete = list(complete_in_files(copies))
     keep = complete[:1] if for_room else retention.recent(complete, (copy.key for copy in copies))
     return bool(prune(directory, run_id, keep, history=history, retention=retention).removed)
 
 
-def discard_after(directory: str | Place, run_id: str, image: Copy) -> Pruned:
+def discard_after(directory: str | Place, run_id: str, copy: Copy) -> Pruned:
     """Remove the newer steps of this snapshot's history, complete or not, since the run continues from it."""
-    return _remove_steps(directory, run_id, image.root, lambda key, _: key > image.key)
+    return _remove_steps(directory, run_id, copy.root, lambda key, _: key > copy.key)
 
 
 def _may_remove(reader: _Reader, folder: Place, key: Key, history: int, ranks: Collection[int] | None) -> bool:
@@ -571,8 +571,8 @@ def _may_remove(reader: _Reader, folder: Place, key: Key, history: int, ranks: C
     if ranks is not None and min(complete) not in ranks:
         return False
     reader.read_ahead(entries)
-    images = (reader.image(folder, key, rank) for rank in complete)
-    return all(image is not None and image.root == history for image in images)
+    copies = (reader.copy(folder, key, rank) for rank in complete)
+    return all(copy is not None and copy.root == history for copy in copies)
 
 
 def _remove_steps(

@@ -20,8 +20,10 @@ NOT_OFFERED = frozenset({errno.ENOSYS, errno.EPERM, errno.ENOTSUP, errno.EXDEV})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Probed:
-    """``problem``: what failed, and why; empty if snapshots can be kept here. ``renames``: false if the file system
-    has no rename, so that they are written under their final names."""
+    """The result of a probe. ``problem``: what failed, and why; empty if snapshots can be kept here.
+
+    ``renames``: false if the file system has no rename, so that they are written under their final names.
+    """
 
     problem: str = ""
     renames: bool = True

@@ -10,7 +10,7 @@ from lmres.system.storage_url import is_url
 
 @dataclass(frozen=True, slots=True)
 class Url:
-    """Is joined and split like a path. ``Path`` itself would make ``s3:/bucket`` of it."""
+    """A URL that is joined and split like a path. ``Path`` itself would make ``s3:/bucket`` of it."""
 
     text: str
 

@@ -50,11 +50,11 @@ _TEMPORARY = ".part-"
 _SYNC_BYTES = 64 << 20  # more unwritten data would slow down other writers on this host
 
 
-def write_image(
+def write_snapshot(
     directory: str | Place,
     *,
     run_id: str,
-    image: Copy,
+    copy: Copy,
     fds: Mapping[str, int],
     shared_by: int | None = None,
     cancel: threading.Event | None = None,
@@ -62,15 +62,16 @@ def write_image(
 ) -> Place | None:
     """Write the snapshot and its manifest, and return their folder. Return None if ``cancel`` was set.
 
-    ``fds``: for each part in ``image.has`` a descriptor of the memory that begins with its bytes. Another
-    thread may replace it by that of a copy, and then reuse the first memory, which must stay open. Raises
+    ``fds``: for each part in ``copy.has`` a descriptor of the memory that begins with its bytes. Another
+    thread may replace it by that of other memory with these bytes, and
+    then reuse the first memory, which must stay open. Raises
     ``DurableError``. Then, and if it was cancelled, nothing counts of it and all other snapshots are untouched.
     ``moved`` is told after every few megabytes how many bytes have been read from the memory.
     ``shared_by``: the rank that writes the shared part, if that is another one.
     """
-    folder = step_folder(run_folder(directory, run_id), image.key)
-    manifest = encode_manifest(run_id, image, shared_by)
-    data = _Data(image, fds, cancel or threading.Event(), moved)
+    folder = step_folder(run_folder(directory, run_id), copy.key)
+    manifest = encode_manifest(run_id, copy, shared_by)
+    data = _Data(copy, fds, cancel or threading.Event(), moved)
     if isinstance(folder, Url):
         return _upload(folder, run_id, data, manifest)
     writer = _FolderWriter(folder, data)
@@ -83,7 +84,7 @@ def write_image(
     except OSError as error:
         free = _free_bytes(folder)
         raise DurableError(
-            f"{image.key}, rank {image.rank} could not be written to {folder}: {error.strerror or error}, after "
+            f"{copy.key}, rank {copy.rank} could not be written to {folder}: {error.strerror or error}, after "
             f"{data.done} of {data.total} bytes, {'unknown' if free is None else free} bytes free"
         ) from error
     finally:
@@ -92,7 +93,7 @@ def write_image(
 
 
 def mark(directory: str | Place, run_id: str, key: Key, name: str) -> None:
-    """Give a step one of the marks of ``layout``, also if its files come only later. Raises DurableError."""
+    """Put an empty file in the folder of a step, also if its snapshots come only later. Raises DurableError."""
     folder = step_folder(run_folder(directory, run_id), key)
     try:
         if isinstance(folder, Path):
@@ -102,15 +103,15 @@ def mark(directory: str | Place, run_id: str, key: Key, name: str) -> None:
         raise DurableError(f"{folder} cannot be marked as {name}: {error.strerror or error}") from error
 
 
-def ban_after(directory: str | Place, run_id: str, image: Copy) -> None:
+def ban_after(directory: str | Place, run_id: str, copy: Copy) -> None:
     """Let the next job prefer this snapshot's step to newer ones that are set aside. Raises DurableError."""
     try:
-        for folder in set_aside_after(directory, run_id, image):
+        for folder in set_aside_after(directory, run_id, copy):
             storage_of(folder).put(folder / BANNED)
-        own = step_folder(run_folder(directory, run_id), image.key) / BANNED
+        own = step_folder(run_folder(directory, run_id), copy.key) / BANNED
         storage_of(own).remove(own)
     except OSError as error:
-        raise DurableError(f"the next job may continue from another step than {image.step}: {error}") from error
+        raise DurableError(f"the next job may continue from another step than {copy.step}: {error}") from error
 
 
 class _Cancelled(Exception):
@@ -121,11 +122,11 @@ class _Data:
     """Reads the bytes of a snapshot's data file from memory, in their order. ``done``: how many of ``total``."""
 
     def __init__(
-        self, image: Copy, fds: Mapping[str, int], cancel: threading.Event, moved: Callable[[int], None]
+        self, copy: Copy, fds: Mapping[str, int], cancel: threading.Event, moved: Callable[[int], None]
     ) -> None:
-        self.image, self.done, self.total = image, 0, data_bytes(image)
+        self.copy, self.done, self.total = copy, 0, data_bytes(copy)
         self._fds, self._cancel, self._moved = fds, cancel, moved
-        self._left = [name for name in data_parts(image) if image.part(name).length]
+        self._left = [name for name in data_parts(copy) if copy.part(name).length]
         self._start = 0  # in the first part that is left
         self._hasher = xxhash.xxh3_128()
 
@@ -136,7 +137,7 @@ class _Data:
     def fill(self, into: memoryview) -> None:
         """Fill the memory with the next bytes. Raises DurableError at the end of a part that has another digest."""
         while into:
-            part = self.image.part(self._left[0])
+            part = self.copy.part(self._left[0])
             got = self._read(self._left[0], into[: min(CHUNK_BYTES, part.length - self._start)])
             self._hasher.update(into[:got])
             into = into[got:]
@@ -159,13 +160,13 @@ class _Data:
         fd = self._fds[name]
         got = os.preadv(fd, [into], self._start)
         if not got:
-            raise DurableError(f"the memory to write ends {self.image.part(name).length - self._start} bytes early")
+            raise DurableError(f"the memory to write ends {self.copy.part(name).length - self._start} bytes early")
         return got if self._fds[name] == fd else self._read(name, into)
 
     def _end_part(self, part: StatePart) -> None:
         if (digest := self._hasher.hexdigest()) != part.digest:
             raise DurableError(
-                f"{self.image.key}, rank {self.image.rank} is not written: its memory has changed ({part.length} "
+                f"{self.copy.key}, rank {self.copy.rank} is not written: its memory has changed ({part.length} "
                 f"bytes should have the digest {part.digest} and have {digest})"
             )
         self._hasher.reset()
@@ -179,15 +180,15 @@ def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | Non
     A complete data file stays after a failure, since another host may be writing the same snapshot. Without a manifest
     it does not count, and it is removed with its step.
     """
-    bucket, image = Bucket(folder), data.image
-    path = folder / manifest_name(image.rank)
+    bucket, copy = Bucket(folder), data.copy
+    path = folder / manifest_name(copy.rank)
     draft = folder / f"{DRAFT}{path.name}.0"
     try:
         if not bucket.is_atomic:
-            if scan(folder.parent.parent, run_id, [image.rank], image.key).images:
+            if scan(folder.parent.parent, run_id, [copy.rank], copy.key).copies:
                 return folder  # writing it again would put it at risk
             bucket.put(draft)
-        bucket.upload(folder / data_file(folder, image).name, data.total, data.fill)
+        bucket.upload(folder / data_file(folder, copy).name, data.total, data.fill)
         data.check_cancel()
         bucket.put(path, manifest)
         if not bucket.is_atomic:
@@ -195,7 +196,7 @@ def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | Non
     except _Cancelled:
         return None
     except OSError as error:
-        raise DurableError(f"{image.key}, rank {image.rank} could not be written to {folder}: {error}") from error
+        raise DurableError(f"{copy.key}, rank {copy.rank} could not be written to {folder}: {error}") from error
     return folder
 
 
@@ -204,15 +205,15 @@ class _FolderWriter:
 
     def __init__(self, folder: Path, data: _Data) -> None:
         self._folder, self._data = folder, data
-        self._manifest = folder / manifest_name(data.image.rank)
-        self._file = folder / data_file(folder, data.image).name
+        self._manifest = folder / manifest_name(data.copy.rank)
+        self._file = folder / data_file(folder, data.copy).name
         self._unfinished: list[Path] = []
 
     def check_room(self) -> None:
-        free, image = _free_bytes(self._folder), self._data.image
+        free, copy = _free_bytes(self._folder), self._data.copy
         if free is not None and free < self._data.total:
             raise DurableError(
-                f"{image.key}, rank {image.rank} needs {self._data.total} bytes in {self._folder}, "
+                f"{copy.key}, rank {copy.rank} needs {self._data.total} bytes in {self._folder}, "
                 f"{free} are free: remove files or give another directory"
             )
 
@@ -249,11 +250,11 @@ class _FolderWriter:
             self._create(path, [memoryview(manifest)])
 
     def _is_file_intact(self) -> bool:
-        image = self._data.image
+        copy = self._data.copy
         if not self._file.is_file() or self._file.stat().st_size != self._data.total:
             return False
         with self._file.open("rb") as file:
-            for part in map(image.part, data_parts(image)):
+            for part in map(copy.part, data_parts(copy)):
                 hasher = xxhash.xxh3_128()
                 for start in range(0, part.length, CHUNK_BYTES):
                     self._data.check_cancel()

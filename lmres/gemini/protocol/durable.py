@@ -61,9 +61,10 @@ class FilesNews:
 
 @dataclass(slots=True)
 class FileOrders:
-    """``persist``, ``in_files``, ``is_failing``: see ``coordinator.GroupVerdict``. ``news``: not announced yet.
+    """Orders writes and removals for the coordinator, from the reports of the vaults.
 
-    ``is_time``: the owner sets it when the interval in seconds is over. The next order resets it.
+    ``persist``, ``in_files``, ``is_failing``: see ``coordinator.GroupVerdict``. ``news``: not announced yet.
+    ``is_time``: the interval in seconds is over (``note_time``). The next order resets it.
     """
 
     retention: Retention
@@ -98,6 +99,14 @@ class FileOrders:
             self._shared.setdefault(key, {})[node_id] = digests
         if writing.failed is not None and writing.failed > self._settled:
             self._failed.setdefault(writing.failed, (node_id, writing.problem))
+
+    def note_time(self, *, is_over: bool) -> None:
+        self.is_time = is_over
+
+    def take_news(self) -> list[FilesNews]:
+        """Return what was not announced yet."""
+        news, self.news = self.news, []
+        return news
 
     def make_due(self, key: Key) -> None:
         self._due = key

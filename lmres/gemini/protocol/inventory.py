@@ -33,7 +33,7 @@ MAX_COPIES = 2000
 """The most copies that one vault reports, so that the record fits into one value of the store."""
 FIRST_RANKS = 8
 """A reader of files looks for a shared part at this many lowest ranks. Only a higher rank that writes one is named."""
-_MAX_WHOLE = 200
+_MAX_COMPLETE = 200
 """The most complete steps in files that one vault reports."""
 _MAX_OWN = 4
 """The most steps in files that a vault reports which has looked only at its own ranks."""
@@ -272,7 +272,7 @@ def newest_first(copies: Iterable[Copy]) -> list[Key]:
     return sorted(histories, key=lambda key: (key not in banned, continued[histories[key]], key), reverse=True)
 
 
-def whole_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
+def complete_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
     """Return the keys whose files hold all parts of all ranks, newest first, each with a copy that stands for all."""
     by_key: dict[Key, list[Copy]] = {key: [] for key in newest_first(files)}
     for copy in files:
@@ -285,11 +285,11 @@ def whole_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
             trust="verified" if all(copy.trust == "verified" for copy in copies) else "unverified",
         )
         for key, copies in by_key.items()
-        if _is_whole(copies)
+        if _is_complete(copies)
     }
 
 
-def _is_whole(copies: list[Copy]) -> bool:
+def _is_complete(copies: list[Copy]) -> bool:
     count = copies[0].world_size
     held = {part for copy in copies for part in copy.held()}
     has_all_ranks = count > 0 and sum(copy.rank < count for copy in copies) == count
@@ -302,11 +302,11 @@ def to_report(memory: Collection[Copy], files: Collection[Copy]) -> tuple[Copy, 
     One copy stands for a complete step. Files of incomplete steps fill the rest, since other vaults may complete them.
     The highest origin is always there, so that no later generation takes it again.
     """
-    whole = whole_in_files(files)
+    complete = complete_in_files(files)
     places = {key: place for place, key in enumerate(newest_first(files))}
-    partial = sorted((copy for copy in files if copy.key not in whole), key=lambda copy: places[copy.key])
-    last = [whole.get(copy.key, copy) for copy in sorted(files, key=lambda copy: copy.origin)[-1:]]
-    return tuple(dict.fromkeys([*memory, *list(whole.values())[:_MAX_WHOLE], *last, *partial]))[:MAX_COPIES]
+    partial = sorted((copy for copy in files if copy.key not in complete), key=lambda copy: places[copy.key])
+    last = [complete.get(copy.key, copy) for copy in sorted(files, key=lambda copy: copy.origin)[-1:]]
+    return tuple(dict.fromkeys([*memory, *list(complete.values())[:_MAX_COMPLETE], *last, *partial]))[:MAX_COPIES]
 
 
 def newest_steps(files: Collection[Copy]) -> list[Copy]:

@@ -19,6 +19,8 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlacedHost:
+    """A node, and the failure domain that it belongs to."""
+
     node_id: str
     domain: str
 

@@ -29,11 +29,11 @@ from lmres.gemini.protocol.inventory import (
     Key,
     StatePart,
     Trust,
+    complete_in_files,
     donor_of,
     group_shape,
     newest_first,
     topology_words,
-    whole_in_files,
 )
 
 Source: TypeAlias = Literal["local", "replica", "peer", "durable"]
@@ -414,7 +414,7 @@ def _holders(step: _Step, found: dict[int, _Availability], slots: Mapping[int, s
 def _is_in_files(copies: list[Copy]) -> bool:
     """Return whether these copies of one key are complete in files."""
     files = {c.rank: c for c in copies if c.place == "durable"}
-    return any(c.for_all for c in copies) or bool(whole_in_files(files.values()))
+    return any(c.for_all for c in copies) or bool(complete_in_files(files.values()))
 
 
 def _excluded(

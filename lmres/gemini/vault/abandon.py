@@ -27,7 +27,7 @@ _Order: TypeAlias = tuple[tuple[Doubt, ...], int]
 
 
 class Abandoner:
-    """``is_writing``: returns whether files are being written in the background of training."""
+    """Marks abandoned steps. ``is_writing``: returns whether files are being written in the background."""
 
     def __init__(self, services: Services, *, is_writing: Callable[[], bool]) -> None:
         self._services = services
@@ -54,7 +54,7 @@ class Abandoner:
         """Mark the steps, in a thread. Raises DurableError."""
         run_id = self._services.options.run_id
         found = layout.scan(directory, run_id, (0,))
-        for copy in found.images:
+        for copy in found.copies:
             if not copy.is_banned and copy.history in (0, history) and any(d.covers(copy.key) for d in doubts):
                 mark(directory, run_id, copy.key, layout.BANNED)
         if problem := found.unlisted or found.unreadable:

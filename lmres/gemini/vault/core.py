@@ -144,7 +144,7 @@ class VaultCore:
     def snapshots(self) -> messages.Frozen:
         found = self._listing.found
         is_partial = self._listing.ranks is not None
-        copies = to_report(self._copies(), newest_steps(found.images) if is_partial else found.images)
+        copies = to_report(self._copies(), newest_steps(found.copies) if is_partial else found.copies)
         is_any_complete = any(copy.for_all for copy in copies)
         return messages.Frozen(
             copies=copies,
@@ -159,7 +159,7 @@ class VaultCore:
         return self._copies()
 
     def _know_files(self, found: layout.Scanned) -> None:
-        self.ever = self.ever or bool(found.images)
+        self.ever = self.ever or bool(found.copies)
         if not found.unlisted:
             self.changed()
 
@@ -207,7 +207,7 @@ class VaultCore:
             prepare,
             {self._rank(number): self._donor(number, prepare) for number in prepare.ranks},
             backups=[self._donor(number, prepare) for number in prepare.backups],
-            listed=self._listing.found.images,
+            listed=self._listing.found.copies,
             is_held=lambda: self.saver.is_setting_aside,
             make_room=lambda: self._keep_only(prepare.key),
             done=self._restored,

@@ -29,7 +29,7 @@ from lmres.gemini.files import layout
 from lmres.gemini.files.bucket import is_outage
 from lmres.gemini.files.damage import DamagedFile
 from lmres.gemini.memory import Segment, copy_with_digest, digest_of
-from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, StatePart, whole_in_files
+from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, StatePart, complete_in_files
 from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.locator import PartHolder, PartLocator
@@ -72,23 +72,23 @@ class DurableFiles:
         self._lock = threading.Lock()
         self._found: dict[Collection[int] | None, layout.Scanned] = {}
         if listed is not None:
-            self._found[None] = layout.Scanned(images=tuple(listed))
+            self._found[None] = layout.Scanned(copies=tuple(listed))
 
     def __call__(self) -> Iterator[Copy]:
         """Raises DurableError if the directory cannot be read at present."""
         if None not in self._found:
             own = self._read(self._prepare.ranks)
-            yield from own.images
-            yield from self._read(own.writers).images
-            for first in range(0, own.images[0].world_size if own.images else 0, FIRST_RANKS):
-                yield from self._read(range(first, first + FIRST_RANKS)).images
-        yield from self._read(None).images
+            yield from own.copies
+            yield from self._read(own.writers).copies
+            for first in range(0, own.copies[0].world_size if own.copies else 0, FIRST_RANKS):
+                yield from self._read(range(first, first + FIRST_RANKS)).copies
+        yield from self._read(None).copies
 
     def _read(self, ranks: Collection[int] | None) -> layout.Scanned:
         with self._lock:
             if ranks not in self._found and self._directory is not None:
                 found = layout.scan(self._directory, self._run_id, ranks, None if ranks is None else self._prepare.key)
-                if found.unlisted or (found.unreadable and not found.images):
+                if found.unlisted or (found.unreadable and not found.copies):
                     raise DurableError(found.unlisted or found.unreadable)
                 self._found[ranks] = found
             return self._found.get(ranks, layout.Scanned())
@@ -110,7 +110,7 @@ class PartSources:
         self.vaults = PartLocator(
             prepare.sources, digests, run_id=options.run_id, node_id=options.node_id, secret=services.secret
         )
-        is_listed = bool(whole_in_files([copy for copy in listed if copy.key == self.key]))
+        is_listed = bool(complete_in_files([copy for copy in listed if copy.key == self.key]))
         known = listed if is_listed else None  # a slow directory is not read twice
         self.files = DurableFiles(options.durable_directory, options.run_id, prepare, known)
         self.locks: defaultdict[str, threading.RLock] = defaultdict(_new_lock)  # atomic, also for several threads

@@ -157,7 +157,7 @@ class Listing:
         found = found or layout.Scanned(unlisted=f"{directory} cannot be read: {error!r}")
         before, self.found = self.found, found
         if not found.unlisted:
-            self._files.note_listed(found.images)
+            self._files.note_listed(found.copies)
         self._on_found(found)
         if found != before:
             self._services.emit("listed", {"damage": list(map(asdict, found.damage))})

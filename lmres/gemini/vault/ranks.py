@@ -82,13 +82,13 @@ class LocalRank:
     # -- captures
 
     def seal(self, message: messages.Seal) -> None:
-        """Accept a slot that the worker has filled. Raises ValueError if the message does not fit the grant."""
+        """Accept a buffer that the worker has filled. Raises ValueError if the message does not fit the grant."""
         index = self.memory.granted(message)
-        slot = self.slots[index]
-        for name, segment in slot.segments.items():
+        buffer = self.slots[index]
+        for name, segment in buffer.segments.items():
             length = getattr(message, f"{name}_length")
             if length > segment.capacity:
-                raise ValueError(f"the {name} part has {length} bytes, its slot only {segment.capacity}")
+                raise ValueError(f"the {name} part has {length} bytes, its buffer only {segment.capacity}")
         if self.memory.granted_checksum and not message.checksum:
             raise ValueError(f"the seal of step {message.step} has no checksum, but its grant wants one")
         key = Key(message.step, self._generation.number)
@@ -140,7 +140,7 @@ class LocalRank:
 
     @property
     def likely_need(self) -> RankNeed | None:
-        """The size of one slot, by the newest snapshot if no worker has asked yet."""
+        """The size of one buffer, by the newest snapshot if no worker has asked yet."""
         copy = max(self.copies(), key=lambda copy: copy.key, default=None)
         if self.memory.need is not None or copy is None:
             return self.memory.need
@@ -160,17 +160,17 @@ class LocalRank:
     def stored(self, key: Key) -> tuple[StatePart, str] | None:
         """Return the shared part of this key and its checksum, if it is sealed in this rank's memory."""
         index = self.table.find(key)
-        slot = None if index is None else self.slots[index]
-        if slot is None or slot.copy is None or slot.print is None or "shared" not in slot.segments:
+        buffer = None if index is None else self.slots[index]
+        if buffer is None or buffer.copy is None or buffer.print is None or "shared" not in buffer.segments:
             return None
-        return slot.copy.shared, slot.print.checksum
+        return buffer.copy.shared, buffer.print.checksum
 
     def unmatched(self) -> dict[Key, str]:
         """Return the checksums of the snapshots that wait for a replica's shared part."""
         return {
-            key: slot.unmatched[0].checksum
-            for index, slot in enumerate(self.slots)
-            if slot.unmatched is not None and (key := self.table.key(index)) is not None
+            key: buffer.unmatched[0].checksum
+            for index, buffer in enumerate(self.slots)
+            if buffer.unmatched is not None and (key := self.table.key(index)) is not None
         }
 
     def match(self, key: Key, shared: StatePart) -> None:
@@ -184,8 +184,8 @@ class LocalRank:
     @property
     def digested(self) -> frozenset[Key]:
         """The keys for which this rank has a digest or a checksum, or will never have one that is finite."""
-        spoilt = [] if self._not_finite is None else [self._not_finite[0]]
-        return frozenset([*(key for _, key in self.table.sealed()), *self.unmatched(), *spoilt])
+        not_finite = [] if self._not_finite is None else [self._not_finite[0]]
+        return frozenset([*(key for _, key in self.table.sealed()), *self.unmatched(), *not_finite])
 
     def prints(self, since: Key | None, complete: Collection[Key]) -> dict[Key, StateDigest]:
         """Return the digests of shared parts from this key on. Ranks without a shared part have none.
@@ -193,9 +193,9 @@ class LocalRank:
         ``complete``: the keys of which no more shared parts will be sealed here.
         """
         prints = {}
-        for index, slot in enumerate(self.slots):
-            if slot.unmatched is not None and (key := self.table.key(index)) is not None and key in complete:
-                prints[key] = _print(slot.unmatched[0], "")
+        for index, buffer in enumerate(self.slots):
+            if buffer.unmatched is not None and (key := self.table.key(index)) is not None and key in complete:
+                prints[key] = _print(buffer.unmatched[0], "")
         if self._not_finite is not None and self._not_finite[0].origin == self._generation.number:
             prints[self._not_finite[0]] = self._not_finite[1]
         for index, key in self.table.sealed():
@@ -206,9 +206,9 @@ class LocalRank:
 
     def verified(self, keys: Collection[Key]) -> None:
         """Mark the snapshots of these keys as verified by the group."""
-        for slot in self.slots:
-            if slot.copy is not None and slot.copy.key in keys:
-                slot.copy = replace(slot.copy, trust="verified")
+        for buffer in self.slots:
+            if buffer.copy is not None and buffer.copy.key in keys:
+                buffer.copy = replace(buffer.copy, trust="verified")
 
     @property
     def busy(self) -> bool:
@@ -267,7 +267,7 @@ class LocalRank:
         self.restoring = False
 
     def put(self, index: int, copy: Copy) -> None:
-        """Register a complete snapshot whose parts are in the slot's memory."""
+        """Register a complete snapshot whose parts are in the buffer's memory."""
         if self.table.state(index) is not SlotState.SEALED or self.table.key(index) != copy.key:
             self.memory.clear(index)
             self.table.put(index, copy.key)
@@ -353,12 +353,12 @@ class LocalRank:
         self._on_sealed(copy, message.blocking_ms)
 
     def _publish(self, index: int, copy: Copy) -> None:
-        slot = self.slots[index]
-        for place in slot.places:
+        buffer = self.slots[index]
+        for place in buffer.places:
             self._services.contents.remove(place)
-        slot.copy = copy
+        buffer.copy = copy
         contents = self._services.contents
-        slot.places = [contents.add(copy.part(name), segment, self.rank) for name, segment in slot.segments.items()]
+        buffer.places = [contents.add(copy.part(name), segment, self.rank) for name, segment in buffer.segments.items()]
 
 
 def _print(message: messages.Seal, digest: str) -> StateDigest:

@@ -67,4 +67,4 @@ def again(place: Path) -> Program:
 
 def saved(place: Path) -> list[int]:
     """Return the steps that are in files."""
-    return [copy.step for copy in scan(place, RUN).images]
+    return [copy.step for copy in scan(place, RUN).copies]

@@ -26,7 +26,7 @@ def write(directory: Path, step: int, *ranks: int, of: int = 2) -> None:
 
 
 def steps(directory: Path) -> list[int]:
-    return sorted({copy.step for copy in layout.scan(directory, RUN).images})
+    return sorted({copy.step for copy in layout.scan(directory, RUN).copies})
 
 
 def test_a_failed_step_does_not_take_along_the_last_complete_one_that_the_vault_has_not_listed(tmp_path: Path) -> None:
@@ -38,7 +38,7 @@ def test_a_failed_step_does_not_take_along_the_last_complete_one_that_the_vault_
     persister.assign(Assignment(generation=1, ranks=(0,), world_size=2, topology=TOPOLOGY), history=1)
 
     def note_steps_after_the_first() -> None:
-        persister.files.note_listed([copy for copy in layout.scan(tmp_path, RUN).images if copy.step > 10])
+        persister.files.note_listed([copy for copy in layout.scan(tmp_path, RUN).copies if copy.step > 10])
 
     write(tmp_path, 10, 0, 1)
     write(tmp_path, 20, 0)
@@ -63,7 +63,7 @@ def test_a_save_makes_room_only_in_a_full_store_and_keeps_what_a_new_job_would_t
         write(tmp_path, step, 0, 1)
     mark(tmp_path, RUN, Key(30, 1), layout.BANNED)
     write(tmp_path, 40, 0, 1, of=3)
-    monkeypatch.setattr(job, "write_image", fail)
+    monkeypatch.setattr(job, "write_snapshot", fail)
     snapshots = [job.SnapshotToWrite(make(step=50, length=8).image, {})]
     with pytest.raises(DurableError):
         job.WriteJob(job.STOP, tmp_path, RUN, Key(50, 1), snapshots, retention=Retention()).run()

@@ -6,7 +6,7 @@ from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 from lmres.gemini.files import job, layout
-from lmres.gemini.files.write import write_image
+from lmres.gemini.files.write import write_snapshot
 from lmres.gemini.memory import Segment
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import SetAside
@@ -24,9 +24,9 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
 
     def write(directory, **more):
         assert directory != hung or answers.wait(BOUND_S)
-        return write_image(directory, **more)
+        return write_snapshot(directory, **more)
 
-    monkeypatch.setattr(job, "write_image", write)
+    monkeypatch.setattr(job, "write_snapshot", write)
     order = SetAside(
         key=Key(7, 1), ranks=(2, 3), sharing=(1, 2, 3), directories=(hung, spare), for_good=True, within_s=60
     )
@@ -46,11 +46,11 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
         calls.get(timeout=BOUND_S)()
         timers[1]()
     assert [(event["directory"], event["problem"]) for event in events] == [(spare, "")]
-    assert [(image.rank, "shared" in image.has) for image in layout.scan(spare, "run").images] == [
+    assert [(image.rank, "shared" in image.has) for image in layout.scan(spare, "run").copies] == [
         (2, True),
         (3, False),
     ]
-    assert layout.scan(hung, "run").images == ()
+    assert layout.scan(hung, "run").copies == ()
 
 
 def test_a_listing_that_ends_late_does_not_undo_what_was_written_meanwhile():

@@ -15,12 +15,15 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from lmres.gemini.files.bucket.failures import PASSING, StoreRefusal, failure, kind_of
 from lmres.gemini.files.bucket.parallel import within
 from lmres.gemini.files.place import Url
 from lmres.system.storage_url import SERVICES, missing_back_end
+
+if TYPE_CHECKING:
+    from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 
 T = TypeVar("T")
 Fill = Callable[[memoryview], None]
@@ -42,8 +45,8 @@ _chance = random.SystemRandom()  # hosts must not pause alike, and the program's
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
-    """``size``: None for a folder. ``version`` changes with the content; it is empty if the store has none."""
+class BucketEntry:
+    """A file, or a folder if ``size`` is None. ``version`` changes with the content; empty if the store has none."""
 
     size: int | None
     version: str = ""
@@ -70,26 +73,30 @@ class Client:
         self.is_flat = self._service is not None
         """An object store: it has no folders, and an object appears as a whole."""
         self._lock = threading.Lock()
-        self._fs: Any = None
+        self._fs: AbstractFileSystem | None = None
         self._made_s = 0.0
 
-    def options(self, configured: dict[str, Any]) -> dict[str, Any]:
+    def options(self, configured: dict[str, object]) -> dict[str, object]:
         """Return the arguments for the back end. ``configured``: those in the user's configuration of fsspec."""
         if self._service is not None and self._service.extra == "azure":
-            limits = {"connection_timeout": 10, "read_timeout": int(REQUEST_S), "max_concurrency": _AZURE_BLOCKS}
+            limits: dict[str, object] = {
+                "connection_timeout": 10,
+                "read_timeout": int(REQUEST_S),
+                "max_concurrency": _AZURE_BLOCKS,
+            }
             return limits | configured
         return {}
 
     def _key(self, url: Url) -> str:
         return str(url)[len(str(self.root)) + 1 :]
 
-    def _connected(self) -> Any:
+    def _connected(self) -> AbstractFileSystem:
         with self._lock:
             if self._fs is None:
                 self._fs, self._made_s = within(REQUEST_S, self._connect), time.monotonic()
             return self._fs
 
-    def _connect(self) -> Any:
+    def _connect(self) -> AbstractFileSystem:
         import fsspec
 
         if self._service is not None:  # without a handler, Python prints the back end's errors with their signed URLs
@@ -97,7 +104,7 @@ class Client:
         options = self.options(fsspec.config.conf.get(self._service.section, {}) if self._service else {})
         return fsspec.url_to_fs(f"{self.root}/", **options, use_listings_cache=False, skip_instance_cache=True)[0]
 
-    def request(self, url: Url, call: Callable[[Any], T], *, tries: int | None = None) -> T:
+    def request(self, url: Url, call: Callable[[AbstractFileSystem], T], *, tries: int | None = None) -> T:
         """Return the result of a call that gets the file system."""
         end_s, tried = time.monotonic() + PATIENCE_S, 0
         while True:
@@ -121,7 +128,7 @@ class Client:
             time.sleep(_chance.uniform(0, THROTTLED_PAUSE_S if kind == "throttled" else PAUSE_S) * 2 ** (tried - 1))
 
     def _call(self, method: str, url: Url, *arguments: object, length: int = 0, **options: object) -> Any:
-        def call(fs: Any) -> Any:
+        def call(fs: AbstractFileSystem) -> object:
             bound = partial(getattr(fs, method), fs._strip_protocol(str(url)), *arguments, **options)
             if inspect.iscoroutinefunction(getattr(bound.func, "__wrapped__", None)):  # fsspec can cancel it
                 return bound(timeout=limit_s(length))
@@ -129,7 +136,7 @@ class Client:
 
         return self.request(url, call)
 
-    def list(self, folder: Url) -> dict[str, Entry]:
+    def list(self, folder: Url) -> dict[str, BucketEntry]:
         """Return all entries of a folder, and none if it does not exist."""
         try:
             listed = self._call("ls", folder, detail=True)
@@ -149,7 +156,7 @@ class Client:
             except PermissionError:
                 pass  # the right to use objects does not include the right to see their bucket
 
-    def entry(self, url: Url) -> Entry:
+    def entry(self, url: Url) -> BucketEntry:
         return _entry(self._call("info", url))
 
     def get(self, url: Url, start: int, end: int) -> bytes:
@@ -173,7 +180,7 @@ class Client:
     def upload_parts(self, url: Url, length: int, size: int, fill: Fill) -> None:
         """Write through the file of the back end. It repeats requests itself: only it knows what has arrived."""
 
-        def once(call: Callable[[Any], object], within_s: float = 0) -> Any:
+        def once(call: Callable[[AbstractFileSystem], T], within_s: float = 0) -> T:
             return self.request(url, lambda fs: within(within_s or limit_s(step), partial(call, fs)), tries=1)
 
         step = size * (_AZURE_BLOCKS if self._service is not None and self._service.extra == "azure" else 1)
@@ -190,7 +197,7 @@ class Client:
                 once(lambda _: self._abandon(file), ABORT_S)
             raise
 
-    def _abandon(self, file: Any) -> None:
+    def _abandon(self, file: AbstractBufferedFile) -> None:
         if self.is_flat:
             file.closed = True  # or the garbage collector would complete the object with the bytes so far
             file.discard()
@@ -208,7 +215,7 @@ class Client:
     def remove_empty(self, folder: Url) -> None:
         """Remove what stands for a folder without files. A writer may have filled it again, so failure is no error."""
 
-        def remove(fs: Any) -> None:
+        def remove(fs: AbstractFileSystem) -> None:
             if self._service is None:
                 fs.rmdir(str(folder))
             else:  # Google's hierarchical buckets keep folders, and others reject this. Older gcsfs has no such rmdir.
@@ -219,6 +226,6 @@ class Client:
                 self.request(folder, lambda fs: within(REQUEST_S, partial(remove, fs)), tries=1)
 
 
-def _entry(info: dict[str, Any]) -> Entry:
+def _entry(info: dict[str, Any]) -> BucketEntry:
     version = info.get("generation") or info.get("etag") or info.get("ETag") or ""
-    return Entry(info["size"] if info["type"] == "file" else None, str(version))
+    return BucketEntry(info["size"] if info["type"] == "file" else None, str(version))

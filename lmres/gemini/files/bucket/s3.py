@@ -12,12 +12,16 @@ import os
 import threading
 from collections import deque
 from collections.abc import Iterator
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from lmres.gemini.files.bucket.client import ABORT_S, Client, Entry, Fill, limit_s
+from lmres.gemini.files.bucket.client import ABORT_S, BucketEntry, Client, Fill, limit_s
 from lmres.gemini.files.bucket.failures import StoreFailure
 from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.place import Url
+
+if TYPE_CHECKING:
+    from fsspec.spec import AbstractFileSystem
 
 PARTS_AT_ONCE = 8
 """For all uploads of a client together. It bounds their memory."""
@@ -35,47 +39,48 @@ class S3Client(Client):
         self._room = threading.Semaphore(PARTS_AT_ONCE)
         self._unaborted: deque[tuple[Url, str]] = deque(maxlen=1000)
 
-    def options(self, configured: dict[str, Any]) -> dict[str, Any]:
+    def options(self, configured: dict[str, Any]) -> dict[str, object]:
         once = {"total_max_attempts": 1}  # ``request`` repeats
         ours = {"retries": once, "max_pool_connections": _CONNECTIONS, "read_timeout": SILENCE_S}
         return {"config_kwargs": ours | configured.get("config_kwargs", {})}
 
-    def _connect(self) -> Any:
+    def _connect(self) -> AbstractFileSystem:
         fs = super()._connect()
         fs.retries = 1
         return fs
 
-    def _s3(self, method: str, url: Url, *, within_s: float = 0, tries: int | None = None, **fields: Any) -> Any:
+    def _s3(self, method: str, url: Url, *, within_s: float = 0, tries: int | None = None, **fields: object) -> Any:
         fields = {"Bucket": self.root.name, "timeout": within_s or limit_s(), **fields}
         return self.request(url, lambda fs: fs.call_s3(method, **fields, **fs.req_kw), tries=tries)
 
-    def _pages(self, url: Url, prefix: str, **fields: Any) -> Iterator[tuple[str, Entry]]:
+    def _pages(self, url: Url, prefix: str) -> Iterator[tuple[str, BucketEntry]]:
         """Yield the rest of each name that begins with the prefix. A page may be short or empty, and not the last."""
+        list_page = partial(self._s3, "list_objects_v2", url, Prefix=prefix, Delimiter="/")
         while True:
             try:
-                page = self._s3("list_objects_v2", url, Prefix=prefix, Delimiter="/", **fields)
+                page = list_page()
             except FileNotFoundError:  # S3 would answer with an empty page
                 page = {}
             if "IsTruncated" not in page or (page["IsTruncated"] and not page.get("NextContinuationToken")):
                 problem = f"the server of {self.root} does not answer ListObjectsV2 as S3 does: check AWS_ENDPOINT_URL"
                 raise StoreFailure(errno.EIO, problem)
             for found in page.get("Contents", ()):
-                yield found["Key"][len(prefix) :], Entry(found["Size"], found.get("ETag", ""))
+                yield found["Key"][len(prefix) :], BucketEntry(found["Size"], found.get("ETag", ""))
             for found in page.get("CommonPrefixes", ()):
-                yield found["Prefix"][len(prefix) :].rstrip("/"), Entry(None)
+                yield found["Prefix"][len(prefix) :].rstrip("/"), BucketEntry(None)
             if not page["IsTruncated"]:
                 return
-            fields["ContinuationToken"] = page["NextContinuationToken"]
+            list_page = partial(list_page, ContinuationToken=page["NextContinuationToken"])
 
-    def list(self, folder: Url) -> dict[str, Entry]:
+    def list(self, folder: Url) -> dict[str, BucketEntry]:
         return {name: entry for name, entry in self._pages(folder, f"{self._key(folder)}/".lstrip("/")) if name}
 
-    def entry(self, url: Url) -> Entry:
+    def entry(self, url: Url) -> BucketEntry:
         """The answer to HEAD would not distinguish a missing object from a missing bucket."""
         if self.root.name.endswith(_DIRECTORY_BUCKETS):
             with contextlib.suppress(FileNotFoundError):
                 found = self._s3("head_object", url, Key=self._key(url))
-                return Entry(found["ContentLength"], found.get("ETag", ""))
+                return BucketEntry(found["ContentLength"], found.get("ETag", ""))
             next(self._pages(url, f"{self._key(url)}/"), None)  # raises if the bucket is missing
         else:
             for rest, entry in self._pages(url, self._key(url)):
@@ -109,16 +114,21 @@ class S3Client(Client):
 
         def send(part: tuple[int, bytearray]) -> None:
             try:
-                fields: dict[str, Any] = {"Key": key, "UploadId": upload, "PartNumber": part[0], "Body": part[1]}
-                tags[part[0]] = self._s3("upload_part", url, within_s=limit_s(size), **fields)["ETag"]
+                number, data = part
+                answer = self._s3(
+                    "upload_part", url, within_s=limit_s(size), Key=key, UploadId=upload, PartNumber=number, Body=data
+                )
+                tags[number] = answer["ETag"]
             finally:
                 self._room.release()
 
         try:
             in_parallel(send, parts(), PARTS_AT_ONCE)
             listed = {"Parts": [{"PartNumber": number, "ETag": tags[number]} for number in sorted(tags)]}
-            fields: dict[str, Any] = {"Key": key, "UploadId": upload, "MultipartUpload": listed}
-            self._s3("complete_multipart_upload", url, within_s=10 * limit_s(), **fields)  # takes minutes
+            within_s = 10 * limit_s()  # it takes minutes
+            self._s3(
+                "complete_multipart_upload", url, within_s=within_s, Key=key, UploadId=upload, MultipartUpload=listed
+            )
         except BaseException:
             self._abort(url, upload)
             raise

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from lmres.errors import RecordError
-from lmres.gemini.files.bucket.client import Client, Entry, Fill
+from lmres.gemini.files.bucket.client import BucketEntry, Client, Fill
 from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.bucket.s3 import S3Client
 from lmres.gemini.files.mount import Probed
@@ -44,7 +44,7 @@ def _content(client: Client, path: Url, size: int, version: str) -> bytes:
 
 
 class Bucket:
-    """``place``: any URL in the bucket."""
+    """One look at the files under a URL. ``place``: any URL in the bucket."""
 
     def __init__(self, place: Url) -> None:
         self._client = client_of(place.root, os.getpid())
@@ -69,7 +69,7 @@ class Bucket:
             raise answer.with_traceback(None)
         return answer
 
-    def _entry(self, path: Url) -> Entry:
+    def _entry(self, path: Url) -> BucketEntry:
         if ("list", path.parent) not in self._answers:
             return self._once("entry", path, self._client.entry)
         found = self._once("list", path.parent, self._client.list).get(path.name)

@@ -12,7 +12,6 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import Copy, Key
@@ -119,10 +118,11 @@ class CopyAnnouncer:
             return None
         return all(holder.has(rank, key) for holder in counted)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> dict[str, object]:
+        held, wanted = self._counts()
         return {
-            "wanted": 1 + len(self._holders),
-            "held": 1 + sum(not holder.excluded for holder in self._holders.values()),
+            "wanted": wanted,
+            "held": held,
             "peers": {
                 peer.node_id: {
                     "up": holder.link.up,
@@ -140,6 +140,10 @@ class CopyAnnouncer:
         self._holders.clear()
 
     # -- inside
+
+    def _counts(self) -> tuple[int, int]:
+        """Return how many copies of the state are held and how many are wanted, this vault's own included."""
+        return 1 + sum(not holder.excluded for holder in self._holders.values()), 1 + len(self._holders)
 
     def _hold(self, peer: VaultPeer) -> _Holder:
         # The link calls back from the loop only, when the holder is in place.
@@ -214,14 +218,13 @@ class CopyAnnouncer:
         for holder in self._holders.values():
             away = not holder.link.up and now_s - holder.since_s >= OUT_OF_REACH_S
             holder.excluded = holder.full or (f"{UNREACHABLE} ({holder.link.reason})" if away else "")
-        counts = self.status()
-        counted = (counts["held"], counts["wanted"])
-        if counted != (self._reported or (counted[1], counted[1])):
+        held, wanted = self._counts()
+        if (held, wanted) != (self._reported or (wanted, wanted)):
             reasons = [
                 f"{peer.node_id}: {holder.excluded}" for peer, holder in self._holders.items() if holder.excluded
             ]
-            self._services.emit("copies", {"held": counted[0], "wanted": counted[1], "reason": "; ".join(reasons)})
-        self._reported = counted
+            self._services.emit("copies", {"held": held, "wanted": wanted, "reason": "; ".join(reasons)})
+        self._reported = held, wanted
         if any(not holder.link.up and not holder.excluded for holder in self._holders.values()):
             self._services.loop.after(0.5, self._check_peers)
         self._on_change()

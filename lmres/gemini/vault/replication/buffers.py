@@ -46,15 +46,13 @@ class CopyBuffers:
         """The owners whose copies do not fit in this generation, and why."""
         self.count = 0
         """How many snapshots of a rank can be held."""
-        self.is_starved = False
-        """Whether a copy waits for a buffer."""
 
     def begin(self) -> None:
         """Forget the needs, since a generation begins. The buffers stay."""
         self._sizes.clear()
         self._lacked.clear()
         self.refused.clear()
-        self._wanted, self.is_starved = [], False
+        self._wanted = []
 
     def note(self, manifest: Manifest, *, lacks_shared: bool) -> bool:
         """Note what an announced snapshot needs. Return whether the needs have changed."""
@@ -80,11 +78,13 @@ class CopyBuffers:
         totals = [sum(self._one_each(self._owners[:count]).elements()) for count in range(len(self._owners) + 1)]
         return tuple(total - before for before, total in pairwise(totals))
 
-    def fit(self, found: MemoryBudget, why: str, *, apart: Collection[Segment], trim: bool) -> list[Wish]:
+    def fit(
+        self, found: MemoryBudget, why: str, *, apart: Collection[Segment], trim: bool, is_starved: bool
+    ) -> list[Wish]:
         """Apply a budget that was made from the last ``needs``, and return the buffers that are missing.
 
         ``why``: for the owners that do not fit. ``apart``: buffers that will not be free soon. ``trim``: all needs are
-        known, so buffers beyond them are freed.
+        known, so buffers beyond them are freed. ``is_starved``: a copy waits for a buffer.
         """
         self.count = found.buffers
         for owner in self._owners[found.hosts :]:
@@ -98,7 +98,7 @@ class CopyBuffers:
             Wish(
                 size=size,
                 what="a buffer for the copy of another host's state",
-                is_urgent=self.is_starved and all(segment.capacity != size for segment in self._free),
+                is_urgent=is_starved and all(segment.capacity != size for segment in self._free),
                 on_begin=partial(self._allocating.append, size),
                 on_done=partial(self._allocated, size),
             )

@@ -191,7 +191,7 @@ class CoordinatorLink:
         if self._local is not None and collected:
             every_s = self._services.options.durable_every_s
             if every_s is not None and self._ordered_s is not None:
-                self._local.files.is_time = time.monotonic() - self._ordered_s >= every_s
+                self._local.files.note_time(is_over=time.monotonic() - self._ordered_s >= every_s)
             verdict = self._local.report(*(report for _, report, _ in collected))
             self._send_verdict(verdict, to=[c for _, _, c in collected if c is not None and not c.closed])
 
@@ -207,8 +207,7 @@ class CoordinatorLink:
 
     def _report_files(self, files: FileOrders) -> None:
         """Tell this vault's agent, for the complete group, that writes fail or work again."""
-        news, files.news = files.news, []
-        for item in news:
+        for item in files.take_news():
             newest = "no step is" if item.in_files is None else f"step {item.in_files.step} is"
             if item.problem:
                 failed = f"checkpoints cannot be written ({item.node_id}: {item.problem})"

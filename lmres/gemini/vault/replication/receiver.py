@@ -20,7 +20,6 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
 
 from lmres.errors import VaultError
 from lmres.gemini.memory import PartPlace, Segment, Wish
@@ -61,6 +60,12 @@ class _Offer:
     def copy(self) -> Copy:
         return self.manifest.copy
 
+    def answer_held(self) -> None:
+        self.channel.send(messages.Held(rank=self.copy.rank, key=self.copy.key))
+
+    def answer_not_held(self, why: str, *, final: bool = False, full: bool = False) -> None:
+        self.channel.send(messages.NotHeld(rank=self.copy.rank, key=self.copy.key, why=why, final=final, full=full))
+
 
 class _HeldRank:
     """The copies of one rank of another vault."""
@@ -93,6 +98,7 @@ class CopyReceiver:
         self._on_need = on_need
         self._buffers = CopyBuffers(services.memory)
         self._is_budgeted = False
+        self._is_starved = False  # a copy waits for a buffer
         self._on_change = on_change
         self._held: dict[tuple[int, int], _HeldRank] = {}  # by the size of its group, and its number
         self._pullers: dict[tuple[str, int], Puller] = {}
@@ -111,11 +117,12 @@ class CopyReceiver:
         """Handle the announcement of a sealed snapshot."""
         copy, offer = message.copy, _Offer(message, channel)
         if message.generation < self._generation:
-            self._answer_not_held(offer, f"generation {message.generation} is over", final=True)
+            offer.answer_not_held(f"generation {message.generation} is over", final=True)
             return
         held = self._held.setdefault((copy.world_size, copy.rank), _HeldRank(copy.rank))
-        if not copy.finite:
-            self._mark_not_finite(held, copy)
+        for record in held.records:
+            if record.copy.key == copy.key and not copy.finite:  # its owner has withdrawn it
+                record.copy = replace(record.copy, finite=False)
         held.generation = message.generation
         self.has_new_key = self.has_new_key or copy.origin == self._generation
         held.offers = dict(sorted({**held.offers, copy.key: offer}.items())[-_MAX_OFFERS:])
@@ -127,18 +134,11 @@ class CopyReceiver:
         is_old = safe is not None and key < safe
         return self._verdict.reusable(key) or (is_old and 0 < self._buffers.count < SLOTS_WITH_ANCHORS)
 
-    @staticmethod
-    def _mark_not_finite(held: _HeldRank, copy: Copy) -> None:
-        """Mark a copy as not finite, because its owner has withdrawn it or found such values."""
-        for record in held.records:
-            if record.copy.key == copy.key:
-                record.copy = replace(record.copy, finite=False)
-
     def assign(self, assignment: Assignment) -> None:
         if assignment.generation != self._generation:
             self._generation = assignment.generation
             self._verdict = GroupVerdict()
-            self.has_new_key = False
+            self.has_new_key = self._is_starved = False
             self._buffers.begin()
             for puller in self._pullers.values():
                 puller.close()  # snapshots of the old generation are no longer needed
@@ -177,7 +177,7 @@ class CopyReceiver:
 
     def fit(self, found: MemoryBudget, why: str, *, trim: bool) -> list[Wish]:
         """See ``CopyBuffers.fit``."""
-        wishes = self._buffers.fit(found, why, apart=self._former_buffers(), trim=trim)
+        wishes = self._buffers.fit(found, why, apart=self._former_buffers(), trim=trim, is_starved=self._is_starved)
         if not self._is_budgeted:
             self._is_budgeted = True
             self._services.loop.call(self._advance_all)
@@ -217,7 +217,7 @@ class CopyReceiver:
                 found.append(replace(copy, has=has))
         return found
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[dict[str, object]]:
         return [
             {"rank": copy.rank, "step": copy.step, "origin": copy.origin, "has": list(copy.has)}
             for copy in self.copies()
@@ -230,7 +230,7 @@ class CopyReceiver:
     # -- fetching
 
     def _advance_all(self) -> None:
-        was_starved, self._buffers.is_starved = self._buffers.is_starved, False
+        was_starved, self._is_starved = self._is_starved, False
         for held in list(self._held.values()):
             self._advance_rank(held, was_starved=was_starved)
 
@@ -252,9 +252,9 @@ class CopyReceiver:
             self._advance_rank(held, was_starved=was_starved)
             return
         if segments is None:
-            if not was_starved and not self._buffers.is_starved:
+            if not was_starved and not self._is_starved:
                 self._on_need()
-            self._buffers.is_starved = True
+            self._is_starved = True
             return
         del held.offers[copy.key]
         held.pulling = True
@@ -271,10 +271,10 @@ class CopyReceiver:
         if manifest.generation > self._generation:
             return False  # this vault will enter that generation in a moment
         why = self._buffers.refused.get((manifest.parts_address, manifest.parts_port))
-        if any(self._is_same(record.copy, copy) for record in held.records):
-            self._answer_held(offer)
+        if any((r.copy.key, r.copy.shared, r.copy.own) == (copy.key, copy.shared, copy.own) for r in held.records):
+            offer.answer_held()
         elif why is not None:
-            self._answer_not_held(offer, why, full=True)
+            offer.answer_not_held(why, full=True)
         elif not offer.channel.closed and not self._is_past(copy.key):
             return offer.is_noted or self._note(offer)
         del held.offers[copy.key]
@@ -334,7 +334,7 @@ class CopyReceiver:
         if received is None or stale:
             self._buffers.put(record.segments.values())
             if not stale:
-                self._answer_not_held(offer, str(error) if isinstance(error, VaultError) else repr(error))
+                offer.answer_not_held(str(error) if isinstance(error, VaultError) else repr(error))
         else:
             self.pulled_bytes += received
             contents = self._services.contents
@@ -342,10 +342,10 @@ class CopyReceiver:
             held.records.append(record)
             # A part that was already here may have been overwritten in the meantime.
             if all(contents.has(part) for _, part in copy.parts()):
-                self._answer_held(offer)
+                offer.answer_held()
             else:
                 self._drop(held, record)
-                self._answer_not_held(offer, "one part was overwritten while the others were fetched")
+                offer.answer_not_held("one part was overwritten while the others were fetched")
         self._drop_reusable(held)
         self._advance_all()
         self._on_change()
@@ -392,18 +392,3 @@ class CopyReceiver:
                     if record.copy.part(name) == part and name not in record.segments:
                         return record, name
         return None
-
-    @staticmethod
-    def _is_same(one: Copy, other: Copy) -> bool:
-        return one.key == other.key and all(one.part(name) == other.part(name) for name in PART_NAMES)
-
-    # -- answers
-
-    @staticmethod
-    def _answer_held(offer: _Offer) -> None:
-        offer.channel.send(messages.Held(rank=offer.copy.rank, key=offer.copy.key))
-
-    @staticmethod
-    def _answer_not_held(offer: _Offer, why: str, *, final: bool = False, full: bool = False) -> None:
-        rank, key = offer.copy.rank, offer.copy.key
-        offer.channel.send(messages.NotHeld(rank=rank, key=key, why=why, final=final, full=full))

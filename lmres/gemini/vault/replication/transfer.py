@@ -50,8 +50,10 @@ class ConnectionLost(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullLimits:
-    """``idle_s``: time without a byte. ``attempts``: useless connections in a row. ``total_s``: one chunk. The pull
-    may end ``idle_s`` later if it is waiting for a byte then."""
+    """When a pull fails. ``idle_s``: time without a byte. ``attempts``: useless connections in a row.
+
+    ``total_s``: the time for one chunk. The pull may end ``idle_s`` later if it is waiting for a byte then.
+    """
 
     idle_s: float = 10.0
     attempts: int = 4
