@@ -62,12 +62,13 @@ def write_snapshot(
 ) -> Place | None:
     """Write the snapshot and its manifest, and return their folder. Return None if ``cancel`` was set.
 
-    ``fds``: for each part in ``copy.has`` a descriptor of the memory that begins with its bytes. Another
-    thread may replace it by that of other memory with these bytes, and
-    then reuse the first memory, which must stay open. Raises
-    ``DurableError``. Then, and if it was cancelled, nothing counts of it and all other snapshots are untouched.
-    ``moved`` is told after every few megabytes how many bytes have been read from the memory.
-    ``shared_by``: the rank that writes the shared part, if that is another one.
+    Raises ``DurableError``. Then, and if it was cancelled, nothing counts of it and all other snapshots are untouched.
+
+    Args:
+        fds: For each part in ``copy.has`` a descriptor of the memory that begins with its bytes. Another thread may
+            replace it by that of a copy, and then reuse the first memory, which must stay open.
+        shared_by: The rank that writes the shared part, if that is another one.
+        moved: Gets after every few megabytes how many bytes have been read from the memory.
     """
     folder = step_folder(run_folder(directory, run_id), copy.key)
     manifest = encode_manifest(run_id, copy, shared_by)
