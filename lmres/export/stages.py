@@ -136,7 +136,7 @@ class Stages:
                     raise _differs(whole, whole.held[0].stage.ranks[0], rank)
                 first = first or (rank, entry)
                 # Along a replicated dimension of one mesh, DTensor itself promises the same values.
-                place = places.setdefault(entry.spec and tuple(entry.spec["coordinate"]), {})
+                place = places.setdefault(tuple(entry.spec["coordinate"]) if entry.spec else None, {})
                 place.setdefault((self.stored.source.copy(rank).part(entry.part), entry.offset), (rank, item))
         for place in places.values():
             (rank, item), *others = place.values()

@@ -181,7 +181,8 @@ class Client:
         """Write through the file of the back end. It repeats requests itself: only it knows what has arrived."""
 
         def once(call: Callable[[AbstractFileSystem], T], within_s: float = 0) -> T:
-            return self.request(url, lambda fs: within(within_s or limit_s(step), partial(call, fs)), tries=1)
+            result: T = self.request(url, lambda fs: within(within_s or limit_s(step), partial(call, fs)), tries=1)
+            return result
 
         step = size * (_AZURE_BLOCKS if self._service is not None and self._service.extra == "azure" else 1)
         self._make_parent(url)
