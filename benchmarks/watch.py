@@ -33,8 +33,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from lmres.adapters.watch.groups import WatchedGroup
 from lmres.adapters.watch.install import build
-from lmres.adapters.watch.marks import FORWARD, WatchedGroup, WorkerWatch
+from lmres.adapters.watch.marks import FORWARD, WorkerWatch
 from lmres.link.page import PAGE_BYTES
 
 COLLECTIVES = 2000

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import os
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from lmres.adapters.runtime import agent_link as attached
 
@@ -49,7 +49,7 @@ class Session:
         """Report progress during long work without optimizer steps, so that it is not taken for a hang."""
         self._inner.mark_progress()
 
-    def add_state(self, name: str, obj: Any) -> None:
+    def add_state(self, name: str, obj: object) -> None:
         """Capture and restore ``obj`` together with the training state.
 
         Call this before the first training forward. Without protection it does nothing.
@@ -76,7 +76,7 @@ class Session:
             attachment.checkpointer.capture_soon()
 
 
-def check_addable(name: str, obj: Any) -> None:
+def check_addable(name: str, obj: object) -> None:
     """Raise ValueError if ``add_state`` cannot capture this object."""
     is_tensor = hasattr(obj, "data_ptr")
     if not is_tensor and not (hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")):

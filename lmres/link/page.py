@@ -22,7 +22,7 @@ at        content
 176       their events that the device has passed, when it last passed one, when that was checked, its recent stall
 208       written by the agent: a number that rises when held signals are due; then 1 once the worker is stopped
 224       a step, then the lowest and the highest partner of the step before, as distances from this rank
-          (``lmres.adapters.watch.collectives``); 0 without a pipeline
+          (``lmres.adapters.watch.collectives.Partners``); 0 without a pipeline
 248       written by the agent: the steps that the worker makes between saving the step at 120 and its pause
 256       the pace on a device (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device), time
           of waiting, of kernels, then for 5 phases each: of the stream, of the host, for which the host was held

@@ -35,22 +35,25 @@ class Arriving:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Guess:
-    """What a snapshot assumes of values on a device. The snapshot is valid only if the evidence confirms it.
+    """What a snapshot assumes of values on a device. The snapshot is valid only if they confirm it.
 
-    ``confirms`` is asked for each part of the evidence. ``on_wrong`` makes sure that the guess is not made again.
+    Attributes:
+        readings: The values, on their way to the host.
+        confirms: Asked for each reading.
+        on_wrong: Makes sure that the guess is not made again.
     """
 
-    evidence: Sequence[Arriving]
+    readings: Sequence[Arriving]
     confirms: Callable[[torch.Tensor], bool]
     on_wrong: Callable[[], object]
 
     @property
     def is_there(self) -> bool:
-        return all(part.is_there for part in self.evidence)
+        return all(part.is_there for part in self.readings)
 
     def settle(self) -> bool:
-        """Wait for the evidence, and return whether the guess was right."""
-        is_right = all(self.confirms(part.wait()) for part in self.evidence)
+        """Wait for the readings, and return whether the guess was right."""
+        is_right = all(self.confirms(part.wait()) for part in self.readings)
         if not is_right:
             self.on_wrong()
         return is_right

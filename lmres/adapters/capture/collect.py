@@ -16,9 +16,8 @@ from __future__ import annotations
 
 import json
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from operator import is_
-from typing import Any
 
 import torch
 
@@ -26,10 +25,10 @@ from lmres.adapters.capture import naming, reductions, subclasses
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, with_extra_state, without_code
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
-from lmres.adapters.capture.state import FORMAT, CollectedState, Item, TrainingState
+from lmres.adapters.capture.state import FORMAT, CollectedState, Item, ItemNote, TrainingState
 from lmres.adapters.capture.subclasses import first_part, wrapper_in
 from lmres.adapters.capture.tensors import core, is_zero, quiet, spec_of
-from lmres.adapters.capture.values import Path, encode, spelled
+from lmres.adapters.capture.values import Json, Path, encode, spelled
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.errors import CaptureError
 
@@ -49,7 +48,7 @@ class Collector:
 
     def __init__(self) -> None:
         self._fixed: _Fixed | None = None
-        self._found: list[weakref.ref[Any]] = []
+        self._found: list[weakref.ref[object]] = []
         self._expects_zeros = True
 
     def forget(self) -> None:
@@ -69,12 +68,12 @@ class Collector:
         try:
             with quiet():
                 fixed = self._fixed  # ``forget`` may be called at any moment
-                if fixed is None or not fixed.holds(state):
+                if fixed is None or not fixed.holders.are_unchanged(state):
                     fixed = self._fixed = None
                     fixed = _Fixed(state)
                     self._fixed = fixed if self._may_keep(fixed) else None
                 are_zero = None if are_spent else lambda gradients: self._are_zero(gradients, guesses)
-                return _Changing(state, fixed, are_zero).snapshot()
+                return _Changing(state, fixed, are_zero).collected()
         except CaptureError:
             raise
         except Exception as problem:
@@ -83,7 +82,7 @@ class Collector:
 
     def _may_keep(self, fixed: _Fixed) -> bool:
         # A weak reference to a parameter would keep ``Module.to`` from swapping it.
-        tensors = [t for t, source in fixed.sources if source.is_cuda and not isinstance(t, torch.nn.Parameter)]
+        tensors = [t for t, source in fixed.holders.sources if source.is_cuda and not isinstance(t, torch.nn.Parameter)]
         before, self._found = self._found, list(map(weakref.ref, tensors))
         return not tensors or _are(before, tensors)
 
@@ -92,7 +91,7 @@ class Collector:
         none, as a rule. So after one wrong guess they are always copied."""
         if not self._expects_zeros:
             return False
-        guess = Guess(evidence=reductions.any_bits(gradients), confirms=is_zero, on_wrong=self._expect_values)
+        guess = Guess(readings=reductions.any_bits(gradients), confirms=is_zero, on_wrong=self._expect_values)
         if guesses is None:
             return guess.settle()
         guesses.append(guess)
@@ -112,10 +111,10 @@ class _Items:
 
     def __init__(self, before: _Items | None = None) -> None:
         self.items: list[Item] = []
-        self.notes: dict[str, dict[str, Any]] = {}
+        self.notes: dict[str, ItemNote] = {}
         self.sources: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.has_subclasses = False
-        self._by_memory: dict[Any, str] = {} if before is None else dict(before._by_memory)
+        self._by_memory: dict[Hashable, str] = {} if before is None else dict(before._by_memory)
         self._names: set[str] = set() if before is None else set(before._names)
 
     def put(
@@ -151,7 +150,7 @@ class _Items:
             self.notes[name] = note
         return name
 
-    def value(self, prefix: str, value: object, path: Path, *, with_objects: bool = False) -> Any:
+    def value(self, prefix: str, value: object, path: Path, *, with_objects: bool = False) -> Json:
         """Return a value as JSON. Its tensors become items with names that begin with the prefix."""
         depth = len(path)
 
@@ -161,8 +160,8 @@ class _Items:
         return encode(value, path, put, with_objects=with_objects)
 
 
-def _describe(tensor: torch.Tensor, part: torch.Tensor, stride: tuple[int, ...]) -> dict[str, Any]:
-    note: dict[str, Any] = {}
+def _describe(tensor: torch.Tensor, part: torch.Tensor, stride: tuple[int, ...]) -> ItemNote:
+    note: ItemNote = {}
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
         spec = spec_of(tensor)
         if spec is not None:
@@ -174,64 +173,42 @@ def _describe(tensor: torch.Tensor, part: torch.Tensor, stride: tuple[int, ...])
     return note
 
 
-class _Fixed:
-    """The items of modules and optimizers, with a check that they are still valid."""
+class _Holders:
+    """The objects that hold the fixed items, as they were when these were found. ``steady``: the optimizers' states."""
 
-    def __init__(self, state: TrainingState) -> None:
-        self.shared = _Items()
-        self.buffers = _Items()
-        self.parameters: list[tuple[str, torch.Tensor]] = []
-        self.changing: list[list[tuple[int, int, torch.Tensor]]] = []
-        self.others: list[dict[Any, Any]] = []
-        self._by_parameter: dict[int, str] = {}
-        self._shards = sharded_parameters(state.roots)
+    def __init__(self, state: TrainingState, steady: list[dict[str, object]], *found: _Items) -> None:
+        self.sources = [pair for items in found for pair in items.sources]
+        self._has_subclasses = any(items.has_subclasses for items in found)
         self._roots = list(map(weakref.ref, state.roots))
         self._optimizers = list(map(weakref.ref, state.optimizers))
         roots = set(map(id, state.roots))
         self._inner = [module for root in state.roots for _, module in walk(root) if id(module) not in roots]
-        self.roots = [self._root(index, root) for index, root in enumerate(state.roots)]
-        self.state_dicts = list(map(naming.describe, state.roots))
-        optimizers = list(enumerate(state.optimizers))
-        groups = [self._groups(index, optimizer) for index, optimizer in optimizers]
-        self._steady: list[dict[Any, Any]] = []
-        states = [self._states(index, optimizer) for index, optimizer in optimizers]
-        self.optimizers = [
-            {"class": class_name(optimizer), "groups": groups[index], "state": states[index]}
-            for index, optimizer in optimizers
-        ]
-        self.items = tuple(self.shared.items)
-        self.notes = self.shared.notes | self.buffers.notes
-        self.with_extra_state = [
-            (index, prefix, weakref.ref(module))
-            for index, root in enumerate(state.roots)
-            for prefix, module in with_extra_state(root).items()
-        ]
-        self._kept = self._held()
+        self._steady = steady
+        self._kept = self._held(state)  # they are kept alive, so that no id is reused
         self._ids = list(map(id, self._kept))
-        self.sources = [*self.shared.sources, *self.buffers.sources]
         self._locals = [source for _, source in self.sources]
         self._sharded = [(tensor, source) for tensor, source in self.sources if tensor is not source]
         self._places = self._memory()
 
-    def holds(self, state: TrainingState) -> bool:
+    def are_unchanged(self, state: TrainingState) -> bool:
         """Return whether the same objects still hold the same tensors, at the same addresses."""
         return (
-            not (self.shared.has_subclasses or self.buffers.has_subclasses)  # anything may change inside them
+            not self._has_subclasses  # anything may change inside them
             and _are(self._roots, state.roots)
             and _are(self._optimizers, state.optimizers)
-            and list(map(id, self._held())) == self._ids
+            and list(map(id, self._held(state))) == self._ids
             and all(tensor._local_tensor is source for tensor, source in self._sharded)
             and self._memory() == self._places
         )
 
-    def _held(self) -> list[Any]:
-        """Return all objects whose replacement would change the items. They are kept alive, so that no id is reused."""
-        held: list[Any] = []
-        for module in [*_living(self._roots), *self._inner]:
+    def _held(self, state: TrainingState) -> list[object]:
+        """Return all objects whose replacement would change the items."""
+        held: list[object] = []
+        for module in [*state.roots, *self._inner]:
             held += module._parameters.values()
             held += module._buffers.values()
             held += module._modules.values()
-        for optimizer in _living(self._optimizers):
+        for optimizer in state.optimizers:
             for settings in optimizer.param_groups:
                 held += settings["params"]
                 held.append(None)
@@ -241,8 +218,40 @@ class _Fixed:
             held += values.values()
         return held
 
-    def _memory(self) -> list[Any]:
+    def _memory(self) -> list[Hashable]:
         return [(each.data_ptr(), each.shape, each.stride(), each.dtype) for each in self._locals]
+
+
+class _Fixed:
+    """The items of modules and optimizers, which later steps reuse while their ``holders`` are unchanged."""
+
+    def __init__(self, state: TrainingState) -> None:
+        self.shared = _Items()
+        self.buffers = _Items()
+        self.parameters: list[tuple[str, torch.Tensor]] = []
+        self.changing: list[list[tuple[int, int, torch.Tensor]]] = []
+        """For each optimizer, the parameters whose state has numbers in it: group, position and tensor."""
+        self.others: list[dict[object, object]] = []
+        """For each optimizer, the state that belongs to no parameter."""
+        self._by_parameter: dict[int, str] = {}
+        self._steady: list[dict[str, object]] = []
+        shards = sharded_parameters(state.roots)
+        self.roots = [self._root(index, root, shards) for index, root in enumerate(state.roots)]
+        self.state_dicts = list(map(naming.describe, state.roots))
+        optimizers = list(enumerate(state.optimizers))
+        groups = [self._groups(index, optimizer) for index, optimizer in optimizers]  # before any state
+        self.optimizers = [
+            {"class": class_name(optimizer), "groups": groups[index], "state": self._states(index, optimizer)}
+            for index, optimizer in optimizers
+        ]
+        self.items = tuple(self.shared.items)
+        self.notes = self.shared.notes | self.buffers.notes
+        self.with_extra_state = [
+            (index, prefix, weakref.ref(module))
+            for index, root in enumerate(state.roots)
+            for prefix, module in with_extra_state(root).items()
+        ]
+        self.holders = _Holders(state, self._steady, self.shared, self.buffers)
 
     def _parameter(self, name: str, tensor: torch.Tensor, where: str) -> str:
         item = self._by_parameter.get(id(tensor))
@@ -252,9 +261,8 @@ class _Fixed:
             self.parameters.append((item, tensor))
         return item
 
-    def _root(self, index: int, root: torch.nn.Module) -> dict[str, Any]:
+    def _root(self, index: int, root: torch.nn.Module, shards: dict[int, torch.Tensor]) -> Json:
         parameters, buffers = [], []
-        shards = self._shards
         for prefix, module in walk(root):
             for key, tensor in module._parameters.items():
                 if tensor is not None:
@@ -279,10 +287,10 @@ class _Fixed:
             result.append(items)
         return result
 
-    def _states(self, index: int, optimizer: torch.optim.Optimizer) -> list[Any]:
+    def _states(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         """Return the optimizer state that has only tensors. State with numbers in it is collected each time."""
         where = _name_of(index, optimizer)
-        fixed: list[Any] = []
+        fixed: list[Json] = []
         changing, known = [], set()
         for group, settings in enumerate(optimizer.param_groups):
             for position, tensor in enumerate(settings["params"]):
@@ -306,13 +314,9 @@ class _Fixed:
         return fixed
 
 
-def _living(references: Sequence[weakref.ref[Any]]) -> list[Any]:
-    return [reference() for reference in references]
-
-
-def _are(references: Sequence[weakref.ref[Any]], objects: Sequence[Any]) -> bool:
+def _are(references: Sequence[weakref.ref[object]], objects: Sequence[object]) -> bool:
     """Return whether these are references to exactly these objects."""
-    return len(references) == len(objects) and all(map(is_, _living(references), objects))
+    return len(references) == len(objects) and all(map(is_, [each() for each in references], objects))
 
 
 def _name_of(index: int, optimizer: torch.optim.Optimizer) -> str:
@@ -324,7 +328,7 @@ def _is_steady(value: object) -> bool:
 
 
 class _Changing:
-    """Builds one snapshot: the fixed items, and everything else as it is now. Without ``are_zero`` all dense
+    """Collects one state: the fixed items, and everything else as it is now. Without ``are_zero`` all dense
     gradients count as zero."""
 
     def __init__(
@@ -337,10 +341,10 @@ class _Changing:
         self._own = _Items(fixed.buffers)
         self._own._by_memory |= fixed.shared._by_memory
 
-    def snapshot(self) -> CollectedState:
+    def collected(self) -> CollectedState:
         state = self._state
         fixed = self._fixed
-        meta: dict[str, Any] = {"format": FORMAT, "torch": str(torch.__version__)}
+        meta: dict[str, object] = {"format": FORMAT, "torch": str(torch.__version__)}
         meta["roots"], meta["optimizers"], meta["items"] = fixed.roots, fixed.optimizers, fixed.notes
         meta["state_dicts"] = fixed.state_dicts
         optimizers = list(enumerate(state.optimizers))
@@ -356,7 +360,9 @@ class _Changing:
             for name, tensor in state.extra_tensors.items()
         ]
         meta["states"] = [[name, self._added(name, added)] for name, added in state.states.items()]
-        meta["extra_states"] = [self._extra_state(*each) for each in fixed.with_extra_state]
+        meta["extra_states"] = [
+            self._extra_state(at, prefix, module()) for at, prefix, module in fixed.with_extra_state
+        ]
         meta["extra"] = _json(state.extra)
         meta["rng"] = self._rng()
         meta["changing_items"] = self._shared.notes | self._own.notes
@@ -367,7 +373,7 @@ class _Changing:
             own=(*fixed.buffers.items, *self._own.items),
         )
 
-    def _settings(self, index: int, optimizer: torch.optim.Optimizer) -> list[Any]:
+    def _settings(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         return [
             self._own.value(
                 f"o{index}.g{group}",
@@ -377,7 +383,7 @@ class _Changing:
             for group, settings in enumerate(optimizer.param_groups)
         ]
 
-    def _changing(self, index: int, optimizer: torch.optim.Optimizer) -> list[Any]:
+    def _changing(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         result = []
         for group, position, tensor in self._fixed.changing[index]:
             path = (_name_of(index, optimizer), f"group {group}", f"state of parameter {position}")
@@ -387,12 +393,12 @@ class _Changing:
             result.append([group, position, value])
         return result
 
-    def _others(self, index: int, optimizer: torch.optim.Optimizer) -> Any:
+    def _others(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         path = (_name_of(index, optimizer), "state")
         return self._shared.value(f"o{index}.others", self._fixed.others[index], path)
 
-    def _gradients(self) -> dict[str, Any]:
-        gradients: dict[str, Any] = {}
+    def _gradients(self) -> Json:
+        gradients: dict[str, Json] = {}
         on_device: list[tuple[str, torch.Tensor, str]] = []
         for item, tensor in self._fixed.parameters:
             if not tensor.is_leaf:
@@ -406,35 +412,30 @@ class _Changing:
                 continue
             # None means a zero gradient with the same layout as its parameter.
             gradients[item] = None
-            is_alike, part = (
-                spec_of(gradient) == spec_of(tensor) and wrapper_in(gradient) is None,
-                first_part(gradient, where),
-            )
+            is_alike = spec_of(gradient) == spec_of(tensor) and wrapper_in(gradient) is None
+            part = first_part(gradient, where)
             if is_alike and self._are_zero is None:
                 continue
             if is_alike and part.is_cuda:
                 on_device.append((item, gradient, where))
             elif not is_alike or not is_zero(part):
                 gradients[item] = self._own.put(f"grad.{item}", gradient, where)
-        if (
-            on_device
-            and self._are_zero
-            and not self._are_zero([first_part(gradient, where) for _, gradient, where in on_device])
-        ):
+        parts = [first_part(gradient, where) for _, gradient, where in on_device]
+        if parts and self._are_zero and not self._are_zero(parts):
             gradients |= {item: self._own.put(f"grad.{item}", gradient, where) for item, gradient, where in on_device}
         return gradients
 
-    def _sparse(self, name: str, gradient: torch.Tensor, where: str) -> list[Any]:
+    def _sparse(self, name: str, gradient: torch.Tensor, where: str) -> Json:
         """Return the indices and values of a sparse gradient (of an embedding), and whether each index is unique."""
         parts = {"indices": gradient._indices(), "values": gradient._values()}
         return [*(self._own.put(f"{name}.{key}", part, where) for key, part in parts.items()), gradient.is_coalesced()]
 
-    def _scheduler(self, index: int, scheduler: Any) -> dict[str, Any]:
+    def _scheduler(self, index: int, scheduler: torch.optim.lr_scheduler.LRScheduler) -> Json:
         what = f"scheduler {index} ({class_name(scheduler)})"
         state = without_code(scheduler.state_dict())
         return {"class": class_name(scheduler), "state": self._own.value(f"s{index}", state, (what,))}
 
-    def _scaler(self, index: int, scaler: Any) -> dict[str, Any]:
+    def _scaler(self, index: int, scaler: torch.amp.GradScaler) -> Json:
         what = f"gradient scaler {index}"
         for stages in getattr(scaler, "_per_optimizer_states", {}).values():
             stage = getattr(stages.get("stage"), "name", "READY")
@@ -448,28 +449,28 @@ class _Changing:
     def _generator(self, index: int, made: torch.Generator) -> list[str]:
         return [made.device.type, self._own.put(f"g{index}", made.get_state(), f"generator {index}")]
 
-    def _added(self, name: str, added: Any) -> Any:
+    def _added(self, name: str, added: object) -> Json:
         path = (f"state '{name}'",)
         if isinstance(added, torch.Tensor):
             return self._own.value(f"u.{name}", added, path)
-        state_dict: Callable[[], Any] | None = getattr(added, "state_dict", None)
+        state_dict: Callable[[], object] | None = getattr(added, "state_dict", None)
         if not callable(state_dict) or not callable(getattr(added, "load_state_dict", None)):
             raise CaptureError(
                 f"{path[0]} is a {class_name(added)}; add a tensor, or an object with state_dict and load_state_dict"
             )
         return self._own.value(f"u.{name}", state_dict(), path)
 
-    def _extra_state(self, index: int, prefix: str, module: weakref.ref[Any]) -> list[Any]:
+    def _extra_state(self, index: int, prefix: str, module: torch.nn.Module) -> Json:
         """Return the root, the prefix, the value, and why there is none."""
         where = f"the extra state of '{prefix[:-1]}' in root {index}"
         try:
-            value = _living([module])[0].get_extra_state()
+            value = module.get_extra_state()
             return [index, prefix, self._own.value(f"r{index}.e.{prefix}_extra_state", value, (where,)), ""]
         except Exception as error:  # the weights matter more
             pass_on(error)
             return [index, prefix, None, str(error) if isinstance(error, CaptureError) else f"{where}: {error!r:.200}"]
 
-    def _rng(self) -> dict[str, Any]:
+    def _rng(self) -> Json:
         state = get_rng()
         if isinstance(state[2], dict):
             raise CaptureError("NumPy's global generator cannot be captured: only the type MT19937 is supported")
@@ -482,7 +483,7 @@ class _Changing:
         }
 
 
-def _json(value: Any) -> Any:
+def _json(value: object) -> object:
     try:
         json.dumps(value, allow_nan=False)
     except (TypeError, ValueError, RecursionError) as problem:

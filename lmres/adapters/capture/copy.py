@@ -27,9 +27,8 @@ from typing import Any, TypeAlias
 import torch
 
 from lmres.adapters.capture import checksum
-from lmres.adapters.capture.copy_cuda import DeviceCopy
+from lmres.adapters.capture.copy_cuda import DeviceCopy, Pins, Place, place_of
 from lmres.adapters.capture.layout import Layout
-from lmres.adapters.capture.pins import Pins, Place, place_of
 from lmres.adapters.capture.state import CollectedState, Duties, Item, ItemCopy
 from lmres.adapters.capture.tensors import bits, is_finite, quiet
 from lmres.adapters.runtime import graphs
@@ -47,9 +46,13 @@ _Views: TypeAlias = dict[Place, tuple[object, list[torch.Tensor]]]
 class CopyResult:
     """The result of a copy.
 
-    ``torn``: why it must not be used, empty if it is valid. ``finite``: all parameters are finite. ``all_finite``: the
-    optimizer state is finite too. ``blocking_ms``: how long the program waited. ``beside_s``: processor time of the
-    copying thread. ``checksum``: of the shared part, if it was requested.
+    Attributes:
+        torn: Why the snapshot must not be used; empty if it is valid.
+        finite: All parameters are finite.
+        all_finite: The optimizer state is finite too.
+        blocking_ms: How long the program has waited.
+        beside_s: The processor time of the copying thread.
+        checksum: Of the shared part, if it was requested.
     """
 
     torn: str
@@ -75,7 +78,7 @@ class Copier:
 
     def start(
         self,
-        snapshot: CollectedState,
+        collected: CollectedState,
         layout: Layout,
         *,
         shared: memoryview,
@@ -83,8 +86,16 @@ class Copier:
         stores_shared: bool = True,
         wants_checksum: bool = False,
     ) -> PendingCopy:
-        """Start a copy into two writable memories of at least the layout's lengths. ``shared`` is not used unless
-        ``stores_shared``. The previous copy must be finished. Raises CaptureError."""
+        """Start to copy a state into two buffers. The previous copy must be finished. Raises CaptureError.
+
+        Args:
+            collected: The items to copy.
+            layout: Their positions, from ``plan_layout``.
+            shared: The buffer for the shared part, of at least the layout's length.
+            own: The same for the own part.
+            stores_shared: If not, a replica stores that part. It is only checked, and ``shared`` is not used.
+            wants_checksum: Compute the checksum of the shared part also if it is stored.
+        """
         began = time.perf_counter()
         if self._pending is not None and not self._pending.finished:
             raise CaptureError("the previous copy is not finished")
@@ -100,23 +111,23 @@ class Copier:
         )
         try:
             with quiet():
-                pending = self._start(snapshot, layout, shared, own, duties)
+                pending = self._start(collected, layout, shared, own, duties)
         except (RuntimeError, TypeError, ValueError, BufferError, MemoryError) as problem:
             raise CaptureError(f"the state could not be copied: {problem}") from problem
         pending.blocking_s = time.perf_counter() - began
         return pending
 
     def _start(
-        self, snapshot: CollectedState, layout: Layout, shared: memoryview, own: memoryview, duties: Duties
+        self, collected: CollectedState, layout: Layout, shared: memoryview, own: memoryview, duties: Duties
     ) -> PendingCopy:
         own[: len(layout.header)] = layout.header
-        own_views = self._views_of(own, snapshot.own, layout.own_offsets)
-        items, offsets = snapshot.shared, layout.shared_offsets
+        own_views = self._views_of(own, collected.own, layout.own_offsets)
+        items, offsets = collected.shared, layout.shared_offsets
         views = self._views_of(shared, items, offsets) if duties.stores_shared else [item.tensor for item in items]
         order = sorted(range(len(items)), key=offsets.__getitem__) if duties.checksum else range(len(items))
         here, there = _by_device((items[index], views[index]) for index in order if not items[index].is_fleeting)
         fleeting = [pair for pair in zip(items, views, strict=True) if pair[0].is_fleeting]
-        own_here, own_there = _by_device([*zip(snapshot.own, own_views, strict=True), *fleeting])
+        own_here, own_there = _by_device([*zip(collected.own, own_views, strict=True), *fleeting])
         items = tuple(item for item in items if not item.is_fleeting) if fleeting else items
         devices = [
             DeviceCopy(self._stream(at), own=own_there.get(at, ()), shared=there.get(at, ()), duties=duties)
@@ -132,10 +143,10 @@ class Copier:
             self._streams[device] = torch.cuda.Stream(device)
         return self._streams[device]
 
-    def prepare_for(self, snapshot: CollectedState, *memories: memoryview, waits: bool = False) -> bool:
+    def prepare_for(self, collected: CollectedState, *memories: memoryview, waits: bool = False) -> bool:
         """Prepare these memories for a copy, and return whether they are ready. For a device, a thread pins them."""
         if self._pins is None:
-            items = (*snapshot.shared, *snapshot.own)
+            items = (*collected.shared, *collected.own)
             device = next((item.tensor.device for item in items if item.tensor.is_cuda), None)
             if device is None:
                 return True
@@ -195,7 +206,7 @@ class Copier:
         self._wait_for_threads()
 
     def forget_soon(self) -> None:
-        """Do the same as ``forget``, but in the threads, which may still be copying."""
+        """Let the threads drop all references to the memories, as soon as they have ended their copies."""
         pending, self._pending, self._views, self._kept = self._pending, None, {}, ()
         released = self.thread.submit(pending.let_go) if pending is not None else None
         if self._pins is not None:

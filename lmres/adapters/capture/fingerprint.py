@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import TypeVar
 
 import torch
 import xxhash
@@ -24,6 +24,7 @@ MAX_ELEMENTS = 16
 """Of each parameter. Every element costs a read of cold memory in each step."""
 MAX_TRACE_ELEMENTS = 64
 ALIGNMENT = 16
+_T = TypeVar("_T")
 
 
 def fingerprint(roots: Iterable[torch.nn.Module]) -> int:
@@ -46,7 +47,7 @@ class Sample:
             ]
             buffers = [(m._buffers, *pair) for m in modules for pair in m._buffers.items() if _is_sampled(pair[1])]
             others = [(beside, *pair) for pair in (beside or {}).items() if _is_sampled(pair[1])]
-            kinds: Any = (parameters,) if beside is None else (parameters, buffers, others)
+            kinds = [parameters] if beside is None else [parameters, buffers, others]
             self._places = [each for kind in kinds for each in spread(kind)]
             parts = [core(first_part(shards.get(id(t), t), "a parameter")) for _, _, t in self._places]
             self._sources = [_sample_of(part) for part in parts]
@@ -83,11 +84,9 @@ class Sample:
             if self._into:
                 torch._foreach_copy_(self._into, self._sources)
             gathered = list(self._gathered.values())
-            return (
-                Late(gathered, self._seed, dict(zip(enumerate(self._memory), self._spans, strict=True)))
-                if self._is_late
-                else _number(gathered[0], self._seed)
-            )
+            if self._is_late:
+                return Late(gathered, self._seed, dict(zip(enumerate(self._memory), self._spans, strict=True)))
+            return _number(gathered[0], self._seed)
 
 
 class Late:
@@ -117,11 +116,11 @@ class Late:
             return functools.reduce(torch.bitwise_or, parts)
 
 
-def spread(places: list[Any]) -> list[Any]:
+def spread(places: list[_T]) -> list[_T]:
     return places[:: max(1, -(-len(places) // MAX_TENSORS))]
 
 
-def _is_sampled(buffer: Any) -> bool:
+def _is_sampled(buffer: torch.Tensor) -> bool:
     is_plain = type(buffer) is torch.Tensor and buffer.layout is torch.strided and not buffer.is_meta
     return is_plain and buffer.is_floating_point() and buffer.untyped_storage().nbytes() > 0
 
@@ -138,8 +137,8 @@ def trace(tensor: torch.Tensor) -> bytes:
 def guess_trace(tensor: torch.Tensor, expected: bytes, on_wrong: Callable[[], object]) -> Guess:
     """Guess the ``trace`` of a tensor on a device. Raises CaptureError if it cannot be captured."""
     with quiet():
-        evidence = [Arriving(sampled(tensor))]
-    return Guess(evidence=evidence, confirms=lambda found: as_bytes(found) == expected, on_wrong=on_wrong)
+        readings = [Arriving(sampled(tensor))]
+    return Guess(readings=readings, confirms=lambda found: as_bytes(found) == expected, on_wrong=on_wrong)
 
 
 def sampled(tensor: torch.Tensor) -> torch.Tensor:

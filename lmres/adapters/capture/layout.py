@@ -1,4 +1,4 @@
-"""Lay out a snapshot as two byte strings that together are one safetensors file, and read such an image.
+"""Lay out a snapshot as two byte strings that together are one safetensors file, and read such a snapshot.
 
 ``own`` holds the header and the tensors that only this process has; ``shared`` holds the tensors that its replicas have
 too. ``own`` followed by ``shared`` is a file that any safetensors reader opens.
@@ -9,7 +9,7 @@ of 4 KiB, so that a value with one digit more does not move everything behind it
 
 Types that the format does not know are stored as bytes. Their true type and shape are in ``types`` of the meta data.
 
-An image that is read comes from the memory of this host's vault, or its digest was checked on its way there. So its
+A snapshot that is read comes from the memory of this host's vault, or its digest was checked on its way there. So its
 fields are not checked again here. Nothing is unpickled.
 """
 
@@ -25,7 +25,7 @@ import msgspec
 import torch
 import xxhash
 
-from lmres.adapters.capture.state import CollectedState, Item
+from lmres.adapters.capture.state import CollectedState, Item, ItemNote
 from lmres.adapters.capture.tensors import DTYPES, FORMAT_NAMES, NAMES, bytes_of, quiet, without_replica
 from lmres.adapters.capture.transfer import to_host
 from lmres.adapters.capture.upgrade import check_format, upgrade
@@ -56,17 +56,17 @@ class Layout:
         return self.shared_bytes + self.own_bytes
 
 
-def plan_layout(snapshot: CollectedState) -> Layout:
+def plan_layout(collected: CollectedState) -> Layout:
     """Return the positions of all items."""
-    entries: dict[str, Any] = {}
-    types: dict[str, Any] = {}
+    entries: dict[str, object] = {}
+    types: dict[str, object] = {}
     with quiet():
-        own_offsets, end = _place(snapshot.own, 0, entries, types)
+        own_offsets, end = _place(collected.own, 0, entries, types)
         start = end + -end % ALIGNMENT
         if start > end:
             entries[PADDING] = {"dtype": "U8", "shape": [start - end], "data_offsets": [end, start]}
-        shared_offsets, end = _place(snapshot.shared, start, entries, types)
-    header = _header({**snapshot.meta, "types": types}, entries)
+        shared_offsets, end = _place(collected.shared, start, entries, types)
+    header = _header({**collected.meta, "types": types}, entries)
     return Layout(
         shared_bytes=end - start,
         own_bytes=len(header) + start,
@@ -76,7 +76,9 @@ def plan_layout(snapshot: CollectedState) -> Layout:
     )
 
 
-def _place(items: Sequence[Item], at: int, entries: dict[str, Any], types: dict[str, Any]) -> tuple[list[int], int]:
+def _place(
+    items: Sequence[Item], at: int, entries: dict[str, object], types: dict[str, object]
+) -> tuple[list[int], int]:
     """Describe the items in ``entries``, from the offset ``at`` on. Return the offset of each one, and the end."""
     offsets = [0] * len(items)
     for index in sorted(range(len(items)), key=lambda index: -items[index].tensor.element_size()):
@@ -92,7 +94,7 @@ def _place(items: Sequence[Item], at: int, entries: dict[str, Any], types: dict[
     return offsets, at
 
 
-def _header(meta: dict[str, Any], entries: dict[str, Any]) -> bytes:
+def _header(meta: dict[str, object], entries: dict[str, object]) -> bytes:
     body = msgspec.json.encode({"__metadata__": {META: msgspec.json.encode(meta).decode()}, **entries})
     length = -(-(len(body) + 8) // HEADER_STEP) * HEADER_STEP
     if length > MAX_HEADER_BYTES:
@@ -100,14 +102,14 @@ def _header(meta: dict[str, Any], entries: dict[str, Any]) -> bytes:
     return (length - 8).to_bytes(8, "little") + body.ljust(length - 8)
 
 
-def in_pieces(snapshot: CollectedState, layout: Layout) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+def in_pieces(collected: CollectedState, layout: Layout) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
     """Return the own and the shared part as tensors of bytes that follow one another. They are the program's memory, so
     they must be used before it continues."""
     with quiet():
         own = [torch.frombuffer(bytearray(layout.header), dtype=torch.uint8)]
-        own += _in_order(snapshot.own, layout.own_offsets)
+        own += _in_order(collected.own, layout.own_offsets)
         own.append(torch.zeros(layout.own_bytes - sum(piece.numel() for piece in own), dtype=torch.uint8))
-        return own, _in_order(snapshot.shared, layout.shared_offsets)
+        return own, _in_order(collected.shared, layout.shared_offsets)
 
 
 def _in_order(items: Sequence[Item], offsets: Sequence[int]) -> list[torch.Tensor]:
@@ -117,15 +119,15 @@ def _in_order(items: Sequence[Item], offsets: Sequence[int]) -> list[torch.Tenso
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadedSnapshot:
-    """An image that was read. ``tensors`` are views of its memory, which must stay mapped while they are used."""
+    """A snapshot that was read. ``tensors`` are views of its memory, which must stay mapped while they are used."""
 
     meta: dict[str, Any]
     tensors: Mapping[str, torch.Tensor]
 
 
 def read(own: memoryview, shared: memoryview) -> LoadedSnapshot:
-    """Read an image from its two parts of exactly their lengths, and return it in the present format (``upgrade``).
-    Raises CaptureError if it is not an image."""
+    """Read a snapshot from its two parts of exactly their lengths, and return it in the present format (``upgrade``).
+    Raises CaptureError if it is not a snapshot."""
     try:
         return _read(own.cast("B"), shared.cast("B"))
     except CaptureError:
@@ -191,15 +193,15 @@ def _as_tensor(memory: memoryview) -> torch.Tensor:
         return torch.frombuffer(memory, dtype=torch.uint8)
 
 
-def equals(snapshot: CollectedState, machine: str) -> str:
-    """Return a text that is the same on equal ranks. ``machine``: the kind of machine."""
-    notes = snapshot.meta["items"]
+def equals(collected: CollectedState, machine: str) -> str:
+    """Return a text that is the same on ranks that may have the same shared part: by layout and kind of machine."""
+    notes = collected.meta["items"]
     items = [
         (item.name, NAMES[item.tensor.dtype], list(item.tensor.shape), _layout(notes.get(item.name)))
-        for item in snapshot.shared
+        for item in collected.shared
     ]
     return xxhash.xxh3_64_hexdigest(msgspec.json.encode((items, machine)))
 
 
-def _layout(note: dict[str, Any] | None) -> Any:
+def _layout(note: ItemNote | None) -> object:
     return {**note, "shard": without_replica(note["shard"])} if note is not None and "shard" in note else note

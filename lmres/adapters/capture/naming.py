@@ -1,14 +1,14 @@
 """Describe how the ``state_dict`` of a model differs from its items, so that an export needs no code of the program.
 
 ``state_dict`` itself is never called: its hooks may run collectives, or change the model. The description goes into the
-header of every image, so it holds only what is unusual. A prefix is the path of a module, with a dot at its end.
+header of every snapshot, so it holds only what is unusual. A prefix is the path of a module, with a dot at its end.
 
 | key | holds |
 | --- | --- |
 | ``class`` | of the model inside its wrappers |
 | ``wrapped`` | prefixes that end with the ``module.`` of a wrapper such as DDP. A program may use that name too |
 | ``aliases`` | for each module that is registered a second time: that prefix, and the first one |
-| ``transient`` | buffers that are not persistent. None in an image that is too old to know |
+| ``transient`` | buffers that are not persistent. None in a snapshot that is too old to know |
 | ``shapes`` | of the tensors that repeat their memory (``tensors.core``) |
 | ``files`` | by prefix, the texts that a framework needs beside the weights of that module, by their file names |
 | ``remarks`` | sentences about what an export may lack |
@@ -37,7 +37,7 @@ def describe(root: Module) -> dict[str, Any]:
     found |= {"files": {}, "remarks": []}
     try:
         _fill(found, root)
-    except Exception as error:  # only an export needs it, so the capture goes on
+    except Exception as error:  # only an export needs it, so the snapshot is still taken
         pass_on(error)
         found["remarks"].append(f"names or the configuration of the model may be missing: {error!r:.200}")
     return found

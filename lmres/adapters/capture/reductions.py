@@ -1,4 +1,4 @@
-"""Reduce tensors on a device to a few numbers each, which arrive later: the evidence for the checks of a capture.
+"""Reduce tensors on a device to a few numbers each, which arrive later. A snapshot is checked with them.
 
 No tensor is converted or made contiguous, because that would need memory of its size. A reduction keeps the type of its
 input for the same reason: CUDA converts the whole tensor first for ``sum(dtype=torch.int64)``. The work is queued on

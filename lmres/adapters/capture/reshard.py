@@ -1,6 +1,6 @@
 """Give a rank its part of a state that another number of ranks has captured.
 
-The rank has the image of one old rank, its *donor*. The rules:
+The rank has the snapshot of one old rank, its *donor*. The rules:
 
 1. A plain tensor is whole. The donor's one is used, if all old ranks that had it as a parameter or in an optimizer had
    the same bytes. Otherwise it was a shard that does not tell its place, and the state is refused.
@@ -24,7 +24,8 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.layout import LoadedSnapshot
-from lmres.adapters.capture.shards import Box, Grid, box_of, overlap, ranks_with, shape_of, whole_box, within
+from lmres.adapters.capture.shards import Box, Grid, held_box, overlap, ranks_with, shape_of, within
+from lmres.adapters.capture.state import ItemNote, ShardSpec
 from lmres.adapters.capture.stored import StoredItem, StoredStep
 from lmres.adapters.capture.subclasses import first_part
 from lmres.adapters.capture.tensors import REPLICATE, spec_of
@@ -32,8 +33,6 @@ from lmres.errors import CaptureError, ReshardRefused
 from lmres.gemini.protocol.inventory import Copy, Key, donor_of
 from lmres.gemini.reading import StepSource
 from lmres.system.words import counted
-
-Spec = dict[str, Any]
 
 _OWN_SHARDS = {
     "ZeroRedundancyOptimizer": "ZeroRedundancyOptimizer",
@@ -49,7 +48,7 @@ _FIRST_WITH_GRAPH = 5
 
 
 class Resharding:
-    """Use it with ``restore.apply``, and with ``loaded`` instead of the donor's image."""
+    """Finds and reads this rank's part of the old ranks' tensors. Give it and its ``loaded`` to ``restore.apply``."""
 
     def __init__(
         self,
@@ -59,7 +58,15 @@ class Resharding:
         count: int,
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
-        """Check the layout for this one of ``count`` ranks. Raises ReshardRefused, and what the source raises."""
+        """Check the old layout. Raises ReshardRefused, and what the source raises.
+
+        Args:
+            source: Reads the snapshots of all old ranks.
+            donor: The snapshot of this rank's donor.
+            rank: This rank.
+            count: The present number of ranks.
+            on_progress: Called after each read.
+        """
         self.old_count, self.count = source.copy(0).world_size, count
         self.shares_donor = donor_of(rank, self.old_count) != rank
         """The donor's random numbers and data belong to another rank."""
@@ -67,7 +74,7 @@ class Resharding:
         # To check a digest means to read a whole part. That is done only for the parts whose tensors are used.
         self._survey, self._stored = StoredStep(self._source), StoredStep(self._source)
         self._lacking: set[str] = set()
-        self._notes: dict[str, Any] = donor.meta["items"] | donor.meta["changing_items"]
+        self._notes: dict[str, ItemNote] = donor.meta["items"] | donor.meta["changing_items"]
         self._check_framework(donor.meta)
         self._divisors = [old for old in range(1, self.old_count) if self.old_count % old == 0]
         self.loaded = donor
@@ -149,7 +156,7 @@ class Resharding:
                 raise CaptureError(f"ranks 0 and {old} had other tensors, as in a pipeline ('{item}')")
         return {item: entries[item] for item in items}
 
-    def _candidates(self, item: str, spec: Spec | None, box: Box) -> Iterator[int]:
+    def _candidates(self, item: str, spec: ShardSpec | None, box: Box) -> Iterator[int]:
         """Yield all old ranks, and first those that have a part of the box if their mesh was numbered as usual.
 
         A header has only its own coordinate. In such a mesh, the stride of each axis divides the number of ranks.
@@ -188,8 +195,8 @@ class Resharding:
         raise CaptureError(f"ranks {one} and {other} had other values in '{item}', which is not sharded between them")
 
     def _completed(self, donor: LoadedSnapshot) -> LoadedSnapshot:
-        """Return the image with the sharded items that only other ranks may have captured. A rank leaves out a gradient
-        that is zero. In old formats it also left out a variable that never changes, as in an empty shard."""
+        """Return the snapshot with the sharded items that only other ranks may have. A rank leaves out a gradient that
+        is zero. In old formats it also left out a variable that never changes, as in an empty shard."""
         meta, tensors = dict(donor.meta), dict(donor.tensors)
         extra, notes = dict(meta["extra_tensors"]), {}
         for name, item in meta["grads"].items():
@@ -215,7 +222,7 @@ class Resharding:
         if self.loaded.tensors[item].dtype != place.dtype or self._whole_shape(item) != tuple(place.shape):
             return False
         try:
-            box = _box(place.shape, spec_of(place))
+            box = held_box(place.shape, spec_of(place))
             return box is not None and (self._in_donor(item, box) or self._holders(item, box) is not None)
         except CaptureError:  # it is a partial sum
             return False
@@ -228,8 +235,8 @@ class Resharding:
     def has_donors_boxes(self, parameters: Iterable[torch.Tensor]) -> bool:
         """Return whether this rank holds what its donor held, as when HSDP gets more or fewer replicas."""
         with contextlib.suppress(CaptureError):
-            then = {_box(self._whole_shape(item), self._spec(item)) for item in self._parameters()}
-            return then == {_box(each.shape, spec_of(each)) for each in parameters}
+            then = {held_box(self._whole_shape(item), self._spec(item)) for item in self._parameters()}
+            return then == {held_box(each.shape, spec_of(each)) for each in parameters}
         return False
 
     def gradient_of(self, item: str, parameter: torch.Tensor) -> str | None:
@@ -238,11 +245,11 @@ class Resharding:
         if name not in self._lacking or self._whole_shape(item) != tuple(parameter.shape):
             return None
         with self._refusing():
-            box = _box(parameter.shape, spec_of(parameter))
+            box = held_box(parameter.shape, spec_of(parameter))
             holders = None if box is None else self._holders(item, box)
             return name if any(name in self._survey.header(old).entries for old in holders or ()) else None
 
-    def part_for(self, item: str, like: torch.Tensor, *, is_near: bool) -> tuple[torch.Tensor, Spec | None] | None:
+    def part_for(self, item: str, like: torch.Tensor, *, is_near: bool) -> tuple[torch.Tensor, ShardSpec | None] | None:
         """Return what this rank holds of an item that is laid out ``like`` this tensor, with its ``spec_of``. None: the
         donor's item stays. ``is_near``: the tensor is only the item's parameter, and may have another shape."""
         then, spec, shape = self._spec(item), spec_of(like), self._whole_shape(item)
@@ -254,7 +261,7 @@ class Resharding:
                 return None
             spec = spec and {**spec, "shape": list(shape), "placements": then["placements"]}
         with self._refusing():
-            box = _box(shape, spec)
+            box = held_box(shape, spec)
             if box is None:
                 return None
             if not all(box):
@@ -263,12 +270,12 @@ class Resharding:
             return self._read(item, box), spec
 
     def finish(self) -> None:
-        """Raise StateError if a shard that was read is not that of the capture."""
+        """Raise StateError if a shard that was read differs from the one that was captured."""
         self._stored.finish()
 
     def _read(self, item: str, box: Box) -> torch.Tensor:
         if self._in_donor(item, box):
-            held = _box(self._whole_shape(item), self._spec(item))
+            held = held_box(self._whole_shape(item), self._spec(item))
             assert held is not None
             return self.loaded.tensors[item][(*within(box, held), ...)].contiguous()
         is_gradient = item.startswith(_GRADIENT)
@@ -300,23 +307,18 @@ class Resharding:
         return None if missing else {old: part for part, old in found.items()}
 
     def _in_donor(self, item: str, box: Box) -> bool:
-        held = None if item in self._lacking else _box(self._whole_shape(item), self._spec(item))
+        held = None if item in self._lacking else held_box(self._whole_shape(item), self._spec(item))
         return held is not None and overlap(held, box) == box
 
     def _parameters(self) -> list[str]:
         return [item for root in self.loaded.meta["roots"] for _, item in root["parameters"]]
 
-    def _spec(self, item: str) -> Spec | None:
-        spec: Spec | None = self._notes.get(item, {}).get("shard")
-        return spec
+    def _spec(self, item: str) -> ShardSpec | None:
+        return self._notes.get(item, {}).get("shard")
 
     def _whole_shape(self, item: str) -> tuple[int, ...]:
         spec = self._spec(item)
         return tuple(self.loaded.tensors[item].shape if spec is None else spec["shape"])
-
-
-def _box(shape: Iterable[int], spec: Spec | None) -> Box | None:
-    return whole_box(list(shape)) if spec is None else box_of(spec)
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -28,7 +28,7 @@ from lmres.adapters.capture.layout import LoadedSnapshot
 from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, with_extra_state
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.rng import devices_in_use, set_rng, unpack
-from lmres.adapters.capture.state import TrainingState
+from lmres.adapters.capture.state import ItemNote, ShardSpec, TrainingState
 from lmres.adapters.capture.subclasses import first_part, wrapper_in
 from lmres.adapters.capture.tensors import as_bytes, core, dtensor_class, quiet, spec_of, without_replica
 from lmres.adapters.capture.transfer import copy_all
@@ -54,16 +54,23 @@ def apply(
     resharding: Resharding | None = None,
     before_copy: Callable[[Sequence[torch.Tensor]], None] = lambda tensors: None,
 ) -> tuple[str, ...]:
-    """Replace this program's state by the loaded one. Return notes about what could not be restored exactly.
+    """Replace this program's state by a snapshot.
 
-    Raises Misfit with the first differences. Raises CaptureError if an object of the program rejects its own state;
-    then the program must not continue. With ``left_out`` only the parameters must fit: any other part that does not is
-    left as it is, and a sentence about it is added to that list.
+    Args:
+        state: The program's objects.
+        loaded: The snapshot.
+        left_out: With a list, only the parameters must fit. Any other part that does not is left as it is, and a
+            sentence about it is added to the list.
+        resharding: Given if another number of ranks has taken the snapshot. Then the optimizers must fit too.
+        before_copy: Gets the program's tensors that are about to be overwritten.
 
-    With ``resharding``, another number of ranks has captured the state. Then the optimizers must fit too, and the error
-    is ReshardRefused. Reading the shards raises StateError or another VaultError, before anything is changed.
+    Returns:
+        Notes about what could not be restored exactly.
 
-    ``before_copy`` gets the program's tensors that are about to be overwritten.
+    Raises:
+        Misfit: With the first differences; ReshardRefused instead with ``resharding``. Nothing was changed.
+        VaultError: The shards cannot be read. Nothing was changed.
+        CaptureError: An object of the program has rejected its own state. The program must not continue.
     """
     with quiet():
         work = _Restore(state, loaded, left_out, resharding)
@@ -91,7 +98,7 @@ def apply(
     return tuple(work.notes)
 
 
-def with_code(state: Any, current: Any) -> Any:
+def with_code(state: object, current: object) -> Any:
     """Return a scheduler's captured state with the functions that ``current`` has, which are not captured."""
     if type(state) is dict and isinstance(current, Mapping):
         result = {key: with_code(value, current.get(key)) for key, value in state.items()}
@@ -102,6 +109,8 @@ def with_code(state: Any, current: Any) -> Any:
 
 
 class _Restore:
+    """One restore: ``prepare`` plans the copies and the further acts (``then``), or finds ``differences``."""
+
     def __init__(
         self, state: TrainingState, loaded: LoadedSnapshot, left_out: list[str] | None, resharding: Resharding | None
     ) -> None:
@@ -112,11 +121,11 @@ class _Restore:
         self._state = state
         self._tensors = dict(loaded.tensors)
         self._meta = loaded.meta
-        self._notes_of: dict[str, dict[str, Any]] = loaded.meta["items"] | loaded.meta["changing_items"]
+        self._notes_of: dict[str, ItemNote] = loaded.meta["items"] | loaded.meta["changing_items"]
         self._into: list[torch.Tensor] = []
         self._from: list[torch.Tensor] = []
-        self._targets: dict[Any, str] = {}
-        self._made: dict[tuple[str, Any], torch.Tensor] = {}
+        self._targets: dict[Hashable, str] = {}
+        self._made: dict[tuple[str, torch.device | None], torch.Tensor] = {}
         self._parameters: dict[str, list[torch.Tensor]] = {}
         self.differences: list[str] = []
         self.notes: list[str] = []
@@ -209,7 +218,7 @@ class _Restore:
 
     # ---- tensors
 
-    def _describe(self, tensor: torch.Tensor, spec: dict[str, Any] | None) -> str:
+    def _describe(self, tensor: torch.Tensor, spec: ShardSpec | None) -> str:
         text = f"{str(tensor.dtype).removeprefix('torch.')} {list(tensor.shape)}"
         if spec is None:
             return text
@@ -229,10 +238,11 @@ class _Restore:
         if fitted is not None:
             self._fitted.add(item)
             self._tensors[item], shard = fitted
-            self._notes_of[item] = {key: note[key] for key in note.keys() & {"device"}}
+            self._notes_of[item] = {"device": note["device"]} if "device" in note else {}
             if shard is not None:
                 self._notes_of[item]["shard"] = shard
-                self._newly_sharded.update(() if "shard" in note else (id(like),))
+                if "shard" not in note:
+                    self._newly_sharded.add(id(like))
 
     def _pair(self, item: str, tensor: torch.Tensor, where: str) -> None:
         """Plan to copy an item into an existing tensor, or note how they differ."""
@@ -259,7 +269,8 @@ class _Restore:
         elif note is not None and wrapper is not None:
             for name, inner in note["inner"][1:]:
                 value = self._getter(first_part(tensor, where))(inner, present := getattr(wrapper, name, None))
-                self.then += [] if value is present else [partial(setattr, wrapper, name, value)]
+                if value is not present:
+                    self.then.append(partial(setattr, wrapper, name, value))
 
     def _is_place_of(self, item: str, tensor: torch.Tensor) -> bool:
         """Return whether this tensor is another view of the memory that the item is copied to."""
@@ -306,31 +317,26 @@ class _Restore:
         shard = note.get("shard")
         return made if shard is None else self._shard(made, shard, near, item)
 
-    def _shard(self, made: torch.Tensor, shard: dict[str, Any], near: torch.Tensor | None, item: str) -> torch.Tensor:
-        sharded: Any = dtensor_class()
-        here: Any = None if near is None else spec_of(near)
+    def _shard(self, made: torch.Tensor, shard: ShardSpec, near: torch.Tensor | None, item: str) -> torch.Tensor:
+        """Return a DTensor around a new shard, on the mesh of ``near``."""
+        sharded, here = dtensor_class(), None if near is None else spec_of(near)
         if (
             sharded is None
+            or near is None
             or here is None
             or here["mesh"] != shard["mesh"]
             or without_replica({**shard, "coordinate": here["coordinate"]}) != without_replica(shard)
         ):
             self.differences.append(f"'{item}' was captured as a shard on mesh {shard['mesh']}, which is missing here")
             return made
-        near_shard: Any = near
         same = without_replica(shard) == without_replica(here)
-        placements = near_shard.placements if same else _placements(shard["placements"])
+        placements = near.placements if same else _placements(shard["placements"])
         if placements is None:
-            self.differences.append(
-                f"'{item}' was captured as ({', '.join(shard['placements'])}), which cannot be created here"
-            )
+            shown = ", ".join(shard["placements"])
+            self.differences.append(f"'{item}' was captured as ({shown}), which cannot be created here")
             return made
-        stride = near_shard.stride() if same else contiguous(shard["shape"])
-        shape = torch.Size(shard["shape"])
-        result: torch.Tensor = sharded.from_local(
-            made, near_shard.device_mesh, placements, run_check=False, shape=shape, stride=stride
-        )
-        return result
+        shape, stride = torch.Size(shard["shape"]), near.stride() if same else contiguous(shard["shape"])
+        return sharded.from_local(made, near.device_mesh, placements, run_check=False, shape=shape, stride=stride)
 
     def _getter(self, near: torch.Tensor | None, *, in_place: bool = True) -> Callable[[str, object], torch.Tensor]:
         def get(item: str, into: object) -> torch.Tensor:
@@ -387,10 +393,7 @@ class _Restore:
         meta = self._meta
         captured = meta["optimizers"][index]
         groups = captured["groups"]
-        if captured["class"] != class_name(optimizer):
-            self.differences.append(
-                f"{what} was captured as {captured['class']}, but here it is {class_name(optimizer)}"
-            )
+        if not self._is_of_class(what, optimizer, captured["class"]):
             return
         sizes = [len(items) for items in groups]
         here = [len(group["params"]) for group in optimizer.param_groups]
@@ -449,16 +452,17 @@ class _Restore:
                     gradient = gradient if spec is None else self._shard(gradient, spec, tensor, item)
                 self.then.append(partial(setattr, tensor, "grad", gradient))
 
-    def _scheduler(self, index: int, scheduler: Any, captured: dict[str, Any]) -> None:
-        if captured["class"] != class_name(scheduler):
-            self.differences.append(
-                f"scheduler {index} was captured as {captured['class']}, but here it is {class_name(scheduler)}"
-            )
-            return
-        restored = decode(captured["state"], self._getter(None, in_place=False))
-        self.then.append(lambda: scheduler.load_state_dict(with_code(restored, scheduler.state_dict())))
+    def _is_of_class(self, what: str, thing: object, captured: str) -> bool:
+        if captured != class_name(thing):
+            self.differences.append(f"{what} was captured as {captured}, but here it is {class_name(thing)}")
+        return captured == class_name(thing)
 
-    def _scaler(self, index: int, scaler: Any, captured: dict[str, Any]) -> None:
+    def _scheduler(self, index: int, scheduler: torch.optim.lr_scheduler.LRScheduler, captured: dict[str, Any]) -> None:
+        if self._is_of_class(f"scheduler {index}", scheduler, captured["class"]):
+            restored = decode(captured["state"], self._getter(None, in_place=False))
+            self.then.append(lambda: scheduler.load_state_dict(with_code(restored, scheduler.state_dict())))
+
+    def _scaler(self, index: int, scaler: torch.amp.GradScaler, captured: dict[str, Any]) -> None:
         present = {key: getattr(scaler, key, None) for key in ("_scale", "_growth_tracker")}
         near = present["_scale"]
         if near is None and scaler.is_enabled():
@@ -507,7 +511,7 @@ class _Restore:
             else:
                 self.then.append(partial(module.set_extra_state, decode(value, self._getter(None, in_place=False))))
 
-    def _added(self, name: str, added: Any, value: Any) -> None:
+    def _added(self, name: str, added: Any, value: object) -> None:
         if isinstance(value, dict) and "tensor" in value and isinstance(added, torch.Tensor):
             self._pair(value["tensor"], added, f"state '{name}'")
         elif isinstance(added, torch.Tensor) or not callable(getattr(added, "load_state_dict", None)):
@@ -525,7 +529,7 @@ class _Restore:
             self.then.append(partial(added.load_state_dict, restored))
 
 
-def _renamed(items: Mapping[str, str], here: Mapping[str, Any]) -> dict[str, str]:
+def _renamed(items: Mapping[str, str], here: Iterable[str]) -> dict[str, str]:
     """Return the items by the names that they have here, if those differ only in the names of wrappers."""
     names = {unwrapped(name): name for name in here}
     return {names.get(unwrapped(name), name): item for name, item in items.items()}
@@ -536,7 +540,7 @@ def unwrapped(name: str) -> str:
     return _WRAPPERS.sub("", name)
 
 
-def _memory(tensor: torch.Tensor) -> tuple[Any, ...]:
+def _memory(tensor: torch.Tensor) -> Hashable:
     return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, tensor.device
 
 
@@ -546,7 +550,7 @@ def _set_sparse(parameter: torch.Tensor, indices: torch.Tensor, values: torch.Te
     )
 
 
-def _set_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor, values: dict[str, Any] | None) -> None:
+def _set_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor, values: dict[str, object] | None) -> None:
     if values is None:
         optimizer.state.pop(parameter, None)
         return
@@ -558,15 +562,15 @@ def _set_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor, values
         optimizer.state[parameter] = values
 
 
-def _list_names(names: Any) -> str:
+def _list_names(names: Iterable[str]) -> str:
     shown = [f"'{name}'" for name in names]
     return ", ".join(shown[:MAX_DIFFERENCES]) + (f" and {len(shown) - 4} more" if len(shown) > 4 else "") or "none"
 
 
-def _placements(names: Sequence[str]) -> list[Any] | None:
+def _placements(names: Sequence[str]) -> list[object] | None:
     from torch.distributed.tensor import Replicate, Shard
 
-    result: list[Any] = []
+    result: list[object] = []
     for name in names:
         if name == "R":
             result.append(Replicate())

@@ -91,19 +91,15 @@ def state_of(generator: Any) -> Any:
         state = generator.bit_generator.state
     else:
         state = generator.get_state(legacy=False)
-    return encode(state, ("a random generator",), _no_tensor)
+    return encode(state, ("a random generator",))
 
 
 def set_state_of(generator: Any, captured: Any) -> None:
     """Restore the state that ``state_of`` has returned."""
-    state = decode(captured, _no_tensor)
+    state = decode(captured)
     if isinstance(generator, random.Random):
         generator.setstate(state)
     elif hasattr(generator, "bit_generator"):
         generator.bit_generator.state = state
     else:
         generator.set_state(state)
-
-
-def _no_tensor(*_: Any) -> Any:
-    raise TypeError("the state of a random generator has a tensor")

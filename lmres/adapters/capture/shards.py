@@ -11,9 +11,10 @@ import functools
 import itertools
 import math
 import re
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Sequence
+from typing import NamedTuple, TypeAlias
 
+from lmres.adapters.capture.state import ShardSpec
 from lmres.errors import CaptureError
 
 Box: TypeAlias = tuple[range, ...]
@@ -39,7 +40,12 @@ def within(box: Box, outer: Box) -> tuple[slice, ...]:
     return tuple(slice(a.start - b.start, a.stop - b.start) for a, b in zip(box, outer, strict=True))
 
 
-def box_of(spec: Mapping[str, Any]) -> Box | None:
+def held_box(shape: Sequence[int], spec: ShardSpec | None) -> Box | None:
+    """Return the box of a shard, or all of a plain tensor of this shape."""
+    return whole_box(shape) if spec is None else box_of(spec)
+
+
+def box_of(spec: ShardSpec) -> Box | None:
     """Return the box of a shard; None on a rank outside its mesh. Raises CaptureError if the shard is no box of the
     tensor, as with ``Partial``."""
     mesh, coordinate = spec["mesh"], spec["coordinate"]
@@ -81,10 +87,9 @@ def ranks_with(grid: Grid, box: Box) -> tuple[int, ...]:
 @functools.lru_cache(64)
 def _boxes(grid: Grid) -> list[tuple[int, Box]]:
     found = []
-    for at in itertools.product(
-        *(range(size if step else 1) for size, step in zip(grid.mesh, grid.strides, strict=True))
-    ):
-        box = box_of({**grid._asdict(), "coordinate": at})
+    axes = (range(size if step else 1) for size, step in zip(grid.mesh, grid.strides, strict=True))
+    for at in itertools.product(*axes):
+        box = box_of(ShardSpec(shape=grid.shape, placements=grid.placements, mesh=grid.mesh, coordinate=at))
         assert box is not None
         found.append((sum(index * step for index, step in zip(at, grid.strides, strict=True)), box))
     return found

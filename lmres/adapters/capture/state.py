@@ -1,35 +1,40 @@
-"""The records of a capture: the parts of a training state, and the items found in them."""
+"""The records of a training state: the program's objects that it consists of, and the items found in them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypedDict
 
 import torch
 
 FORMAT = 11
-"""Of the image and its notes. Any change of them needs a new number, and a step in ``upgrade``."""
+"""Of the snapshot and its notes. Any change of them needs a new number, and a step in ``upgrade``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingState:
-    """Everything that belongs to the training state of this process, in an order that is the same after a restart.
+    """The program's objects that make up the training state of this process, in an order that a restart keeps.
 
-    ``extra_tensors`` are the program's own tensors (moving averages, meters), and ``extra`` is any JSON value.
-    ``states`` are objects that the program added: tensors, or objects with ``state_dict`` and ``load_state_dict``. The
-    random generators of the process (torch, each CUDA device in use, ``random``, NumPy) are always included.
-    ``parts``: those of extra tensors, by name (see ``Item``).
+    The random generators of the process (torch, each CUDA device in use, ``random``, NumPy) always belong to it.
+
+    Attributes:
+        roots: The outermost modules.
+        generators: The random generators that the program has made.
+        extra_tensors: The program's own tensors, such as moving averages and meters.
+        extra: object JSON value.
+        states: What the program has added: tensors, or objects with ``state_dict`` and ``load_state_dict``.
+        parts: For some extra tensors, their rows on a device (see ``Item``).
     """
 
     roots: tuple[torch.nn.Module, ...] = ()
     optimizers: tuple[torch.optim.Optimizer, ...] = ()
-    schedulers: tuple[Any, ...] = ()
-    scalers: tuple[Any, ...] = ()
+    schedulers: tuple[torch.optim.lr_scheduler.LRScheduler, ...] = ()
+    scalers: tuple[torch.amp.GradScaler, ...] = ()
     generators: tuple[torch.Generator, ...] = ()
     extra_tensors: Mapping[str, torch.Tensor] = field(default_factory=dict)
-    extra: Any = None
-    states: Mapping[str, Any] = field(default_factory=dict)
+    extra: object = None
+    states: Mapping[str, object] = field(default_factory=dict)
     parts: Mapping[str, Sequence[torch.Tensor]] = field(default_factory=dict)
 
 
@@ -46,6 +51,24 @@ class Item:
     parameter: bool = False
     parts: Sequence[torch.Tensor] = ()
     is_fleeting: bool = False
+
+
+class ShardSpec(TypedDict):
+    """Where a shard belongs. ``shape``: of the whole tensor. ``coordinate``: empty on a rank outside the mesh."""
+
+    shape: Sequence[int]
+    placements: Sequence[str]
+    mesh: Sequence[int]
+    coordinate: Sequence[int]
+
+
+class ItemNote(TypedDict, total=False):
+    """What is unusual about an item. ``wrapper``: see ``subclasses``."""
+
+    shard: ShardSpec
+    stride: list[int]
+    device: str
+    wrapper: dict[str, Any]
 
 
 ItemCopy: TypeAlias = tuple[Item, torch.Tensor]

@@ -1,4 +1,4 @@
-"""Read tensors from the images of all ranks of a step, and join their shards. No image is loaded as a whole.
+"""Read tensors from the snapshots of all ranks of a step, and join their shards. No snapshot is loaded as a whole.
 
 Headers are read when they are needed. Ranks have nearly the same header, so what is equal is kept once.
 """
@@ -17,7 +17,8 @@ import torch
 import xxhash
 
 from lmres.adapters.capture.layout import parse_header
-from lmres.adapters.capture.shards import Box, box_of, overlap, shape_of, whole_box, within
+from lmres.adapters.capture.shards import Box, held_box, overlap, shape_of, whole_box, within
+from lmres.adapters.capture.state import ShardSpec
 from lmres.adapters.capture.tensors import memory_of, quiet
 from lmres.errors import CaptureError, VaultError
 from lmres.gemini.reading import CheckedReader, StepSource
@@ -27,14 +28,14 @@ _LEAST_SLAB_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredItem:
-    """One item in the image of one rank. ``shape``: of what is stored. ``spec``: see ``tensors.spec_of``.
+    """One item in the snapshot of one rank. ``shape``: of what is stored. ``spec``: see ``tensors.spec_of``.
     ``packed_by``: the tensor class that alone can give the values of these bytes."""
 
     dtype: torch.dtype
     shape: tuple[int, ...]
     part: str
     offset: int
-    spec: dict[str, Any] | None = field(hash=False)
+    spec: ShardSpec | None = field(hash=False)
     packed_by: str = ""
 
     @property
@@ -46,14 +47,14 @@ class StoredItem:
         return self.shape if self.spec is None else tuple(self.spec["shape"])
 
     @property
-    def layout(self) -> tuple[Any, ...]:
+    def layout(self) -> tuple[object, ...]:
         """What the shards of one tensor have in common."""
         return self.dtype, self.whole_shape, self.spec and (self.spec["placements"], self.spec["mesh"])
 
     @property
     def box(self) -> Box | None:
         """See ``shards.box_of``."""
-        return whole_box(self.shape) if self.spec is None else box_of(self.spec)
+        return held_box(self.shape, self.spec)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,9 +66,9 @@ class StoredHeader:
 
 
 class StoredStep:
-    """The images of one step. Nothing that was read may be trusted before ``finish`` has returned.
+    """The snapshots of one step. Nothing that was read may be trusted before ``finish`` has returned.
 
-    The methods raise what the source raises, and CaptureError if the images do not hold what is wanted.
+    The methods raise what the source raises, and CaptureError if the snapshots do not hold what is wanted.
     """
 
     def __init__(self, source: StepSource) -> None:
@@ -144,7 +145,7 @@ class StoredStep:
         return state.hexdigest()
 
     def _copy(self, rank: int, entry: StoredItem, index: tuple[slice, ...], into: torch.Tensor) -> None:
-        """Copy a part of a shard. Only whole rows follow one another in the image."""
+        """Copy a part of a shard. Only whole rows follow one another in the snapshot."""
         rows, row_bytes = (index[0], entry.nbytes // entry.shape[0]) if index else (slice(0, 1), entry.nbytes)
         if into.is_contiguous() and into.nbytes == (rows.stop - rows.start) * row_bytes:
             self._reader.read(rank, entry.part, entry.offset + rows.start * row_bytes, memory_of(into))

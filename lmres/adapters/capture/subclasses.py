@@ -18,12 +18,12 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.tensors import dtensor_class, local
-from lmres.adapters.capture.values import decode, encode
+from lmres.adapters.capture.values import Json, decode, encode
 from lmres.errors import CaptureError
 from lmres.system.classes import subclasses
 
 
-def wrapper_in(tensor: Any) -> Any:
+def wrapper_in(tensor: torch.Tensor) -> Any:
     """Return the tensor of such a subclass that this is, or that is its shard. None if there is none."""
     kind = type(tensor)
     if not hasattr(kind, "__tensor_flatten__") or kind.__name__ == "AsyncCollectiveTensor":
@@ -31,11 +31,11 @@ def wrapper_in(tensor: Any) -> Any:
     return wrapper_in(tensor._local_tensor) if issubclass(kind, dtensor_class() or ()) else tensor
 
 
-def inner_of(wrapper: Any) -> dict[str, Any]:
+def inner_of(wrapper: torch.Tensor) -> dict[str, Any]:
     return {name: getattr(wrapper, name) for name in wrapper.__tensor_flatten__()[0]}
 
 
-def first_part(tensor: Any, where: str) -> torch.Tensor:
+def first_part(tensor: torch.Tensor, where: str) -> torch.Tensor:
     """Return ``local(tensor)``, or the plain tensor that stands for a subclass. Raises CaptureError."""
     wrapper = wrapper_in(tensor)
     inner = inner_of(wrapper) if wrapper is not None else {}
@@ -47,7 +47,7 @@ def first_part(tensor: Any, where: str) -> torch.Tensor:
     return local(first, where)
 
 
-def describe(wrapper: Any, put: Callable[[str, torch.Tensor], str]) -> dict[str, Any]:
+def describe(wrapper: torch.Tensor, put: Callable[[str, torch.Tensor], str]) -> dict[str, Any]:
     """Return the note. ``put`` stores a further inner tensor, and returns its item."""
     (first, _), *others = inner_of(wrapper).items()
     return {
@@ -60,22 +60,19 @@ def describe(wrapper: Any, put: Callable[[str, torch.Tensor], str]) -> dict[str,
     }
 
 
-def _context(wrapper: Any) -> list[Any]:
-    def refuse(*_: Any) -> str:
-        raise CaptureError("a tensor")
-
+def _context(wrapper: torch.Tensor) -> list[Json]:
     try:
-        return [encode(wrapper.__tensor_flatten__()[1], (), refuse)]
-    except CaptureError:  # it is needed only where the program has no such tensor yet
+        return [encode(wrapper.__tensor_flatten__()[1], ())]
+    except (CaptureError, TypeError):  # it is needed only where the program has no such tensor yet
         return []
 
 
-def _is_packed(wrapper: Any) -> bool:
+def _is_packed(wrapper: torch.Tensor) -> bool:
     first, *others = inner_of(wrapper).values()
     return bool(others or first.shape != wrapper.shape or first.dtype != wrapper.dtype)
 
 
-def misfit(note: Mapping[str, Any] | None, tensor: Any) -> str:
+def misfit(note: Mapping[str, Any] | None, tensor: torch.Tensor) -> str:
     """Return why the item with this note cannot be copied into a tensor; empty if it can."""
     wrapper = wrapper_in(tensor)
     then, now = note["class"] if note else "plain tensor", "plain tensor" if wrapper is None else _label(type(wrapper))

@@ -13,12 +13,14 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import math
+import sys
 from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
+from lmres.adapters.capture.state import ShardSpec
 from lmres.errors import CaptureError
 
 # The types that safetensors supports since 0.4. Others are stored as bytes, with their true type in the meta data.
@@ -102,18 +104,15 @@ def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     return bits(tensor).contiguous().view(-1).view(torch.uint8)
 
 
-def dtensor_class() -> type | None:
+def dtensor_class() -> type[torch.Tensor] | None:
     """Return the class DTensor, None if this process has not imported it and so has no such tensor."""
-    import sys
-
     module = sys.modules.get("torch.distributed.tensor")
     return getattr(module, "DTensor", None)
 
 
-def is_plain(kind: type) -> bool:
+def is_plain(kind: type[torch.Tensor]) -> bool:
     """Return whether tensors of this class behave like ``torch.Tensor``, as in a subclass that only adds attributes."""
-    like: Any = kind
-    function, dispatch = like.__torch_function__, like.__torch_dispatch__
+    function, dispatch = kind.__torch_function__, kind.__torch_dispatch__
     return getattr(function, "__func__", function) in _PLAIN_FUNCTION and bool(dispatch is _PLAIN_DISPATCH)
 
 
@@ -212,22 +211,21 @@ def is_zero(tensor: torch.Tensor) -> bool:
     return not scalar(whole.any())
 
 
-def spec_of(tensor: torch.Tensor) -> dict[str, Any] | None:
+def spec_of(tensor: torch.Tensor) -> ShardSpec | None:
     """Return where a shard belongs, as JSON; None for a plain tensor."""
     sharded = dtensor_class()
     if sharded is None or not isinstance(tensor, sharded):
         return None
-    dtensor: Any = tensor
-    mesh = dtensor.device_mesh
+    mesh = tensor.device_mesh
     return {
-        "shape": list(dtensor.shape),
-        "placements": [str(placement) for placement in dtensor.placements],
+        "shape": list(tensor.shape),
+        "placements": [str(placement) for placement in tensor.placements],
         "mesh": list(mesh.shape),
         "coordinate": list(mesh.get_coordinate() or ()),
     }
 
 
-def without_replica(spec: dict[str, Any] | None) -> dict[str, Any] | None:
+def without_replica(spec: ShardSpec | None) -> ShardSpec | None:
     """Return what ``spec_of`` does, without the coordinates that only tell replicas of the same shard apart."""
     if spec is None or len(spec["coordinate"]) != len(spec["placements"]):
         return spec  # not a shard, or this rank is not in the mesh

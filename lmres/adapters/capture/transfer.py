@@ -50,13 +50,9 @@ def stack_into(
     rows = max(1, most_bytes // max(1, parts[0].nbytes))
     for at in range(0, len(parts), rows):
         some = list(parts[at : at + rows])
-        place = into[at : at + rows]
-        copy_all(
-            [place],
-            [torch.stack(some) if rows > 1 else some[0][None]],
-            most_bytes=most_bytes,
-            non_blocking=non_blocking,
-        )
+        joined = torch.stack(some) if rows > 1 else some[0][None]
+        copy_all([into[at : at + rows]], [joined], most_bytes=most_bytes, non_blocking=non_blocking)
+        del joined  # the next one may need its memory
 
 
 def to_host(tensor: torch.Tensor) -> torch.Tensor:

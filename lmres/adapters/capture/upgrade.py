@@ -1,4 +1,4 @@
-"""Bring an image of an older format to the present one, when it is read. Its files are not changed.
+"""Bring a snapshot of an older format to the present one, when it is read. Its files are not changed.
 
 ====== =========== ===================================================================================================
 format release     differs from the next line in
@@ -17,8 +17,8 @@ format release     differs from the next line in
 11
 ====== =========== ===================================================================================================
 
-Two releases wrote the number 1, so they are told apart by what an image holds. The names of the notes are spelled out
-here, because they are those of the stored files.
+Two releases wrote the number 1, so they are told apart by what a snapshot holds. The names of the notes are spelled
+out here, because they are those of the stored files.
 
 A graph and a route cannot be made from the older notes, so ``resume.old`` restores those. The log of formats 1
 to 4 is not read. Their pickled notes are dropped unread.
@@ -50,7 +50,7 @@ _STILL_LEARNED = ("time", "highest step in ", "processes that wrote to", "versio
 _SETUP = "settings of the set-up"
 _PACKED = b"\x95"
 """MessagePack's list of five. The first release began with the size of torch's state, which is an even number."""
-_FIRST_HEAD = struct.Struct("<III?d?iBd")
+_FIRST_HEADER = struct.Struct("<III?d?iBd")
 _IN_USE, _NOT_IN_USE = 1 << 62, -2
 """Steps of the last use, for objects of which it is not known."""
 
@@ -65,7 +65,7 @@ def check_format(found: object) -> None:
 
 
 def upgrade(meta: Meta, tensors: Tensors) -> None:
-    """Change the description of an image, and add tensors to it. The memory of the image is only read."""
+    """Change the description of a snapshot, and add tensors to it. The memory of the snapshot is only read."""
     if meta["format"] == 1:
         if "cpu" not in meta["rng"]:
             _pack_generators(meta, tensors)
@@ -80,16 +80,16 @@ def upgrade(meta: Meta, tensors: Tensors) -> None:
 
 
 def state_dicts(meta: Meta) -> list[Meta]:
-    """Return the description of each model (``naming``), from the header of an image of any format."""
+    """Return the description of each model (``naming``), from the header of a snapshot of any format."""
     return list(meta["state_dicts"] if meta["format"] >= 4 else map(_guessed_state_dict, meta["roots"]))
 
 
 def repacked(data: bytes) -> bytes:
     """Return the packed random generators of any release as ``rng.pack`` packs them."""
-    if data.startswith(_PACKED) or len(data) < _FIRST_HEAD.size:
+    if data.startswith(_PACKED) or len(data) < _FIRST_HEADER.size:
         return data
-    size, version, words, has_gauss, gauss, has_numpy, *of_numpy = _FIRST_HEAD.unpack_from(data)
-    rest, end = data[_FIRST_HEAD.size :], size + 4 * words
+    size, version, words, has_gauss, gauss, has_numpy, *of_numpy = _FIRST_HEADER.unpack_from(data)
+    rest, end = data[_FIRST_HEADER.size :], size + 4 * words
     numpys = (rest[end:], *of_numpy) if has_numpy else None
     return msgspec.msgpack.encode((rest[:size], version, rest[size:end], gauss if has_gauss else None, numpys))
 
@@ -187,7 +187,7 @@ def _of_numpy(state: Any) -> Any:
         case {"array": values, "dtype": dtype}:
             import numpy
 
-            return encode(numpy.array(values, dtype=dtype), (), lambda *_: "")
+            return encode(numpy.array(values, dtype=dtype), ())
         case {"int": text}:
             return int(text, 16)
         case dict():

@@ -25,23 +25,24 @@ import io
 import math
 import sys
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NoReturn, TypeAlias
 
 import torch
 
 from lmres.adapters.capture.tensors import DTYPES
 from lmres.errors import CaptureError
 
+Json: TypeAlias = "bool | int | float | str | Sequence[Json] | Mapping[str, Json] | None"
 Path = tuple[object, ...]
 Put = Callable[[torch.Tensor, Path], str]
 Get = Callable[[str, object], torch.Tensor]
 
 MAX_DEPTH = 64
 _AS_IS = (type(None), bool, int, str)
-_SEQUENCES: dict[Any, str] = {tuple: "tuple", frozenset: "frozenset", set: "set", torch.Size: "size"}
-_MAPPINGS: dict[Any, str] = {dict: "dict", OrderedDict: "ordered", Counter: "counter"}
-_MAKE: dict[str, Any] = {name: made for made, name in (_SEQUENCES | _MAPPINGS).items()}
+_SEQUENCES: dict[type, str] = {tuple: "tuple", frozenset: "frozenset", set: "set", torch.Size: "size"}
+_MAPPINGS: dict[type, str] = {dict: "dict", OrderedDict: "ordered", Counter: "counter"}
+_MAKE = {name: made for made, name in (_SEQUENCES | _MAPPINGS).items()}
 _NUMPY_KINDS = "biufc"
 
 
@@ -50,11 +51,16 @@ def spelled(path: Path) -> str:
     return ": ".join(str(part) for part in path)
 
 
-def encode(value: Any, path: Path, put: Put, depth: int = 0, *, with_objects: bool = False) -> Any:
+def _no_tensor(*_: object) -> NoReturn:
+    raise TypeError("the state holds a tensor, where only plain values are expected")
+
+
+def encode(value: Any, path: Path, put: Put = _no_tensor, depth: int = 0, *, with_objects: bool = False) -> Json:
     """Return a value as JSON. ``put`` stores a tensor and returns the name of its item."""
-    kind: Any = type(value)
+    kind: type = type(value)
     if kind in _AS_IS:
-        return value
+        plain: Json = value
+        return plain
     if isinstance(value, torch.Tensor):
         return {"tensor": put(value, path)}
     if kind is float:
@@ -64,7 +70,7 @@ def encode(value: Any, path: Path, put: Put, depth: int = 0, *, with_objects: bo
     inner = functools.partial(encode, put=put, depth=depth + 1, with_objects=with_objects)
     if isinstance(value, (list, tuple, set, frozenset, deque)):
         # The elements of a set have no order of their own.
-        parts: Iterable[Any] = sorted(value, key=repr) if isinstance(value, (set, frozenset)) else value
+        parts: Iterable[object] = sorted(value, key=repr) if isinstance(value, (set, frozenset)) else value
         encoded = [inner(part, (*path, index)) for index, part in enumerate(parts)]
         if kind is list:
             return encoded
@@ -73,10 +79,8 @@ def encode(value: Any, path: Path, put: Put, depth: int = 0, *, with_objects: bo
         if kind in _SEQUENCES:
             return {_SEQUENCES[kind]: encoded}
     if kind in _MAPPINGS:
-        items: dict[Any, Any] = value
-        return {
-            _MAPPINGS[kind]: [[inner(key, (*path, "key")), inner(part, (*path, key))] for key, part in items.items()]
-        }
+        pairs = [[inner(key, (*path, "key")), inner(part, (*path, key))] for key, part in value.items()]
+        return {_MAPPINGS[kind]: pairs}
     if kind in (bytes, bytearray):
         return {"bytes" if kind is bytes else "bytearray": value.hex()}
     if kind is io.BytesIO:
@@ -98,7 +102,7 @@ def _plain_class(module: str, name: str) -> Any:
     return kind if is_plain and not any(hasattr(kind, each) for each in ("__slots__", "__del__")) else None
 
 
-def _encode_numpy(value: Any, path: Path) -> Any:
+def _encode_numpy(value: Any, path: Path) -> Json:
     numpy = sys.modules.get("numpy")
     if numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in _NUMPY_KINDS:
         return {"numpy": [value.dtype.str, None, value.tobytes().hex()]}
@@ -111,7 +115,7 @@ def _encode_numpy(value: Any, path: Path) -> Any:
     )
 
 
-def decode(value: Any, get: Get, into: object = None) -> Any:
+def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
     """Return the original value. ``get(item, into)`` provides a tensor; ``into`` is the object now in its place."""
     if isinstance(value, list):
         return [decode(part, get, _at(into, index)) for index, part in enumerate(value)]
@@ -127,7 +131,7 @@ def decode(value: Any, get: Get, into: object = None) -> Any:
             return _MAKE[kind](decode(body, get, into if kind == "tuple" else None))
         case "dict" | "ordered" | "counter":
             keys = [decode(key, get) for key, _ in body]
-            current: dict[Any, Any] = into if isinstance(into, dict) else {}
+            current: dict[object, object] = into if isinstance(into, dict) else {}
             items = {key: decode(part, get, current.get(key)) for key, (_, part) in zip(keys, body, strict=True)}
             return _MAKE[kind](items)
         case "deque":
@@ -156,7 +160,7 @@ def _at(into: object, index: int) -> object:
     return into[index] if isinstance(into, (list, tuple)) and index < len(into) else None
 
 
-def _decode_numpy(body: list[Any]) -> Any:
+def _decode_numpy(body: list[Any]) -> object:
     import numpy
 
     array = numpy.frombuffer(bytes.fromhex(body[2]), dtype=body[0])

@@ -13,6 +13,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, ClassVar
 
+from torch.nn import Module
+
 from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.engine import Engine, Forwards
@@ -26,7 +28,7 @@ class Accelerate(Framework):
     versions = ("1.0", "1.16")
     cost = "exactness"
 
-    def is_used(self, roots: Iterable[Any]) -> bool:
+    def is_used(self, roots: Iterable[Module]) -> bool:
         state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
         return bool(getattr(state, "_shared_state", None))
 
@@ -51,7 +53,7 @@ def _count_saves(engine: Engine, fit: Fit, kind: Any) -> None:
     original = taking(kind.save_state, "output_dir")
 
     @functools.wraps(original)
-    def save_state(self: Any, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def save_state(self: Any, output_dir: Any = None, *args: object, **kwargs: object) -> object:
         if not engine.outside():
             return original(self, output_dir, *args, **kwargs)
         with fit.tried():

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
 
-
-def saved(engine: Any, path: Any) -> None:
+def saved(engine: object, path: object) -> None:
     """Do nothing."""
 
 
-def to_begin_with(engine: Any) -> None:
+def to_begin_with(engine: object) -> None:
     """Return None: the framework begins as the program says."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 import torch
+from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.frameworks import ddp_buckets
@@ -23,10 +24,10 @@ class Ddp(Framework):
     packages: ClassVar = {"torch": "torch"}
     versions = (OLDEST, NEWEST)
 
-    def manages(self, module: Any) -> bool:
+    def manages(self, module: Module) -> bool:
         return isinstance(module, DistributedDataParallel)
 
-    def internals(self, module: Any) -> Any:
+    def internals(self, module: Module) -> object:
         for _, state in module._comm_hooks:
             if state is not None and not isinstance(state, torch.distributed.ProcessGroup):
                 kind = type(state).__name__
@@ -34,11 +35,11 @@ class Ddp(Framework):
         order = ddp_buckets.bucket_order(module)
         return [order, True] if order is not None else [ddp_buckets.coming_bucket_order(module), False]
 
-    def restore_internals(self, module: Any, state: Any) -> None:
+    def restore_internals(self, module: Module, state: Any) -> None:
         order, is_agreed = state
         if order is not None:
             ddp_buckets.restore_bucket_order(module, order, is_agreed=is_agreed)
         ddp_buckets.move_gradients_into_buckets(module)
 
-    def inner(self, root: Any) -> Any:
+    def inner(self, root: Module) -> Module:
         return root.module

@@ -17,18 +17,19 @@ import contextlib
 import itertools
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 import torch.distributed as dist
+from torch._ops import OpOverload
+from torch.nn.parallel import DistributedDataParallel as Ddp
 from torch.utils._python_dispatch import TorchDispatchMode
 
-_known: weakref.WeakKeyDictionary[Any, list[list[int]]] = weakref.WeakKeyDictionary()
+_known: weakref.WeakKeyDictionary[Ddp, list[list[int]]] = weakref.WeakKeyDictionary()
 """The orders of modules that have rebuilt their buckets. They do not change again."""
 
 
-def bucket_order(ddp: Any) -> list[list[int]] | None:
+def bucket_order(ddp: Ddp) -> list[list[int]] | None:
     """Return the order of the buckets; None if DDP has not rebuilt them yet, or never will. Do not change it."""
     if not getattr(ddp, "_has_rebuilt_buckets", False):
         _known.pop(ddp, None)
@@ -44,7 +45,7 @@ def bucket_order(ddp: Any) -> list[list[int]] | None:
     return _known[ddp]
 
 
-def coming_bucket_order(ddp: Any) -> list[list[int]] | None:
+def coming_bucket_order(ddp: Ddp) -> list[list[int]] | None:
     """Return the order that this rank will propose in its next forward; None if that forward rebuilds nothing.
 
     Only the proposal of the group's first rank counts, so restore it with ``is_agreed=False``. Makes no collective.
@@ -69,7 +70,7 @@ def coming_bucket_order(ddp: Any) -> list[list[int]] | None:
     return _with_graph(ddp, _split(rows[0], rows[1]))
 
 
-def restore_bucket_order(ddp: Any, order: list[list[int]], *, is_agreed: bool = True) -> None:
+def restore_bucket_order(ddp: Ddp, order: list[list[int]], *, is_agreed: bool = True) -> None:
     """Put a new DDP module where it is after rebuilding its buckets in this order. Call it outside of any step.
 
     It makes no collective, unless ``is_agreed`` is false: then all ranks take the buckets of the group's first rank.
@@ -99,7 +100,7 @@ def restore_bucket_order(ddp: Any, order: list[list[int]], *, is_agreed: bool = 
             ddp._has_rebuilt_buckets, _known[ddp] = True, order
 
 
-def move_gradients_into_buckets(ddp: Any) -> None:
+def move_gradients_into_buckets(ddp: Ddp) -> None:
     """Make restored gradients views of the buckets again, if DDP has ``gradient_as_bucket_view``.
 
     The reducer divides such a view by the number of ranks, but multiplies any other gradient by the inverse. The bits
@@ -115,7 +116,7 @@ def move_gradients_into_buckets(ddp: Any) -> None:
                 parameter.grad = view.copy_(parameter.grad.detach())
 
 
-def _rebuilds(ddp: Any) -> bool:
+def _rebuilds(ddp: Ddp) -> bool:
     return hasattr(ddp, "reducer") and (ddp.static_graph or not ddp.find_unused_parameters)
 
 
@@ -124,7 +125,7 @@ def _split(indices: list[int], sizes: list[int]) -> list[list[int]]:
     return [list(itertools.islice(rest, size)) for size in sizes if size]
 
 
-def _of_first_rank(ddp: Any, buckets: list[list[int]]) -> list[list[int]]:
+def _of_first_rank(ddp: Ddp, buckets: list[list[int]]) -> list[list[int]]:
     indices, sizes = list(itertools.chain(*buckets)), [len(bucket) for bucket in buckets]
     rows = torch.tensor([indices, sizes + [0] * (len(indices) - len(sizes))], device=ddp.device)
     dist.broadcast(rows, group=ddp.process_group, group_src=0)
@@ -134,7 +135,7 @@ def _of_first_rank(ddp: Any, buckets: list[list[int]]) -> list[list[int]]:
 # -- static graphs -----------------------------------------------------------------------------------------------------
 
 
-def _with_graph(ddp: Any, buckets: list[list[int]]) -> list[list[int]]:
+def _with_graph(ddp: Ddp, buckets: list[list[int]]) -> list[list[int]]:
     """Add what the reducer of a static graph has learned. Only its log says how often each gradient was ready."""
     ready = ddp.static_graph and ddp._get_ddp_logging_data().get("prev_iteration_grad_ready_order_indices")
     if not ready:
@@ -143,7 +144,7 @@ def _with_graph(ddp: Any, buckets: list[list[int]]) -> list[list[int]]:
     return [*buckets, [], [counts[index] for index in range(len(users))], users]
 
 
-def _teach_graph(ddp: Any, counts: list[int], users: list[int]) -> None:
+def _teach_graph(ddp: Ddp, counts: list[int], users: list[int]) -> None:
     """Take the reducer through its first backward, which has a collective of its own and allows no ``no_sync``."""
     kept = [(parameter, parameter.grad) for parameter in ddp._module_parameters]
     for parameter, _ in kept:
@@ -170,7 +171,7 @@ def _teach_graph(ddp: Any, counts: list[int], users: list[int]) -> None:
 
 
 @contextlib.contextmanager
-def _without_comm_hook(ddp: Any) -> Iterator[None]:
+def _without_comm_hook(ddp: Ddp) -> Iterator[None]:
     """Give the module a new reducer that gets the hook only afterwards. A hook may count, or step an optimizer."""
     parameters, are_sparse = ddp._build_params_for_reducer()
     if not ddp._comm_hooks or len(parameters) != len(ddp.reducer.get_backward_stats()):
@@ -205,7 +206,7 @@ class _LocalGroup(dist.ProcessGroup):  # type: ignore[misc]
         super().__init__(rank, size)
         self._answer = answer
 
-    def broadcast(self, tensors: list[torch.Tensor], opts: Any = None) -> Any:
+    def broadcast(self, tensors: list[torch.Tensor], opts: object = None) -> dist.Work:
         self._answer(tensors[0])
         done = torch.futures.Future()
         done.set_result(tensors)
@@ -215,7 +216,7 @@ class _LocalGroup(dist.ProcessGroup):  # type: ignore[misc]
 
 
 @contextlib.contextmanager
-def _answered(ddp: Any, answer: Callable[[torch.Tensor], object]) -> Iterator[None]:
+def _answered(ddp: Ddp, answer: Callable[[torch.Tensor], object]) -> Iterator[None]:
     group = _LocalGroup(ddp.process_group.rank(), ddp.process_group.size(), answer)
     ddp.reducer._update_process_group(group)
     try:
@@ -227,18 +228,22 @@ def _answered(ddp: Any, answer: Callable[[torch.Tensor], object]) -> Iterator[No
 class _OwnMemory(TorchDispatchMode):  # type: ignore[misc]
     """The reducer shows its buckets only as new zeros. In this mode it shows the buckets themselves."""
 
-    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, function: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, object] | None = None
+    ) -> object:
         return args[0] if function is torch.ops.aten.zeros_like.default else function(*args, **(kwargs or {}))
 
 
 class _OnHost(TorchDispatchMode):  # type: ignore[misc]
     """The reducer sends its order through the device, and would wait for that. In this mode it stays on the host."""
 
-    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, function: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, object] | None = None
+    ) -> object:
         return function(*args, **{name: "cpu" if name == "device" else each for name, each in (kwargs or {}).items()})
 
 
-def _buckets(ddp: Any) -> list[Any]:
+def _buckets(ddp: Ddp) -> list[dist.GradBucket]:
     """Return the buckets; none while one for a sparse gradient is new, since the reducer cannot show that one."""
     with contextlib.suppress(RuntimeError), _OwnMemory():
         return list(ddp.reducer._get_zeros_like_grad_buckets())

@@ -7,7 +7,7 @@ With bf16 and fp16 the optimizer has its own parameters in float32. They are cap
 
 With stage 3 a parameter may be empty or complete between two steps, and changes its memory at any time. So the part
 that this rank holds (``ds_tensor``) is captured. The optimizer has its own parameters only while it steps; they are
-added for the time of a capture.
+added while a snapshot is taken.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ClassVar
 
 import torch
+from torch.nn import Module
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.program import route
@@ -40,15 +41,15 @@ class DeepSpeed(Framework):
     versions = ("0.18", "0.20")
     cost = "exactness"
 
-    def manages(self, module: Any) -> bool:
+    def manages(self, module: Module) -> bool:
         return hasattr(type(module), "zero_optimization_stage")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        def patch(change: Callable[[Engine, Fit, Any], None]) -> None:
-            self.after_import(engine, _MODULE, lambda module: change(engine, self.fit, module.DeepSpeedEngine))
-
-        for change in (_hide_first_step, _count_steps):
-            patch(change)
+        # Some of DeepSpeed's optimizers begin with a step.
+        self.after_import(
+            engine, _MODULE, lambda module: shield(engine, module.DeepSpeedEngine, "_configure_optimizer")
+        )
+        self.after_import(engine, _MODULE, lambda module: _count_steps(engine, self.fit, module.DeepSpeedEngine))
         names.LEFT_OUT.update(f"deepspeed.{name}" for name in _OF_ONE_PROCESS)
         self.after_import(
             engine, "deepspeed.runtime.base_optimizer", lambda module: views.show_only(module.ZeROOptimizer, _STATE)
@@ -65,12 +66,12 @@ class DeepSpeed(Framework):
             lambda module: powers.watch(module.DeepSpeedCPUAdam, lambda: self.keep(engine, _ADAM, powers)),
         )
 
-    def shards(self, module: Any) -> Iterator[tuple[Any, Any]]:
+    def shards(self, module: Module) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         for parameter in module.parameters():
             if hasattr(parameter, "ds_tensor"):
                 yield parameter, parameter.ds_tensor
 
-    def release(self, module: Any) -> None:
+    def release(self, module: Module) -> None:
         """Empty the complete parameters; the next forward gathers them again. Forget the order of the last forwards,
         by which it would gather ahead: other ranks have not made them."""
         with self.fit.tried():
@@ -91,15 +92,15 @@ class DeepSpeed(Framework):
             if steps and hasattr(each.lr_scheduler, "last_batch_iteration"):  # one of DeepSpeed's own
                 each.lr_scheduler.step(each.lr_scheduler.last_batch_iteration + steps)
         is_scaled = any(each.fp16_enabled() for each in engines)
-        return Counters(lost="the state lacks DeepSpeed's scale of the loss" * is_scaled)
+        return Counters(lost="the state lacks DeepSpeed's scale of the loss" if is_scaled else "")
 
-    def steps_made(self, module: Any) -> int | None:
+    def steps_made(self, module: Module) -> int | None:
         with self.fit.tried():
             return int(module.global_steps)
         return None
 
     @contextlib.contextmanager
-    def shown(self, module: Any) -> Iterator[None]:
+    def shown(self, module: Module) -> Iterator[None]:
         optimizer = module.optimizer
         is_hidden = hasattr(optimizer, "_set_fp32_optimizer_param_groups") and not any(
             each["params"] for each in optimizer.optimizer.param_groups
@@ -112,13 +113,8 @@ class DeepSpeed(Framework):
             if is_hidden:
                 optimizer._clear_fp32_optimizer_param_groups()
 
-    def inner(self, root: Any) -> Any:
+    def inner(self, root: Module) -> Module:
         return root.module
-
-
-def _hide_first_step(engine: Engine, fit: Fit, kind: Any) -> None:
-    """Some of DeepSpeed's optimizers begin with a step."""
-    shield(engine, kind, "_configure_optimizer")
 
 
 def _problem_of(engine: Any) -> str:
@@ -139,7 +135,7 @@ def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
     step = taking(kind.step, "lr_kwargs")
 
     @functools.wraps(step)
-    def counted(self: Any, lr_kwargs: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def counted(self: Any, lr_kwargs: object = None, *args: object, **kwargs: object) -> object:
         is_last = optimizer = None
         if engine.outside():
             with fit.tried():
@@ -167,7 +163,7 @@ def _counts_micro_steps(engine: Any) -> bool:
     return is_managed is None or bool(is_managed())
 
 
-def _innermost(optimizer: Any) -> Any:
+def _innermost(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     """Return torch's optimizer inside DeepSpeed's ones."""
     while not isinstance(optimizer, torch.optim.Optimizer) and hasattr(optimizer, "optimizer"):
         optimizer = optimizer.optimizer
@@ -178,7 +174,7 @@ class _Powers:
     """The powers of Adam's betas, which DeepSpeed's optimizer for the CPU keeps in C++. It multiplies them up, step by
     step, so their last bits depend on the step where it began. The same steps are repeated to restore them."""
 
-    def __init__(self, optimizers: Iterable[Any], fit: Fit) -> None:
+    def __init__(self, optimizers: Iterable[torch.optim.Optimizer], fit: Fit) -> None:
         self._optimizers, self._fit = optimizers, fit
         self._steps: dict[int, tuple[int, int]] = {}
         """For each optimizer the first and the last of the steps that it has made in a row."""
@@ -187,12 +183,12 @@ class _Powers:
         make, step = kind.__init__, kind.step
 
         @functools.wraps(make)
-        def __init__(adam: Any, *args: Any, **kwargs: Any) -> None:
+        def __init__(adam: torch.optim.Optimizer, *args: object, **kwargs: object) -> None:
             make(adam, *args, **kwargs)
             on_use()
 
         @functools.wraps(step)
-        def counted(adam: Any, *args: Any, **kwargs: Any) -> Any:
+        def counted(adam: torch.optim.Optimizer, *args: object, **kwargs: object) -> object:
             result = step(adam, *args, **kwargs)
             with self._fit.tried():
                 self._stepped(adam)
@@ -201,15 +197,15 @@ class _Powers:
         patches.put(table.DEEPSPEED, kind, "__init__", __init__)
         patches.put(table.DEEPSPEED, kind, "step", counted)
 
-    def _stepped(self, adam: Any) -> None:
+    def _stepped(self, adam: torch.optim.Optimizer) -> None:
         step = max((state["step"] for state in adam.state.values()), default=0)
         first, last = self._steps.get(adam.opt_id, (1, 0))
         self._steps[adam.opt_id] = first if step in (last, last + 1) else step, step
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, object]:
         return {"steps": [[number, *steps] for number, steps in self._steps.items()]}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, list[list[int]]]) -> None:
         self._steps = {number: (first, last) for number, first, last in state["steps"]}
         for adam in self._optimizers:
             if hasattr(adam, "ds_opt_adam"):
@@ -218,7 +214,7 @@ class _Powers:
                     for step in (last + 2, *range(first, last + 1)):  # after a gap it begins anew
                         self._repeat(adam, step)
 
-    def _repeat(self, adam: Any, step: int) -> None:
+    def _repeat(self, adam: torch.optim.Optimizer, step: int) -> None:
         """Make a step that changes only the powers."""
         for group in adam.param_groups:
             settings = [group[name] for name in ("eps", "weight_decay", "bias_correction")]

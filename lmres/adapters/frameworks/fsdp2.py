@@ -10,6 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import torch
+from torch.nn import Module
+
 from lmres.adapters.spi.forms import Like, is_flattened
 from lmres.adapters.spi.framework import Framework
 
@@ -20,7 +23,7 @@ _MARK = "FSDPModule"
 class Fsdp2(Framework):
     name = "fsdp2"
 
-    def manages(self, module: Any) -> bool:
+    def manages(self, module: Module) -> bool:
         """Return whether ``fully_shard`` was applied to the module, or shards its parameters with those of a parent."""
         return hasattr(module, "_get_fsdp_state") or (
             getattr(module, "_is_fsdp_managed_module", False) is True
@@ -28,13 +31,13 @@ class Fsdp2(Framework):
             and not is_flattened(module)  # FSDP1 marks its modules in the same way
         )
 
-    def shards(self, module: Any) -> Iterator[tuple[Any, Any]]:
+    def shards(self, module: Module) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         for parameter in _parameters_of(module):
             gathered = getattr(parameter, "_unsharded_param", None)
             if gathered is not None:
                 yield gathered, parameter.sharded_param
 
-    def release(self, module: Any) -> None:
+    def release(self, module: Module) -> None:
         """Also forget the forwards since the last backward, which may have failed half way. The next backward would
         gather their parameters ahead, and other ranks have not made them."""
         if not hasattr(module, "_get_fsdp_state"):
@@ -51,15 +54,15 @@ class Fsdp2(Framework):
         if any(hasattr(parameter, "_unsharded_param") for parameter in _parameters_of(module)):
             module.reshard()
 
-    def class_of(self, module: Any) -> type:
+    def class_of(self, module: Module) -> type:
         classes = type(module).__mro__
         names = [kind.__name__ for kind in classes]
         return classes[names.index(_MARK) + 1] if _MARK in names else classes[0]
 
-    def stand_in_for(self, module: Any) -> Any:
+    def stand_in_for(self, module: Module) -> Module:
         return module
 
-    def gathered_forms(self, module: Any) -> Iterator[tuple[Any, str, Like]]:
+    def gathered_forms(self, module: Module) -> Iterator[tuple[Module, str, Like]]:
         """Under tensor parallelism this is the rank's piece. The framework sets its own note of the compute type only
         in the first forward."""
         for parameter in _parameters_of(module):
@@ -71,7 +74,7 @@ class Fsdp2(Framework):
                 yield owner, name, like
 
 
-def _parameters_of(module: Any) -> list[Any]:
+def _parameters_of(module: Module) -> list[Any]:
     """Return the framework's records of the parameters that were sharded with this module."""
     if not hasattr(module, "_get_fsdp_state"):
         return []

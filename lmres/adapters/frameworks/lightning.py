@@ -12,9 +12,11 @@ import functools
 import itertools
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any, ClassVar
+
+from torch.nn import Module
 
 from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.frameworks.lightning_table import keep_table
@@ -35,11 +37,11 @@ class Lightning(Framework):
     versions = ("2.1", "2.6")
     cost = "exactness"
 
-    def manages(self, module: Any) -> bool:
+    def manages(self, module: Module) -> bool:
         """Return whether this is Fabric's wrapper around DDP."""
         return type(module).__name__ == "_FabricModule" and Ddp().manages(getattr(module, "_forward_module", None))
 
-    def inner(self, root: Any) -> Any:
+    def inner(self, root: Module) -> Module:
         return root._forward_module.module
 
     def has_finished(self, thing: Any) -> bool:
@@ -70,7 +72,7 @@ class Lightning(Framework):
         closure = next((each["closure"] for name, each in running if name == "run" and "closure" in each), None)
         if size > 1 and before + 1 == length and closure and not trainer.strategy.handles_gradient_accumulation:
             # It has already decided not to step after this batch, which is the last one of the epoch.
-            def step_first(consume: Any = closure.consume_result) -> Any:
+            def step_first(consume: Callable[[], object] = closure.consume_result) -> object:
                 loop.automatic_optimization._optimizer_step(before, lambda: closure._result.loss)
                 return consume()
 
@@ -99,7 +101,7 @@ class Lightning(Framework):
             self.after_import(engine, loop, lambda module: _any_rank_tells(module._TrainingEpochLoop))
             strategy = f"{trainer}.strategies.strategy"
             self.after_import(
-                engine, strategy, lambda module: _fence_steps(engine, forwards, module._ForwardRedirection)
+                engine, strategy, lambda module: _show_steps(engine, forwards, module._ForwardRedirection)
             )
             checkpoints = f"{trainer}.callbacks.model_checkpoint"
             self.after_import(
@@ -113,7 +115,7 @@ class Lightning(Framework):
                 self.after_import(engine, name, loggers, cost="logs")
 
 
-def _count_on(tracker: Any, count: int) -> None:
+def _count_on(tracker: object, count: int) -> None:
     vars(tracker).update({name: value + count for name, value in vars(tracker).items()})
 
 
@@ -122,12 +124,12 @@ def _any_rank_tells(kind: Any) -> None:
         patches.put(table.LIGHTNING, kind, "_broadcast_sigterm_tensor", any_source()(kind._broadcast_sigterm_tensor))
 
 
-def _fence_steps(engine: Engine, forwards: Forwards, kind: Any) -> None:
+def _show_steps(engine: Engine, forwards: Forwards, kind: Any) -> None:
     """Under DDP, ``training_step`` runs inside the wrapper's forward. A resume must see it as the program's code."""
     original = kind.__call__
 
     @functools.wraps(original)
-    def __call__(self: Any, wrapper: Any, module: Any, name: str, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self: object, wrapper: Module, module: Module, name: str, *args: object, **kwargs: object) -> object:
         if engine.phase != "seek" or name in vars(module):
             return original(self, wrapper, module, name, *args, **kwargs)
         vars(module)[name] = functools.partial(engine.as_program, forwards.within, getattr(module, name))
@@ -143,7 +145,7 @@ def _keep_version(engine: Engine, kind: Any, numbers: Iterator[int]) -> None:
     original = kind._get_next_version
 
     @functools.wraps(original)
-    def _get_next_version(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def _get_next_version(self: object, *args: object, **kwargs: object) -> object:
         name = f"version of Lightning's log {next(numbers)}"
         if name not in engine.learned:
             engine.learned[name] = original(self, *args, **kwargs)
@@ -157,7 +159,7 @@ def _ignore_lost_files(engine: Engine, fit: Fit, kind: Any) -> None:
     original = taking(kind.file_exists, "filepath")
 
     @functools.wraps(original)
-    def file_exists(self: Any, filepath: Any, *args: Any, **kwargs: Any) -> bool:
+    def file_exists(self: Any, filepath: str, *args: object, **kwargs: object) -> bool:
         files = None
         if engine.is_lost(filepath):
             with fit.tried():
@@ -173,5 +175,5 @@ def _ignore_lost_files(engine: Engine, fit: Fit, kind: Any) -> None:
 
 class _NoFiles:
     @staticmethod
-    def exists(path: Any) -> bool:
+    def exists(path: object) -> bool:
         return False

@@ -23,7 +23,7 @@ from lmres.adapters.spi.fit import Fit
 def keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
     """Patch ``kind``, the class that writes the table."""
     create, save, check = kind.__init__, kind.save, getattr(kind, "_check_log_dir_exists", None)
-    own = weakref.WeakSet[Any]()  # other writers have yet to take over the table of an earlier process
+    own = weakref.WeakSet[object]()  # other writers have yet to take over the table of an earlier process
 
     def is_there() -> bool:
         return engine.resume_step > 0 and engine.phase != "live"
@@ -31,14 +31,14 @@ def keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
     def is_kept() -> bool:
         return is_there() or NO_REPEAT in engine.learned
 
-    def patched_create(self: Any, *args: Any, **kwargs: Any) -> None:
+    def patched_create(self: object, *args: object, **kwargs: object) -> None:
         create(self, *args, **kwargs)
         if not is_kept():
             own.add(self)
             with fit.tried("logs"):
                 engine.learned[_count_name(self)] = 0
 
-    def patched_save(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def patched_save(self: Any, *args: object, **kwargs: object) -> object:
         name, count = "", 0
         with fit.tried("logs"):
             if is_there():
@@ -84,7 +84,7 @@ def _continue_table(engine: Memory, writer: Any) -> None:
     engine.learned[name] = max(written, kept)
 
 
-def _repeats(metrics: dict[str, Any], columns: list[str], row: list[str]) -> bool:
+def _repeats(metrics: dict[str, object], columns: list[str], row: list[str]) -> bool:
     """Return whether the row has the same names, and the same step. Other values may be times."""
     filled = {column: text for column, text in zip(columns, row, strict=False) if text}
     return filled.keys() == metrics.keys() and filled["step"] == str(metrics["step"])

@@ -15,9 +15,11 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from types import ModuleType
 from typing import Any, ClassVar
 
 import torch
+from torch.nn import Module
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.program import route
@@ -40,12 +42,12 @@ class Megatron(Framework):
     versions = ("0.16", "0.21")
     cost = "exactness"
 
-    def manages(self, module: Any) -> bool:
+    def manages(self, module: Module) -> bool:
         return "bucket_groups" in vars(module)
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         self.after_import(engine, "megatron.core", leave_out)
-        changes: dict[str, Callable[[Engine, Any], None]] = {
+        changes: dict[str, Callable[[Engine, ModuleType], None]] = {
             "tensor_parallel.random": self._keep_state,
             "optimizer.optimizer": lambda engine, module: _count_overflows(engine, self.fit, module),
             "pipeline_parallel.schedules": lambda _, module: route.WITHIN_A_STEP.update(
@@ -57,7 +59,7 @@ class Megatron(Framework):
             self.after_import(engine, f"megatron.core.{name}", functools.partial(patch, engine))
         names.LEFT_OUT.update(f"megatron.core.{name}" for name in _OF_ONE_PROCESS)
 
-    def release(self, module: Any) -> None:
+    def release(self, module: Module) -> None:
         """Let the next forward gather the parameters on all ranks, also on those that have made one for its shapes."""
         with self.fit.tried():
             for group in [*module.bucket_groups, *module.expert_parallel_bucket_groups]:
@@ -76,18 +78,18 @@ class Megatron(Framework):
                 each.num_steps = step * size
         return Counters(lost="the position of Megatron's schedule was computed from the step")
 
-    def scratch(self, module: Any) -> Iterator[Any]:
+    def scratch(self, module: Module) -> Iterator[torch.Tensor]:
         with self.fit.tried():
             for buffer in [*module.buffers, *module.expert_parallel_buffers]:
                 yield from (data for data in (buffer.grad_data, buffer.param_data) if data is not None)
 
-    def inner(self, root: Any) -> Any:
+    def inner(self, root: Module) -> Module:
         return root.module
 
-    def replay_layers(self, root: Any) -> Iterator[Any]:
+    def replay_layers(self, root: Module) -> Iterator[Module]:
         return (each for each in root.modules() if self.stand_in_for(each) is not None)
 
-    def stand_in_for(self, module: Any) -> Any:
+    def stand_in_for(self, module: Module) -> Module | None:
         if type(module) in _OF_TORCH:
             return module
         plain = (each for each in module._parameters.values() if type(each) is torch.nn.Parameter)
@@ -96,11 +98,11 @@ class Megatron(Framework):
             return torch.nn.Embedding.from_pretrained(matrix.detach(), freeze=not matrix.requires_grad)
         return LinearProduct(matrix) if matrix is not None and any(part in name for part in _PRODUCTS) else None
 
-    def _keep_state(self, engine: Engine, module: Any) -> None:
+    def _keep_state(self, engine: Engine, module: ModuleType) -> None:
         original = module.initialize_rng_tracker
 
         @functools.wraps(original)
-        def initialize_rng_tracker(*args: Any, **kwargs: Any) -> Any:
+        def initialize_rng_tracker(*args: object, **kwargs: object) -> object:
             self.keep(engine, "Megatron's random generators", _Generators(module, self.fit))
             self.keep(engine, "Megatron's losses of the experts", _ExpertLosses(self.fit))
             return original(*args, **kwargs)
@@ -111,22 +113,22 @@ class Megatron(Framework):
 class LinearProduct(torch.nn.Linear):  # type: ignore[misc]
     """The product that a parallel linear layer computes on this rank."""
 
-    def __init__(self, weight: Any) -> None:
+    def __init__(self, weight: torch.Tensor) -> None:
         torch.nn.Module.__init__(self)  # Linear would draw a weight
         self.weight = torch.nn.Parameter(weight.detach(), requires_grad=weight.requires_grad)
 
-    def forward(self, input_: Any) -> Any:
+    def forward(self, input_: torch.Tensor) -> torch.Tensor:
         return torch.matmul(input_, self.weight.t())
 
 
-def _count_overflows(engine: Engine, fit: Fit, module: Any) -> None:
+def _count_overflows(engine: Engine, fit: Fit, module: ModuleType) -> None:
     for kind in (module.MixedPrecisionOptimizer, module.ChainedOptimizer):
         patches.put(table.MEGATRON, kind, "step", _counted(engine, fit, kind.step))
 
 
-def _counted(engine: Engine, fit: Fit, original: Any) -> Any:
+def _counted(engine: Engine, fit: Fit, original: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(original)
-    def step(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def step(self: object, *args: object, **kwargs: object) -> object:
         attempts = engine.attempts
         result = original(self, *args, **kwargs)
         inner = []
@@ -140,7 +142,7 @@ def _counted(engine: Engine, fit: Fit, original: Any) -> Any:
     return step
 
 
-def _refuse_fsdp(engine: Engine, module: Any) -> None:
+def _refuse_fsdp(engine: Engine, module: ModuleType) -> None:
     """Newer versions have several classes, and a function with the name of the old one."""
     named = (each for name, each in vars(module).items() if name.startswith("FullyShardedDataParallel"))
     kinds: list[Any] = [each for each in named if isinstance(each, type)]
@@ -150,9 +152,9 @@ def _refuse_fsdp(engine: Engine, module: Any) -> None:
         patches.put(table.MEGATRON, kind, "__init__", _refusing(engine, kind.__init__))
 
 
-def _refusing(engine: Engine, create: Any) -> Any:
+def _refusing(engine: Engine, create: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(create)
-    def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
+    def __init__(self: object, *args: object, **kwargs: object) -> None:
         engine.refuse("the state of Megatron's own FSDP cannot be captured")
         create(self, *args, **kwargs)
 
@@ -162,16 +164,16 @@ def _refusing(engine: Engine, create: Any) -> Any:
 class _Generators:
     """Megatron's random generators: a tensor with the state of each, or the generator itself for CUDA graphs."""
 
-    def __init__(self, module: Any, fit: Fit) -> None:
+    def __init__(self, module: ModuleType, fit: Fit) -> None:
         self._module, self._fit = module, fit
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, torch.Tensor]:
         with self._fit.tried():
             held = self._module.get_cuda_rng_tracker().get_states()
             return {name: h.get_state() if isinstance(h, torch.Generator) else h for name, h in held.items()}
         return {}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         with self._fit.tried():
             tracker = self._module.get_cuda_rng_tracker()
             held = tracker.get_states()
@@ -190,7 +192,7 @@ class _ExpertLosses:
     def __init__(self, fit: Fit) -> None:
         self._fit = fit
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, torch.Tensor]:
         with self._fit.tried():
             if (tracking := sys.modules.get(f"{_EXPERTS}.moe_logging")) is not None:
                 return {name: each.values for name, each in tracking.get_moe_metrics_tracker().metrics.items()}
@@ -198,7 +200,7 @@ class _ExpertLosses:
                 return {name: each["values"] for name, each in old.get_moe_layer_wise_logging_tracker().items()}
         return {}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         with self._fit.tried():
             for name, values in state.items():
                 if (tracking := sys.modules.get(f"{_EXPERTS}.moe_logging")) is not None:

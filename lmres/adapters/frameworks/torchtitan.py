@@ -7,6 +7,8 @@ counts them twice. The next resume would then skip too many, so the count is cor
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
+from types import ModuleType
 from typing import Any, ClassVar
 
 from lmres.adapters.interpose import patches, table
@@ -43,16 +45,16 @@ class TorchTitan(Framework):
         when_imported(loaders, _count_batches_once, "a data loader of torchdata may skip batches at its second resume")
 
 
-def _count_batches_once(module: Any) -> None:
+def _count_batches_once(module: ModuleType) -> None:
     for name in ("_StatefulSingleProcessDataLoaderIter", "_StatefulMultiProcessingDataLoaderIter"):
         kind: Any = getattr(module, name, None)
         if kind is not None:
             patches.put(table.TORCHDATA, kind, "__init__", _with_saved_count(kind.__init__))
 
 
-def _with_saved_count(create: Any) -> Any:
+def _with_saved_count(create: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(create)
-    def __init__(self: Any, loader: Any, next_iter_state: Any = None, *args: Any, **kwargs: Any) -> None:
+    def __init__(self: Any, loader: object, next_iter_state: object = None, *args: object, **kwargs: object) -> None:
         create(self, loader, next_iter_state, *args, **kwargs)
         match next_iter_state:
             case {"_num_yielded": count}:

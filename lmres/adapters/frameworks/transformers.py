@@ -8,10 +8,15 @@ import weakref
 from collections.abc import Iterator
 from typing import Any, ClassVar
 
+from torch.nn import Module
+
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Counters, Framework, Running
 from lmres.adapters.spi.registry import framework_of
 from lmres.adapters.variables.scopes import module_of, scope_of, stack
+
+_known: weakref.WeakKeyDictionary[Module, tuple[object, dict[str, str]]] = weakref.WeakKeyDictionary()
+"""The files of each model. Serializing takes milliseconds, so it is done again only if the shapes change."""
 
 
 class Transformers(Framework):
@@ -50,8 +55,19 @@ class Transformers(Framework):
         lost = "the state lacks the Trainer's log history, its best metric and what its callbacks have counted"
         return Counters(is_of_loop=True, variables=variables, epoch=epoch, batches=made * size, lost=lost)
 
-    def model_files(self, root: Any) -> Iterator[tuple[Any, dict[str, str]]]:
-        return configurations(root)
+    def model_files(self, root: Module) -> Iterator[tuple[Module, dict[str, str]]]:
+        """Yield the outermost models of Transformers, each with what ``from_pretrained`` needs beside the weights."""
+        kind = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
+        if kind is None:
+            return
+        inside: set[int] = set()
+        for module in root.modules():
+            if isinstance(module, kind) and id(module) not in inside:
+                inside |= set(map(id, module.modules()))
+                shapes = [(each.shape, each.dtype) for each in module.parameters()]
+                if module not in _known or _known[module][0] != shapes:
+                    _known[module] = shapes, _files(module)
+                yield module, _known[module][1]
 
 
 def _go_further() -> None:
@@ -66,24 +82,7 @@ def _go_further() -> None:
             trainer.control.should_training_stop = False
 
 
-_known: weakref.WeakKeyDictionary[Any, tuple[list[Any], dict[str, str]]] = weakref.WeakKeyDictionary()
-"""Serializing takes milliseconds. So it is done again only if the shapes change, as with new tokens."""
-
-
-def configurations(root: Any) -> Iterator[tuple[Any, dict[str, str]]]:
-    """Yield the outermost models of Transformers in ``root``, each with the texts of its files by name."""
-    kind = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
-    inside: set[int] = set()
-    for module in root.modules() if kind is not None else ():
-        if kind is not None and isinstance(module, kind) and id(module) not in inside:
-            inside |= set(map(id, module.modules()))
-            shapes = [(each.shape, each.dtype) for each in module.parameters()]
-            if module not in _known or _known[module][0] != shapes:
-                _known[module] = shapes, _files(module)
-            yield module, _known[module][1]
-
-
-def _files(model: Any) -> dict[str, str]:
+def _files(model: Module) -> dict[str, str]:
     """``save_pretrained`` writes class and type into the model's configuration. Here only the text gets them."""
     config = json.loads(model.config.to_json_string())
     shards = {id(gathered): shard for each in model.modules() for gathered, shard in framework_of(each).shards(each)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import partial
+from types import ModuleType
 from typing import Any
 
 from lmres.adapters.interpose import patches, table
@@ -19,11 +20,11 @@ OPENERS = ("_open_zipfile_writer", "_open_file_like")
 """Of ``torch.serialization``: context managers around the work of ``torch.save`` and ``torch.load``."""
 
 
-def around_each(make: Callable[[Any, bool], Any], lost: str) -> None:
+def around_each(make: Callable[[Callable[..., Any], bool], Callable[..., object]], lost: str) -> None:
     """Put ``make(original, saves)`` in the place of each, once its library is imported. ``lost``: what to say if that
     fails."""
 
-    def wrap(names: tuple[str, ...], owner: Any) -> None:
+    def wrap(names: tuple[str, ...], owner: ModuleType | type) -> None:
         package = sys.modules.get(owner.__name__.rpartition(".")[0])
         for name in filter(partial(hasattr, owner), names):
             patches.wrap(table.OTHER_FILES, owner, name, lambda found: make(found, "save" in name), package)  # noqa: B023

@@ -43,7 +43,7 @@ class ImportWatch:
         self.waiting: dict[str, list[tuple[Callable[[ModuleType], None], str]]] = {}
         self._observed = 0
 
-    def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
         package = fullname.rpartition(".")[0]
         if package in self.waiting and _is_begun(module := sys.modules.get(package)):  # a finder has passed us by
             self.follow(package, module)
@@ -107,7 +107,7 @@ class ImportWatch:
                 plain.exec_module(self, module)  # not the instance's, which another hook may have set around this
                 watch._imported(name, module)
 
-            def __reduce_ex__(self, protocol: Any) -> Any:
+            def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
                 import copyreg
 
                 return copyreg._reconstructor, (plain, object, None), dict(self.__dict__)  # type: ignore[attr-defined]

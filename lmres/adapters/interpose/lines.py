@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from threading import get_ident
 from types import CodeType, FrameType
-from typing import Any
 
 from lmres.adapters.interpose.untraced import untraced
 
@@ -26,9 +25,9 @@ _TOOLS = (4, 3)
 
 
 def _take_tool() -> int | None:
-    monitoring: Any = vars(sys).get("monitoring")
-    for tool in _TOOLS if monitoring else ():
-        if monitoring.get_tool(tool) is None:
+    monitoring = vars(sys).get("monitoring")
+    for tool in _TOOLS:
+        if monitoring is not None and monitoring.get_tool(tool) is None:
             monitoring.use_tool_id(tool, "lmres")
             return tool
     return None
@@ -84,7 +83,7 @@ class _Monitored:
         if id(frame := sys._getframe(1)) in self._frames:
             self._on_line(frame, line)
 
-    def _at_return(self, code: CodeType, offset: int, value: Any) -> None:
+    def _at_return(self, code: CodeType, offset: int, value: object) -> None:
         if id(frame := sys._getframe(1)) in self._frames:
             self._on_line(frame, RETURNS)
 
@@ -111,14 +110,14 @@ class _Traced:
         if sys.gettrace() == self._at_call:
             sys.settrace(None)
 
-    def _at_call(self, frame: FrameType, event: str, argument: Any) -> Any:
+    def _at_call(self, frame: FrameType, event: str, argument: object) -> _Left | None:
         code = frame.f_code
         if code.co_flags & SUSPENDS or code in _OURS or sys.gettrace() != self._at_call:
             return None
         sys.settrace(None)
         return _Left(self)
 
-    def _at_event(self, frame: FrameType, event: str, argument: Any) -> None:
+    def _at_event(self, frame: FrameType, event: str, argument: object) -> None:
         if id(frame) in self._frames and event in ("line", "return"):
             self._on_line(frame, frame.f_lineno if event == "line" else RETURNS)
 
@@ -131,7 +130,7 @@ class _Left:
     def __init__(self, traced: _Traced) -> None:
         self._traced = traced
 
-    def __call__(self, frame: FrameType, event: str, argument: Any) -> None:
+    def __call__(self, frame: FrameType, event: str, argument: object) -> None:
         return None
 
     def __del__(self) -> None:

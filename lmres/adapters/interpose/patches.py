@@ -7,16 +7,16 @@ from lmres.adapters.interpose.untraced import untraced
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from typing import Any
 
 _ABSENT = object()
-_installed: list[tuple[Patch, Any, str, Any, Any]] = []
+_installed: list[tuple[Patch, object, str, object, object]] = []
 """Row, owner, name, what the owner had, and what it has got."""
 _of_set_up: set[Patch] = set()
 
 
-def put(row: Patch, owner: Any, name: str, value: Any) -> None:
+def put(row: Patch, owner: object, name: str, value: object) -> None:
     """Set an attribute of a module or a class. Raises LookupError if the row has no such target."""
     if not any(target.endswith(f".{name}") for target in row.targets):
         raise LookupError(f"{name} is not among the targets of this patch: add it to interpose/table.py")
@@ -26,7 +26,9 @@ def put(row: Patch, owner: Any, name: str, value: Any) -> None:
     setattr(owner, name, value)
 
 
-def wrap(row: Patch, owner: Any, name: str, make: Callable[[Any], Any], *also: Any) -> None:
+def wrap(
+    row: Patch, owner: object, name: str, make: Callable[[Callable[..., Any]], Callable[..., object]], *also: object
+) -> None:
     """Replace a function by ``make(original)``. Raises AttributeError.
 
     ``also``: other modules that have the function. They get the same wrapper, or it could not be pickled."""
@@ -36,7 +38,7 @@ def wrap(row: Patch, owner: Any, name: str, make: Callable[[Any], Any], *also: A
         put(row, each, name, wrapper)
 
 
-def layer(original: Any, call: Any) -> Any:
+def layer(original: Callable[..., object], call: Callable[..., object]) -> Any:
     """Return ``call``, made to look like ``original``. A compiler skips it, but not the functions that it calls."""
     import functools
 
@@ -53,7 +55,10 @@ def remove(row: Patch) -> None:
     for entry in [each for each in reversed(_installed) if each[0] is row]:
         _, owner, name, before, value = entry
         if vars(owner).get(name) is value:
-            delattr(owner, name) if before is _ABSENT else setattr(owner, name, before)
+            if before is _ABSENT:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, before)
     _installed[:] = [each for each in _installed if each[0] is not row]
 
 
@@ -66,7 +71,7 @@ def end_set_up() -> None:
 class Within:
     """Sets attributes for the time of a ``with`` block."""
 
-    def __init__(self, row: Patch, owner: Any, values: dict[str, Any]) -> None:
+    def __init__(self, row: Patch, owner: object, values: Mapping[str, object]) -> None:
         self._row, self._owner, self._values = row, owner, values
 
     def __enter__(self) -> None:

@@ -45,7 +45,7 @@ BACKWARDS = Patch(
 OPTIMIZERS = Patch(
     "torch.optim.optimizer.Optimizer.__init__ .profile_hook_step",
     when=ALWAYS,
-    purpose="find the optimizers; end a capture before parameters change; count steps",
+    purpose="find the optimizers; finish a snapshot before parameters change; count steps",
     reason="no hook sees a new optimizer, or a step that raises",
 )
 SCHEDULES = Patch(

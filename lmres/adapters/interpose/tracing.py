@@ -10,6 +10,9 @@ from typing import Any
 
 from lmres.adapters.interpose.untraced import untraced
 
+TraceFunction = Callable[..., Any]
+"""Of a debugger or of ``coverage``."""
+
 OnEvent = Callable[[FrameType, str], None]
 Choose = Callable[[FrameType], tuple[OnEvent, bool] | None]
 """Returns what gets the events of a frame, and whether it needs each instruction. None: the frame is not traced."""
@@ -21,7 +24,7 @@ class Tracing:
     def __init__(self) -> None:
         self.is_on = False
         self._choose: Choose = lambda frame: None
-        self._before: Any = None
+        self._before: TraceFunction | None = None
         atexit.register(self.stop)  # a loop may end while it is traced, and later this module's names are gone
 
     def start(self, running: Choose, called: Choose = lambda frame: None) -> None:
@@ -50,7 +53,7 @@ class Tracing:
         if isinstance(local := frame.f_trace, _Local) and local.tracing is self:
             frame.f_trace, frame.f_trace_opcodes = local.theirs, local.had_opcodes
 
-    def _on_call(self, frame: FrameType, event: str, argument: Any) -> Any:
+    def _on_call(self, frame: FrameType, event: str, argument: object) -> Any:
         self._leave(frame)  # a generator is called again after each yield
         theirs = None
         if self._before is not None:
@@ -65,12 +68,14 @@ class Tracing:
 class _Local:
     """The trace function of one frame. ``theirs``: the one that it would have without us."""
 
-    def __init__(self, tracing: Tracing, frame: FrameType, theirs: Any, on_event: OnEvent, needs_opcodes: bool) -> None:
+    def __init__(
+        self, tracing: Tracing, frame: FrameType, theirs: TraceFunction | None, on_event: OnEvent, needs_opcodes: bool
+    ) -> None:
         self.tracing, self.theirs, self.had_opcodes = tracing, theirs, frame.f_trace_opcodes
         self._on_event = on_event
         frame.f_trace_opcodes |= needs_opcodes
 
-    def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
+    def __call__(self, frame: FrameType, event: str, argument: object) -> Any:
         if self.tracing.is_on:
             self._on_event(frame, event)
         if self.theirs is not None and (event != "opcode" or self.had_opcodes):

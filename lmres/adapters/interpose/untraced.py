@@ -4,10 +4,10 @@ from __future__ import annotations
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
-    from typing import Any
+    from types import CodeType
 
 
-def untraced(code: Any, *, all_below: bool = False) -> None:
+def untraced(code: CodeType, *, all_below: bool = False) -> None:
     """Let the compiler skip this code object, but not the functions that it calls, unless ``all_below``."""
     try:
         from torch._C._dynamo import eval_frame as frames

@@ -6,7 +6,6 @@ On the CPU all bytes are hashed. A device computes a checksum (``capture.checksu
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 import xxhash
@@ -16,7 +15,7 @@ from lmres.adapters.capture.arriving import Arriving
 from lmres.adapters.capture.tensors import borrowed
 
 
-def digest_of(tensors: Sequence[Any]) -> str:
+def digest_of(tensors: Sequence[torch.Tensor | None]) -> str:
     """Return the digest of tensors on the CPU. An entry may be None."""
     hasher = xxhash.xxh3_128()
     with torch.no_grad():
@@ -32,7 +31,7 @@ def digest_of(tensors: Sequence[Any]) -> str:
 class LateDigest:
     """The digest of tensors of which some may be on a device. The host does not wait for that."""
 
-    def __init__(self, tensors: Sequence[Any]) -> None:
+    def __init__(self, tensors: Sequence[torch.Tensor | None]) -> None:
         self._known = digest_of([each for each in tensors if each is None or each.is_cpu])
         there = [each.detach() for each in tensors if each is not None and not each.is_cpu]
         devices = dict.fromkeys(each.device for each in there)

@@ -24,10 +24,11 @@ from __future__ import annotations
 import contextlib
 import threading
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
+from torch._ops import OpOverload
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -68,9 +69,10 @@ def only_comparable() -> Iterator[None]:
     is_tuned = cudnn.benchmark and (cudnn.deterministic or torch.are_deterministic_algorithms_enabled())
     show = warnings.showwarning
 
-    def note(message: Any, *where: Any) -> None:
+    def note(message: Warning | str, *where: Any) -> None:
         if threading.get_ident() == me:
-            alerts.extend([str(message)] * (_ALERT in str(message)))
+            if _ALERT in str(message):
+                alerts.append(str(message))
         elif _ALERT not in str(message):  # the other thread has not asked for deterministic kernels
             show(message, *where)
 
@@ -87,10 +89,10 @@ def only_comparable() -> Iterator[None]:
         raise NotComparable(f"{alerts[0].split()[0]} has no deterministic kernel")
 
 
-def check_graph(outputs: Iterable[Any]) -> None:
+def check_graph(outputs: Iterable[torch.Tensor]) -> None:
     """Raise NotComparable if an autograd function has computed these outputs. It may start kernels that torch does not
     see."""
-    for node in nodes_of(outputs):
+    for node in _nodes_of(outputs):
         function = getattr(node, "_forward_cls", None)
         if function is not None and not function.__module__.startswith(_WITHOUT_KERNELS):
             raise NotComparable(f"{function.__name__} may use kernels that are not deterministic")
@@ -105,7 +107,9 @@ class _Kernels(TorchDispatchMode):  # type: ignore[misc]
         super().__init__()
         self._is_tuned = is_tuned
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, func: OpOverload, types: object, args: Sequence[Any] = (), kwargs: dict[str, object] | None = None
+    ) -> object:
         kwargs, name = kwargs or {}, func.overloadpacket.__name__
         if func.namespace not in _NAMESPACES:
             raise NotComparable(f"{func} may use kernels that are not deterministic")
@@ -120,19 +124,20 @@ class _Kernels(TorchDispatchMode):  # type: ignore[misc]
         return func(*args, **kwargs)
 
 
-def _dropout(tensor: Any, share: float) -> tuple[Any, Any]:
+def _dropout(tensor: torch.Tensor, share: float) -> tuple[torch.Tensor, torch.Tensor]:
     """Torch's fused dropout names no generator. This one draws from the one that the replay seeds and restores."""
     mask = torch.empty_like(tensor, dtype=torch.bool).bernoulli_(1 - share)
     return (tensor * mask).mul_(1 / (1 - share)), mask
 
 
-def _instead_of_attention(func: Any, incoming: Any, query: Any, key: Any, value: Any) -> tuple[Any, ...]:
+def _instead_of_attention(func: OpOverload, *given: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
     """Return tensors of the gradients' shapes, so that the layers before and after are still compared."""
+    incoming, query, key, value = given
     found = [(incoming if incoming.shape == query.shape else query).clone(), key.clone(), value.clone()]
     return *found, *[None] * (len(func._schema.returns) - len(found))
 
 
-def _waits(func: Any, name: str, args: Any, kwargs: Any) -> bool:
+def _waits(func: OpOverload, name: str, args: Sequence[torch.Tensor], kwargs: dict[str, Any]) -> bool:
     """Return whether the host would wait for the device in this operation."""
     if name == "copy_":
         return args[0].is_cpu != args[1].is_cpu and not (args[2] if len(args) > 2 else kwargs.get("non_blocking"))
@@ -146,7 +151,7 @@ def _waits(func: Any, name: str, args: Any, kwargs: Any) -> bool:
     return any(torch.is_tensor(leaf) and not leaf.is_cpu for leaf in pytree.tree_leaves(args))
 
 
-def nodes_of(tensors: Iterable[Any]) -> Iterator[Any]:
+def _nodes_of(tensors: Iterable[torch.Tensor]) -> Iterator[torch.autograd.graph.Node]:
     """Yield each node that a backward from these tensors would reach, once."""
     waiting = [tensor.grad_fn for tensor in tensors]
     seen = {None}

@@ -14,12 +14,13 @@ import functools
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field, replace
 from inspect import getattr_static
-from typing import Any
+from typing import NamedTuple, TypeAlias
 
 import torch
+from torch.nn import Module
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.replay.stand_ins import StandIns, signature, trace_inputs, unwrapped
+from lmres.adapters.replay.stand_ins import PLAIN_VALUES, Arguments, StandIns, signature, trace_inputs, unwrapped
 from lmres.adapters.spi import copies
 from lmres.adapters.spi.forms import SHARDED, Like, is_flattened, is_sharded
 from lmres.adapters.spi.framework import Framework
@@ -29,7 +30,6 @@ from lmres.adapters.spi.registry import PLAIN, framework_of
 LARGEST_SHARE = 0.25
 COMPILED = "it is compiled"
 _CONTAINERS = frozenset({"Sequential", "ModuleList", "ModuleDict", "Identity", "ParameterList", "ParameterDict"})
-_PLAIN = (bool, int, float, str, type(None))
 # The only modules of torch that are computed. All others are wrappers that do something with the modules below them.
 _TORCHS = ("torch.nn.modules.", "torch.nn.utils.", "torch.ao.nn.")
 _WRAPPERS = frozenset({"FullyShardedDataParallel", "DistributedDataParallel", "SyncBatchNorm"})
@@ -39,42 +39,60 @@ _PIECES = frozenset({"DTensor", "AsyncCollectiveTensor"})
 _SHARDED = ("_handle", "_flat_param", "_fsdp_wrapped_module")
 
 
+Leaf: TypeAlias = Like | bool | int | float | str | None
+"""An argument of a part: the form of a tensor, or a plain value."""
+
+
+class CallInputs(NamedTuple):
+    """The arguments of a call. ``size``: the number of elements of their tensors."""
+
+    leaves: list[Leaf]
+    tree: pytree.TreeSpec
+    size: int
+
+
 @dataclass(slots=True, eq=False)
 class ReplayPart:
     """One module that may be replayed.
 
-    ``seen``: the arguments of a call as leaves (``Like`` for a tensor), their tree, and their number of elements.
-    ``cast``: whether autocast was on in that call, and its type. It may be on only inside of the model.
-    ``gathered``: in how many consecutive turns its parameters were gathered.
-    ``device``: the CUDA device that computed that call, or None. ``batch``: the batch size of that step.
-    ``lack``: why there was no room for it in its last turn. ``has_repeated``: its last results there were equal.
-    ``share``: the fraction of this rank's parameters for which this is the smallest part.
-    ``first_labels``: the integers and texts that it held in its first turn.
-
-    ``stand_ins``: makes its ``stand_in``; None if the module itself is computed. ``twins``: other modules that the
-    stand-in stands for. ``has_form``: its weight tells its input. ``is_compiled``: it must get no hook."""
+    Attributes:
+        problem: Why it is not covered.
+        gathered: In how many consecutive turns its parameters were gathered.
+        seen: The largest arguments of its calls.
+        cast: Whether autocast was on in that call, and its type. It may be on only inside of the model.
+        device: The CUDA device that computed that call, or None.
+        batch: The batch size of that step.
+        lack: Why the device had no room for it in its last turn.
+        has_repeated: Its last results on the device were equal.
+        share: The fraction of this rank's parameters for which this is the smallest part.
+        first_labels: The integers and texts that it held in its first turn.
+        stand_ins: Makes its ``stand_in``; None if the module itself is computed.
+        twins: The other modules that the stand-in stands for.
+        has_form: Its weight tells its input.
+        is_compiled: It must get no hook.
+    """
 
     name: str
-    module: Any
+    module: Module
     problem: str = ""
     framework: Framework = PLAIN
     gathered: int = 0
-    seen: tuple[list[Any], Any, int] | None = None
-    cast: tuple[bool, Any] = (False, None)
-    device: Any = None
+    seen: CallInputs | None = None
+    cast: tuple[bool, torch.dtype | None] = (False, None)
+    device: torch.device | None = None
     batch: int = 0
     lack: str = ""
     has_repeated: bool = False
     share: float = 0.0
     first_labels: dict[str, str] | None = None
     stand_ins: StandIns | None = None
-    stand_in: Any = None
-    twins: list[Any] = field(default_factory=list)
+    stand_in: Module | None = None
+    twins: list[Module] = field(default_factory=list)
     has_form: bool = False
     is_compiled: bool = False
 
     @property
-    def modules(self) -> list[Any]:
+    def modules(self) -> list[Module]:
         return [self.module, *self.twins]
 
     def problem_now(self) -> str:
@@ -87,11 +105,11 @@ class ReplayPart:
         always = f"{SHARDED}, and its parameters stay gathered between the steps" if self.gathered > 1 else ""
         return self.framework.replay_problem(self.module) or always
 
-    def to_compute(self) -> Any:
+    def to_compute(self) -> Module | None:
         """Return the module to call, or None if this rank has nothing to compute."""
         if self.stand_ins is not None:
             return copies.copy_of(self.stand_in)
-        likes = [leaf for leaf in (self.seen[0] if self.seen is not None else []) if isinstance(leaf, Like)]
+        likes = [leaf for leaf in (self.seen.leaves if self.seen is not None else []) if isinstance(leaf, Like)]
         dtype = next((like.dtype for like in likes if like.grad), None)
         return self.framework.replay_copy(self.module, dtype=dtype, device=likes[0].device if likes else None)
 
@@ -107,7 +125,7 @@ class Parts:
     untraced: str = ""
 
     @staticmethod
-    def of(roots: list[Any]) -> Parts:
+    def of(roots: list[Module]) -> Parts:
         found: dict[Hashable, ReplayPart] = {}
         kinds: dict[Hashable, int] = {}
         # A module is in several parts, and a model with experts has very many.
@@ -131,14 +149,14 @@ class Parts:
         unknown = f"{COMPILED}, and its inputs are not known: {self.untraced}"
         return part.problem or (unknown if part.is_compiled and self.untraced else "it was not called")
 
-    def weigh(self, roots: list[Any]) -> None:
+    def weigh(self, roots: list[Module]) -> None:
         """Set the shares of the covered parts."""
         sizes = {id(each): each.numel() for root in roots for each in root.parameters()}
         total = sum(sizes.values()) or 1
         for part in sorted(self.covered, key=lambda part: sum(1 for _ in part.module.modules())):
             part.share = sum(sizes.pop(id(each), 0) for module in part.modules for each in module.parameters()) / total
 
-    def trace(self, roots: list[Any], arguments: tuple[Any, Any]) -> None:
+    def trace(self, roots: list[Module], arguments: Arguments) -> None:
         """Record the inputs of the compiled parts. ``arguments``: those of the forward that begins now."""
         hidden = [part for part in self.all if part.is_compiled and not part.problem and part.seen is None]
         if not hidden:
@@ -151,28 +169,28 @@ class Parts:
         assert stand_ins is not None
         device = stand_ins.device
 
-        def called(key: int, args: Any, kwargs: Any) -> None:
+        def called(key: int, args: object, kwargs: object) -> None:
             if key in parts:
                 self.record(parts[key], args, kwargs, device)
 
         self.untraced = trace_inputs(model, stand_ins, arguments, called)
 
-    def record(self, part: ReplayPart, args: Any, kwargs: Any, device: Any = None) -> None:
+    def record(self, part: ReplayPart, args: object, kwargs: object, device: torch.device | None = None) -> None:
         """Record the arguments of a call, if they are larger than those recorded before. ``device``: where they would
         be, if they are on the meta device."""
         if part.has_form and part.seen is not None:
-            part.cast = _cast(part.seen[0])
+            part.cast = _cast(part.seen.leaves)
             return
         leaves, tree = pytree.tree_flatten((args, kwargs))
         size = sum(leaf.numel() for leaf in leaves if torch.is_tensor(leaf))
-        if part.seen is not None and part.seen[2] >= size:
+        if part.seen is not None and part.seen.size >= size:
             return
-        likes: list[Any] = []
+        likes: list[Leaf] = []
         for leaf in leaves:
             if type(leaf) in (torch.Tensor, torch.nn.Parameter) or (part.stand_ins and type(leaf).__name__ in _PIECES):
                 like = Like.of(leaf)
                 likes.append(replace(like, device=device or like.device))
-            elif isinstance(leaf, _PLAIN):
+            elif isinstance(leaf, PLAIN_VALUES):
                 likes.append(leaf)
             else:
                 part.problem = f"an argument is a {type(leaf).__name__}"
@@ -185,41 +203,41 @@ class Parts:
         _see(part, likes, tree, size)
 
 
-def _see(part: ReplayPart, likes: list[Any], tree: Any, size: int) -> None:
+def _see(part: ReplayPart, likes: list[Leaf], tree: pytree.TreeSpec, size: int) -> None:
     held = [*(like for like in likes if isinstance(like, Like)), *part.module.parameters(), *part.module.buffers()]
     part.device = next((each.device for each in held if each.device.type == "cuda"), None)
-    part.seen, part.cast = (likes, tree, size), _cast(likes)
+    part.seen, part.cast = CallInputs(likes, tree, size), _cast(likes)
 
 
-def _cast(likes: list[Any]) -> tuple[bool, Any]:
+def _cast(likes: list[Leaf]) -> tuple[bool, torch.dtype | None]:
     device = device_of(likes)
     return torch.is_autocast_enabled(device), torch.get_autocast_dtype(device)
 
 
-def device_of(leaves: list[Any]) -> str:
+def device_of(leaves: list[Leaf]) -> str:
     """Return the type of device that computes with these arguments."""
     return next((leaf.device.type for leaf in leaves if isinstance(leaf, Like)), "cpu")
 
 
-def embedding_size(module: Any) -> int | None:
+def embedding_size(module: Module) -> int | None:
     """Return the number of indices that are valid for all embeddings of the module; None if it has none."""
     kinds = (torch.nn.Embedding, torch.nn.EmbeddingBag)
     return min((m.num_embeddings for m in module.modules() if isinstance(m, kinds)), default=None)
 
 
-def _inner(root: Any) -> tuple[Framework, Any]:
+def _inner(root: Module) -> tuple[Framework, Module]:
     """Return the framework of a root, and the program's model in it."""
     outer = framework_of(root := unwrapped(root))
     return outer, unwrapped(outer.inner(root))
 
 
-def _parts(index: int, root: Any) -> Iterator[ReplayPart]:
+def _parts(index: int, root: Module) -> Iterator[ReplayPart]:
     (outer, inner), stand_ins = _inner(root), StandIns(root)
     layers = set(map(id, outer.replay_layers(unwrapped(root))))
     compiled = {id(each) for module in root.modules() if _is_compiled(module) for each in module.modules()}
     most = LARGEST_SHARE * sum(p.numel() for p in inner.parameters())
     skipped: set[int] = set()
-    made: dict[int, Any] = {}
+    made: dict[int, Module] = {}
     obstacle = functools.cache(_obstacle)
     for name, module in inner.named_modules():
         shown = f"{index}.{name}" if index else name or type(module).__name__
@@ -247,12 +265,12 @@ def _parts(index: int, root: Any) -> Iterator[ReplayPart]:
         yield part
 
 
-def _source(framework: Framework, module: Any) -> Any:
+def _source(framework: Framework, module: Module) -> Module | None:
     """Return the module from which a stand-in is made; None if the framework replays in its own way."""
     return module if framework is PLAIN else framework.stand_in_for(module)
 
 
-def _give_stand_in(part: ReplayPart, stand_ins: StandIns, made: dict[int, Any]) -> None:
+def _give_stand_in(part: ReplayPart, stand_ins: StandIns, made: dict[int, Module]) -> None:
     source = _source(part.framework, part.module)
     part.stand_ins, part.stand_in = stand_ins, stand_ins.of(source, made if source is part.module else None)
     if (like := stand_ins.input_of(source)) is not None:
@@ -260,28 +278,28 @@ def _give_stand_in(part: ReplayPart, stand_ins: StandIns, made: dict[int, Any]) 
         _see(part, [like], pytree.tree_structure(((0,), {})), 0)
 
 
-def _problem_inside(module: Any, obstacle: Callable[[Any], str]) -> str:
+def _problem_inside(module: Module, obstacle: Callable[[Module], str]) -> str:
     return next(filter(None, map(obstacle, module.modules())), "")
 
 
-def _obstacle(module: Any) -> str:
+def _obstacle(module: Module) -> str:
     """Return why this module cannot be inside of a stand-in; empty if it can."""
     if unwrapped(module) is not module:
         return ""
     return _wrapped(module) or ("" if _source(framework_of(module), module) is module else SHARDED)
 
 
-def _problem_of_stand_in(stand_in: Any) -> str:
+def _problem_of_stand_in(stand_in: Module) -> str:
     other = next((each.dtype for each in stand_in.parameters() if not each.is_floating_point()), None)
     return copies.problem_of(stand_in) if other is None else f"a parameter is a tensor of {other}"
 
 
-def _is_compiled(module: Any) -> bool:
+def _is_compiled(module: Module) -> bool:
     forward = getattr_static(module, "forward", None)
     return "_orig_mod" in module._modules or module._compiled_call_impl is not None or is_compiled(forward)
 
 
-def _problem_of(framework: Framework, module: Any) -> str:
+def _problem_of(framework: Framework, module: Module) -> str:
     """Return why this module cannot be computed separately; empty if it can."""
     parts = [part for part in module.modules() if part is not module]
     inside = COMPILED if any(map(_is_compiled, parts)) else next((why for part in parts if (why := _wrapped(part))), "")
@@ -294,7 +312,7 @@ def _problem_of(framework: Framework, module: Any) -> str:
     return framework.replay_problem(module)
 
 
-def _wrapped(module: Any) -> str:
+def _wrapped(module: Module) -> str:
     """Return why neither this module nor its children can be computed separately; empty if they may be."""
     own, kind = vars(module), framework_of(module).class_of(module)
     if any(name in own or name in module._parameters or name in module._modules for name in _SHARDED):

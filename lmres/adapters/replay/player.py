@@ -17,7 +17,7 @@ Rules:
    (``stand_ins``). Such a result does not depend on the state.
 
 A hook on the module records its inputs in the step before its turn. In the first step after a worker start, all modules
-have such hooks. Compiled modules get none (``shapes``).
+have such hooks. Compiled modules get none (``stand_ins.trace_inputs``).
 """
 
 from __future__ import annotations
@@ -30,17 +30,20 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TypeVar
 
 import torch
 import xxhash
+from torch.nn import Module
 from torch.utils import _pytree as pytree
+from torch.utils.hooks import RemovableHandle
 
 from lmres.adapters.capture.rng import kept_rng
 from lmres.adapters.replay import kernels, machine
 from lmres.adapters.replay.digests import LateDigest, digest_of
-from lmres.adapters.replay.parts import Parts, ReplayPart, device_of, embedding_size
+from lmres.adapters.replay.parts import Leaf, Parts, ReplayPart, device_of, embedding_size
 from lmres.adapters.replay.room import MemoryLimit, NoRoom, Room
+from lmres.adapters.replay.stand_ins import Arguments
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.copies import ReplayGuard
 from lmres.adapters.spi.forms import Like
@@ -53,6 +56,7 @@ RUNS, RUNS_IN_DOUBT = 2, 4
 CHANGING = "repeated computations give different results"
 
 Tell = Callable[..., None]
+_R = TypeVar("_R")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -65,7 +69,7 @@ class _Queued:
     description: str
     held: LateDigest
     results: list[LateDigest]
-    times: list[Any] = field(default_factory=list)
+    times: list[torch.cuda.Event] = field(default_factory=list)
     doubted: _Queued | None = None
 
     @property
@@ -74,8 +78,15 @@ class _Queued:
 
 
 class Player:
-    """Replay the parts in turn. ``tell`` gets the keywords of ``WorkerVault.replayed``. ``covered`` is called with the
-    number of covered modules, the number of all modules, and why the rest is not covered."""
+    """Replays the parts of the program's models in turn.
+
+    Args:
+        every: The steps between two replays.
+        tell: Gets each result, as the keywords of ``WorkerVault.replayed``.
+        covered: Gets the number of covered modules, the number of all, and why the rest is not covered.
+        learns: First compute each part once, one per step, to learn which ranks compute the same.
+        learns_stand_ins: Do that if all parts are stand-ins, which are few.
+    """
 
     def __init__(
         self,
@@ -86,11 +97,9 @@ class Player:
         learns: bool = True,
         learns_stand_ins: bool = False,
     ) -> None:
-        """``learns``: first compute each part once, one per step, to learn which ranks compute the same.
-        ``learns_stand_ins``: do that if all parts are stand-ins, which are few."""
         self.every = every
         """Steps between two replays. It may change, but on all ranks at the same step."""
-        self.devices: set[Any] = set()
+        self.devices: set[torch.device] = set()
         """The CUDA devices that compute parts."""
         self.models = 0
         """The number of models whose parts it holds."""
@@ -100,7 +109,7 @@ class Player:
         self._parts: Parts | None = None
         self._turn: list[ReplayPart] | None = None
         self._learning = range(0)
-        self._hooks: list[Any] = []
+        self._hooks: list[RemovableHandle] = []
         self._queued: deque[_Queued] = deque()
         self._room = Room()
         self._device_s = 0.0
@@ -141,7 +150,7 @@ class Player:
             hook.remove()
         self._hooks.clear()
 
-    def at_boundary(self, step: int, roots: list[Any], arguments: tuple[Any, Any]) -> None:
+    def at_boundary(self, step: int, roots: list[Module], arguments: Arguments) -> None:
         """Run the work of this boundary. ``arguments``: those of the forward that begins now."""
         if self._parts is None:
             self._parts, self.models = Parts.of(roots), len(roots)
@@ -177,7 +186,7 @@ class Player:
             return self._learning.index(step)
         return step // self.every % len(self._turn) if step % self.every == 0 else None
 
-    def _record_inputs(self, parts: list[ReplayPart], arguments: tuple[Any, Any]) -> None:
+    def _record_inputs(self, parts: list[ReplayPart], arguments: Arguments) -> None:
         """Record the inputs of these parts in the step that begins now."""
         assert self._parts is not None
         self._parts.present_batch = _batch(arguments)
@@ -187,7 +196,7 @@ class Player:
                 modules = [part.module] if part.has_form else part.modules  # any twin may get the largest inputs
                 self._hooks += [_record_next(self._parts, part, module) for module in modules]
 
-    def _play(self, step: int, index: int, roots: list[Any], doubted: _Queued | None = None) -> None:
+    def _play(self, step: int, index: int, roots: list[Module], doubted: _Queued | None = None) -> None:
         """Compute a part, and report or queue the result. If it fails, it is no longer covered."""
         assert self._turn is not None
         part = self._turn[index]
@@ -232,7 +241,7 @@ class Player:
 
     # -- on a device ---------------------------------------------------------------------------------------------------
 
-    def _queue(self, part: ReplayPart, step: int, index: int, roots: list[Any], runs: int) -> _Queued | None:
+    def _queue(self, part: ReplayPart, step: int, index: int, roots: list[Module], runs: int) -> _Queued | None:
         """Let the device compute the part. Return None if this rank has nothing to compute."""
         within = MemoryLimit(self._room.on(part.device, roots))
         times = [torch.cuda.Event(enable_timing=True) for _ in range(2)]
@@ -243,37 +252,21 @@ class Player:
             if module is None:
                 return None
             held = LateDigest([*_relevant_buffers(module), *(t for _, t in _own(module) if torch.is_tensor(t))])
-            used, first = self._first_run(part, module, step, within)
+            used, first = _first_run(part, part.batch, lambda leaves: self._run(part, module, leaves, step, within))
             # The others need the same memory as the first.
             results = [first, *(self._run(part, module, used, step) for _ in range(runs - 1))]
             times[1].record(torch.cuda.current_stream(part.device))
         description = self._what(part, module, used, lambda tensors: "")
         return _Queued(step=step, index=index, description=description, held=held, results=results, times=times)
 
-    def _first_run(self, part: ReplayPart, module: Any, step: int, within: MemoryLimit) -> tuple[list[Any], LateDigest]:
-        """Return the inputs that the part accepts and that fit, and the result. The few sizes that are tried are the
-        same on all ranks."""
-        assert part.seen is not None
-        leaves, batch = part.seen[0], part.batch
-        small, single = ([_with_batch(leaf, batch, size) for leaf in leaves] for size in (_smaller(batch), 1))
-        try:
-            return small, self._run(part, module, small, step, within)
-        except kernels.NotComparable:
-            raise
-        except Exception as error:
-            pass_on(error)
-            other = single if isinstance(error, (NoRoom, torch.OutOfMemoryError)) else leaves
-            if other == small:
-                raise
-        return other, self._run(part, module, other, step, within)  # the error held the tensors of the first try
-
-    def _run(self, part: ReplayPart, module: Any, leaves: list[Any], step: int, within: Any = None) -> LateDigest:
-        assert part.seen is not None
+    def _run(
+        self, part: ReplayPart, module: Module, leaves: list[Leaf], step: int, within: MemoryLimit | None = None
+    ) -> LateDigest:
         with within or contextlib.nullcontext(), kernels.only_comparable(), ReplayGuard(module):
-            results = list(map(_without_gaps, _results(part, module, leaves, part.seen[1], step)))
+            results = list(map(_without_gaps, _results(part, module, leaves, step)))
         return LateDigest(results)
 
-    def _arrived(self, queued: _Queued, roots: list[Any]) -> None:
+    def _arrived(self, queued: _Queued, roots: list[Module]) -> None:
         """Report a replay. If its results differ, more runs first show whether the part repeats at all."""
         assert self._turn is not None
         part, first = self._turn[queued.index], queued.doubted or queued
@@ -292,33 +285,26 @@ class Player:
 
     # -- on the CPU ----------------------------------------------------------------------------------------------------
 
-    def _compute(self, part: ReplayPart, module: Any, step: int) -> tuple[str, str, bool]:
+    def _compute(self, part: ReplayPart, module: Module, step: int) -> tuple[str, str, bool]:
         """Return what was computed, the digest of the result, and whether the first two results agreed."""
-        assert part.seen is not None and self._parts is not None
-        leaves, tree, _ = part.seen
+        assert self._parts is not None
         batch = self._parts.batch if part.stand_ins is None else part.batch
-        small = [_with_batch(leaf, batch, _smaller(batch)) for leaf in leaves]
-        used, first = small, ""
-        try:
-            first = self._once(part, module, small, tree, step)
-        except Exception as error:
-            pass_on(error)
-            if small == leaves:
-                raise
-            used, first = leaves, self._once(part, module, leaves, tree, step)
-        results = [first, self._once(part, module, used, tree, step)]
+        used, first = _first_run(part, batch, lambda leaves: self._once(part, module, leaves, step))
+        results = [first, self._once(part, module, used, step)]
         steady = results[0] == results[1]
         if not steady:
-            results += [self._once(part, module, used, tree, step) for _ in range(2)]
+            results += [self._once(part, module, used, step) for _ in range(2)]
             if results[2] != results[3] or results[2] not in results[:2]:
                 part.problem = CHANGING
                 return "", "", True
         return self._what(part, module, used, digest_of), results[-1], steady
 
-    def _once(self, part: ReplayPart, module: Any, leaves: list[Any], tree: Any, step: int) -> str:
-        return digest_of(_results(part, module, leaves, tree, step))
+    def _once(self, part: ReplayPart, module: Module, leaves: list[Leaf], step: int) -> str:
+        return digest_of(_results(part, module, leaves, step))
 
-    def _what(self, part: ReplayPart, module: Any, leaves: list[Any], digest: Callable[[list[Any]], str]) -> str:
+    def _what(
+        self, part: ReplayPart, module: Module, leaves: list[Leaf], digest: Callable[[list[torch.Tensor]], str]
+    ) -> str:
         """Describe the computation. Only ranks with the same description are compared."""
         shapes = ", ".join(_shape(leaf) for leaf in leaves if isinstance(leaf, Like))
         enabled, dtype = part.cast
@@ -334,11 +320,29 @@ class Player:
         return f"{part.name} ({type(module).__name__}) of {shapes or 'nothing'}|{kind}"
 
 
+def _first_run(part: ReplayPart, batch: int, run: Callable[[list[Leaf]], _R]) -> tuple[list[Leaf], _R]:
+    """Return the inputs that the part accepts and that fit, and the result. The few sizes that are tried are the same
+    on all ranks."""
+    assert part.seen is not None
+    leaves = part.seen.leaves
+    small, single = ([_with_batch(leaf, batch, size) for leaf in leaves] for size in (_smaller(batch), 1))
+    try:
+        return small, run(small)
+    except kernels.NotComparable:
+        raise
+    except Exception as error:
+        pass_on(error)
+        other = single if isinstance(error, (NoRoom, torch.OutOfMemoryError)) else leaves
+        if other == small:
+            raise
+    return other, run(other)  # the error held the tensors of the first try
+
+
 def _count(parts: list[ReplayPart]) -> int:
     return sum(len(part.modules) for part in parts)
 
 
-def _results(part: ReplayPart, module: Any, leaves: list[Any], tree: Any, step: int) -> list[Any]:
+def _results(part: ReplayPart, module: Module, leaves: list[Leaf], step: int) -> list[torch.Tensor | None]:
     """Compute the part once and return its outputs and all gradients."""
     seed = int.from_bytes(xxhash.xxh3_64_digest(f"{step} {part.name}".encode())[:6], "little")
     torch.default_generator.manual_seed(seed)  # ``torch.manual_seed`` would queue a call for each device not in use
@@ -351,12 +355,13 @@ def _results(part: ReplayPart, module: Any, leaves: list[Any], tree: Any, step: 
     # Each run generates its own, so that one wrong value in them is not taken for a fault that repeats.
     device = next((leaf.device for leaf in leaves if isinstance(leaf, Like)), part.device or "cpu")
     with generated.parameters(module, device):
-        return _computed(part, module, leaves, tree, generated)
+        return _computed(part, module, leaves, generated)
 
 
-def _computed(part: ReplayPart, module: Any, leaves: list[Any], tree: Any, generated: _Generated) -> list[Any]:
+def _computed(part: ReplayPart, module: Module, leaves: list[Leaf], generated: _Generated) -> list[torch.Tensor | None]:
     inputs = [generated.like(leaf) if isinstance(leaf, Like) else leaf for leaf in leaves]
-    args, kwargs = pytree.tree_unflatten(inputs, tree)
+    assert part.seen is not None
+    args, kwargs = pytree.tree_unflatten(inputs, part.seen.tree)
     enabled, dtype = part.cast
     cast = torch.autocast(device_of(leaves), enabled=enabled, dtype=dtype, cache_enabled=False)
     # The program may be in a forward of ``torch.utils.checkpoint``, which counts the tensors that are saved.
@@ -366,9 +371,9 @@ def _computed(part: ReplayPart, module: Any, leaves: list[Any], tree: Any, gener
     if part.device is not None:
         kernels.check_graph(outputs)
     differentiable = [leaf for leaf in outputs if leaf.requires_grad and leaf.is_floating_point()]
-    wanted = [leaf for leaf in inputs if torch.is_tensor(leaf) and leaf.requires_grad]
+    wanted = [leaf for leaf in inputs if isinstance(leaf, torch.Tensor) and leaf.requires_grad]
     wanted += [parameter for parameter in module.parameters() if parameter.requires_grad]
-    gradients: tuple[Any, ...] = ()
+    gradients: tuple[torch.Tensor | None, ...] = ()
     if differentiable and wanted:
         likes = [Like(tuple(o.shape), o.dtype, o.device, False) for o in differentiable]
         weights = [generated.like(like, floating=True) for like in likes]
@@ -376,19 +381,19 @@ def _computed(part: ReplayPart, module: Any, leaves: list[Any], tree: Any, gener
     return [*outputs, *gradients]
 
 
-def _without_gaps(tensor: Any) -> Any:
+def _without_gaps(tensor: torch.Tensor | None) -> torch.Tensor | None:
     """Make the copy that a checksum needs of such a tensor, while memory is counted."""
     return tensor if tensor is None or torch.ops.aten.is_non_overlapping_and_dense(tensor) else tensor.contiguous()
 
 
-def _itself(tensor: Any) -> Any:
+def _itself(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-def _record_next(parts: Parts, part: ReplayPart, module: Any) -> Any:
+def _record_next(parts: Parts, part: ReplayPart, module: Module) -> RemovableHandle:
     """Record the arguments of the module's next call. Return the handle of the hook that does it."""
 
-    def record(module: Any, args: Any, kwargs: Any) -> None:
+    def record(module: Module, args: object, kwargs: object) -> None:
         if torch.compiler.is_compiling():  # a compiled function of the program calls the module
             return
         with contextlib.suppress(Exception):
@@ -405,9 +410,9 @@ class _Generated:
     def __init__(self, seed: int, below: int | None) -> None:
         self._seed = seed
         self._below = below or 1
-        self._generators: dict[Any, Any] = {}
+        self._generators: dict[torch.device, torch.Generator] = {}
 
-    def like(self, like: Like, *, floating: bool = False) -> Any:
+    def like(self, like: Like, *, floating: bool = False) -> torch.Tensor:
         generator = self._generators.get(like.device)
         if generator is None:
             generator = self._generators[like.device] = torch.Generator(like.device)
@@ -419,7 +424,7 @@ class _Generated:
         return tensor.requires_grad_(like.grad)
 
     @contextlib.contextmanager
-    def parameters(self, module: Any, device: Any) -> Iterator[None]:
+    def parameters(self, module: Module, device: torch.device) -> Iterator[None]:
         """Give values to the parameters of a stand-in. They are so small that no sum overflows in half precision."""
         held = [(each._parameters, *item) for each in module.modules() for item in each._parameters.items()]
         empty = [(table, name, form) for table, name, form in held if form is not None and form.is_meta]
@@ -434,7 +439,7 @@ class _Generated:
                 table[name] = form
 
 
-def _relevant_buffers(module: Any) -> Iterator[Any]:
+def _relevant_buffers(module: Module) -> Iterator[torch.Tensor]:
     """Yield the buffers that affect the result. Ranks whose buffers differ are not compared. The running statistics of
     a normalization differ between ranks, but do not affect the result in training."""
     for each in module.modules():
@@ -442,10 +447,10 @@ def _relevant_buffers(module: Any) -> Iterator[Any]:
             yield from (buffer for buffer in each._buffers.values() if buffer is not None)
 
 
-def _own(module: Any) -> list[tuple[str, Any]]:
+def _own(module: Module) -> list[tuple[str, bool | float | torch.Tensor]]:
     """Return floating-point numbers, flags and tensors that the modules hold, also in lists and dictionaries. Ranks
     where these differ are not compared."""
-    values: list[Any] = []
+    values = []
     for each in module.modules():
         for name in sorted(vars(each)):
             value = vars(each)[name]
@@ -457,7 +462,7 @@ def _own(module: Any) -> list[tuple[str, Any]]:
     return values
 
 
-def _labels(module: Any) -> dict[str, str]:
+def _labels(module: Module) -> dict[str, str]:
     """Return the integers and texts that the modules hold. They may be ranks or sizes, which never change. So only
     those that have changed since the first turn, such as the length of a batch, keep ranks from being compared."""
     held = ((f"{path}.{name}", value) for path, each in module.named_modules() for name, value in vars(each).items())
@@ -465,7 +470,7 @@ def _labels(module: Any) -> dict[str, str]:
     return {name: repr(found) for name, found in leaves if found}
 
 
-def _batch(arguments: tuple[Any, Any]) -> int:
+def _batch(arguments: Arguments) -> int:
     return next((len(leaf) for leaf in pytree.tree_leaves(arguments) if torch.is_tensor(leaf) and leaf.dim()), 0)
 
 
@@ -474,7 +479,7 @@ def _smaller(batch: int) -> int:
     return min(LARGEST_BATCH, 1 << max(0, batch.bit_length() - 1))
 
 
-def _with_batch(leaf: Any, batch: int, small: int) -> Any:
+def _with_batch(leaf: Leaf, batch: int, small: int) -> Leaf:
     if isinstance(leaf, Like) and leaf.shape and leaf.shape[0] == batch:
         return Like((small, *leaf.shape[1:]), leaf.dtype, leaf.device, leaf.grad)
     return leaf

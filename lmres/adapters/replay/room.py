@@ -7,10 +7,12 @@ operation of a replay runs, its results are sized on the meta device, and the re
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
+from torch._ops import OpOverload
+from torch.nn import Module
 from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -30,9 +32,9 @@ class Room:
     """Knows the program's peak on each device. The program may reset torch's count at any time."""
 
     def __init__(self) -> None:
-        self._peaks: dict[Any, int] = {}
+        self._peaks: dict[torch.device, int] = {}
 
-    def note_peak(self, device: Any) -> int | None:
+    def note_peak(self, device: torch.device) -> int | None:
         """Read torch's count. Return the highest peak so far, None if the allocator does not count."""
         try:
             self._peaks[device] = max(torch.cuda.max_memory_allocated(device.index), self._peaks.get(device, 0))
@@ -40,14 +42,14 @@ class Room:
             return None
         return self._peaks[device]
 
-    def on(self, device: Any, roots: Iterable[Any]) -> int:
+    def on(self, device: torch.device, roots: Iterable[Module]) -> int:
         """Return how many bytes a replay may take now."""
         if not (peak := self.note_peak(device)):
             return max(LEAST_BYTES, int(USED_SHARE * _missing_gradients(device, roots)))
         return int(USED_SHARE * (peak - torch.cuda.memory_allocated(device.index)))
 
 
-def _missing_gradients(device: Any, roots: Iterable[Any]) -> int:
+def _missing_gradients(device: torch.device, roots: Iterable[Module]) -> int:
     """Return the size of gradients that the step will certainly allocate."""
     sizes = [0]
     for root in roots:
@@ -66,9 +68,11 @@ class MemoryLimit(TorchDispatchMode):  # type: ignore[misc]
     def __init__(self, room: int) -> None:
         super().__init__()
         self._room = room
-        self._held: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        self._held: weakref.WeakKeyDictionary[torch.UntypedStorage, int] = weakref.WeakKeyDictionary()
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, func: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, Any] | None = None
+    ) -> object:
         kwargs = kwargs or {}
         given = _on_devices((args, kwargs))
         target = kwargs.get("device")
@@ -86,7 +90,7 @@ class MemoryLimit(TorchDispatchMode):  # type: ignore[misc]
         return result
 
 
-def _predicted(func: Any, args: Any, kwargs: Any, given: list[Any]) -> int:
+def _predicted(func: OpOverload, args: Sequence[object], kwargs: dict[str, object], given: list[torch.Tensor]) -> int:
     """Return the size of an operation's results."""
     if func is torch.ops.aten._unsafe_view.default:
         return 0
@@ -97,18 +101,18 @@ def _predicted(func: Any, args: Any, kwargs: Any, given: list[Any]) -> int:
         return sum(map(_size, given))
 
 
-def _on_meta(value: Any) -> Any:
-    if torch.is_tensor(value) and value.layout is torch.strided:
+def _on_meta(value: object) -> object:
+    if isinstance(value, torch.Tensor) and value.layout is torch.strided:
         return torch.empty_strided(value.shape, value.stride(), dtype=value.dtype, device="meta")
     if isinstance(value, torch.device):
         return torch.device("meta")
     return None if isinstance(value, torch.Generator) else value
 
 
-def _on_devices(values: Any) -> list[Any]:
+def _on_devices(values: object) -> list[torch.Tensor]:
     tensors = filter(torch.is_tensor, pytree.tree_leaves(values))
     return [each for each in tensors if not each.is_cpu and each.layout is torch.strided]
 
 
-def _size(tensor: Any) -> int:
+def _size(tensor: torch.Tensor) -> int:
     return int(-(-tensor.untyped_storage().nbytes() // BLOCK_BYTES) * BLOCK_BYTES)

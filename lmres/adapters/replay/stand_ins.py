@@ -13,7 +13,6 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Callable, Hashable, Iterator
-from typing import Any
 
 import torch
 from torch import nn
@@ -33,14 +32,16 @@ _WRAPPERS = {"OptimizedModule": "_orig_mod", "ActivationWrapper": "_checkpoint_w
 """Of ``torch.compile`` and of activation checkpointing, each with the name of the module that it holds."""
 _OF_MODULE = frozenset(vars(nn.Module()))
 _OF_WRAPPERS = ("__composable_api_state_key", "_compiled_call_impl")
-_PLAIN = (bool, int, float, str, type(None))
+PLAIN_VALUES = (bool, int, float, str, type(None))
+Arguments = tuple[object, object]
+"""The positional and the keyword arguments of a forward."""
 
 
 class StandIns:
     """Makes the stand-ins of one model. ``is_divided``: its ranks hold different pieces of some parameters.
     ``device``: where it computes."""
 
-    def __init__(self, root: Any) -> None:
+    def __init__(self, root: nn.Module) -> None:
         self._gathered = {
             (id(owner), name): like
             for framework, module in managed(root)
@@ -50,13 +51,13 @@ class StandIns:
         forms = [*self._gathered.values(), *root.parameters()]
         self.device = next((each.device for each in forms if each.device.type != "cpu"), torch.device("cpu"))
 
-    def of(self, module: Any, made: dict[int, Any] | None = None) -> Any:
+    def of(self, module: nn.Module, made: dict[int, nn.Module] | None = None) -> nn.Module:
         """Return the stand-in. It shares buffers and other values with the module, so only a copy may be computed.
         ``made`` gets the stand-in of each module inside, by the id of that module."""
         module, made = unwrapped(module), {} if made is None else made
         if id(module) in made:
             return made[id(module)]
-        new: Any = object.__new__(framework_of(module).class_of(module))
+        new: nn.Module = object.__new__(framework_of(module).class_of(module))
         made[id(module)] = new
         nn.Module.__init__(new)
         own = vars(new)
@@ -73,7 +74,7 @@ class StandIns:
             own |= {"num_embeddings": len(new.weight), "padding_idx": None}  # tensor parallelism has split the rows
         return new
 
-    def input_of(self, module: Any) -> Like | None:
+    def input_of(self, module: nn.Module) -> Like | None:
         """Return an input for a layer of a kind whose weight tells the form; else None. It is the same on all ranks,
         also if they get different numbers of tokens, as experts do."""
         if module._parameters.get("weight") is None:
@@ -93,49 +94,55 @@ class StandIns:
             return None
         return Like(shape, weight.dtype, weight.device, True)
 
-    def _form(self, module: Any, name: str) -> Like:
+    def _form(self, module: nn.Module, name: str) -> Like:
         return self._gathered.get((id(module), name)) or Like.of(module._parameters[name])
 
 
-def unwrapped(module: Any) -> Any:
+def unwrapped(module: nn.Module) -> nn.Module:
     """Return the module inside of wrappers that do not change what it computes."""
     name = next((_WRAPPERS[kind.__name__] for kind in type(module).__mro__ if kind.__name__ in _WRAPPERS), None)
     return module if name is None else unwrapped(module._modules[name])
 
 
-def signature(module: Any) -> Hashable:
+def signature(module: nn.Module) -> Hashable:
     """Return what one module of a stand-in is and holds, without its children. Twins are equal in all their modules."""
     return type(module), module.training, *map(_told, pytree.tree_leaves(_held(module)))
 
 
-def _own(module: Any) -> Iterator[tuple[str, Any]]:
+def _own(module: nn.Module) -> Iterator[tuple[str, object]]:
     return ((name, value) for name, value in vars(module).items() if name not in _OF_MODULE)
 
 
-def _held(module: Any) -> list[tuple[str, Any]]:
+def _held(module: nn.Module) -> list[tuple[str, object]]:
     return [*module._parameters.items(), *module._buffers.items(), *_own(module)]
 
 
-def _told(value: Any) -> Hashable:
-    if torch.is_tensor(value):
+def _told(value: object) -> Hashable:
+    if isinstance(value, torch.Tensor):
         return Like.of(value), value.requires_grad
-    return repr(value) if isinstance(value, _PLAIN) else id(value)
+    return repr(value) if isinstance(value, PLAIN_VALUES) else id(value)
 
 
 def trace_inputs(
-    model: Any, stand_ins: StandIns, arguments: tuple[Any, Any], called: Callable[[int, Any, Any], None]
+    model: nn.Module, stand_ins: StandIns, arguments: Arguments, called: Callable[[int, object, object], None]
 ) -> str:
-    """Call ``called`` with the id of each module of the model that a forward calls, and with its arguments. Return why
-    the forward was not made or has not come to its end; empty if it has."""
-    made: dict[int, Any] = {}
+    """Find the inputs of the modules inside compiled code, where a hook would break the graph or compile it again.
+
+    A copy of the model's stand-in makes one forward on the meta device, which computes only shapes. ``called`` gets the
+    id of each module of the model that it calls, and the arguments. Return why the forward was not made or has not come
+    to its end; empty if it has.
+    """
+    made: dict[int, nn.Module] = {}
     whole = stand_ins.of(model, made)
-    other = next(
-        (leaf for leaf in pytree.tree_leaves(arguments) if not isinstance(leaf, (torch.Tensor, *_PLAIN))), None
-    )
-    if why := f"an argument is a {type(other).__name__}" if other is not None else copies.problem_of(whole):
+    for leaf in pytree.tree_leaves(arguments):
+        if not isinstance(leaf, (torch.Tensor, *PLAIN_VALUES)):
+            return f"an argument is a {type(leaf).__name__}"
+    if why := copies.problem_of(whole):
         return why
     held = [value for each in made.values() for value in (*each._buffers.values(), *vars(each).values())]
-    copied: dict[int, Any] = {id(each): _on_meta(each) for each in pytree.tree_leaves(held) if torch.is_tensor(each)}
+    copied: dict[int, nn.Module] = {
+        id(each): _on_meta(each) for each in pytree.tree_leaves(held) if torch.is_tensor(each)
+    }
     try:
         twin = copy.deepcopy(whole, copied)
         for key, each in made.items():
@@ -152,5 +159,5 @@ def trace_inputs(
     return ""
 
 
-def _on_meta(tensor: Any) -> Any:
+def _on_meta(tensor: torch.Tensor) -> torch.Tensor:
     return Like.of(tensor).without_values()

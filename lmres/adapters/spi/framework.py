@@ -220,7 +220,7 @@ class Framework(ReleasedFramework):
         """Follow the data loaders, which have moved since ``move_to``."""
 
     def shown(self, module: Module) -> AbstractContextManager[None]:
-        """Return a context in which the optimizers hold all of their parameters, for a capture or a restore."""
+        """Return a context in which the optimizers hold all of their parameters, to capture or restore them."""
         return nullcontext()
 
     def internals(self, module: Module) -> Any:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any
 
@@ -37,9 +37,9 @@ class Baseline:
 
     def __init__(self) -> None:
         self.graph: Graph = []
-        self._nodes: dict[int, tuple[int, type, weakref.ref[Any] | None]] = {}
+        self._nodes: dict[int, tuple[int, type, weakref.ref[object] | None]] = {}
         self._tensors: dict[int, tuple[int, bytes]] = {}
-        self._long: dict[int, tuple[Any, list[weakref.ref[Any]]]] = {}
+        self._long: dict[int, tuple[object, list[weakref.ref[object]]]] = {}
 
     def add(self, value: Any, index: int) -> None:
         kind = type(value)
@@ -47,7 +47,7 @@ class Baseline:
         is_weak = kind.__weakrefoffset__ and not (issubclass(kind, torch.Tensor) and value.requires_grad)
         self._nodes[id(value)] = index, kind, weakref.ref(value) if is_weak else None
 
-    def index_of(self, value: Any) -> int | None:
+    def index_of(self, value: object) -> int | None:
         """Return the node that this object had. A list may have the id of one that is gone; the writer sees to that."""
         known = self._nodes.get(id(value))
         if known is None or known[1] is not type(value) or (known[2] is not None and known[2]() is not value):
@@ -87,7 +87,7 @@ class Baseline:
         return False
 
 
-def version_of(tensor: Any) -> int:
+def version_of(tensor: torch.Tensor) -> int:
     """Return the tensor's version counter. Tensors from inference mode have none."""
     return 0 if tensor.is_inference() else int(tensor._version)
 
@@ -96,7 +96,7 @@ def _items(container: Any) -> Any:
     return dict.values(container) if isinstance(container, dict) else container
 
 
-def sample_of(container: Any) -> Sequence[Any]:
+def sample_of(container: Any) -> Sequence[object]:
     """Return some items of a long container."""
     if isinstance(container, (list, tuple, str, bytes)):
         return [*container[:: len(container) // SAMPLED_ITEMS + 1], container[-1]]
@@ -104,7 +104,7 @@ def sample_of(container: Any) -> Sequence[Any]:
     return [*islice(items, half), *(() if isinstance(container, (set, frozenset)) else islice(reversed(items), half))]
 
 
-def leaves(items: Any, depth: int = 2) -> Iterator[Any]:
+def leaves(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
     """Yield these items, and the first parts of those that have some."""
     for item in items:
         yield item
@@ -114,7 +114,7 @@ def leaves(items: Any, depth: int = 2) -> Iterator[Any]:
             yield from leaves(islice(_items(inner), 8), depth - 1)
 
 
-def _signature(container: Any, sample: Sequence[Any]) -> Any:
+def _signature(container: Any, sample: Sequence[object]) -> object:
     is_compared = len(container) <= COMPARED_ITEMS and not isinstance(container, (str, bytes))
     parts = [
         each if type(each) in ATOMS else (id(each), version_of(each) if isinstance(each, torch.Tensor) else _size(each))

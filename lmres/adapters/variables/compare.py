@@ -7,7 +7,18 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import BESIDE, IMMUTABLE, Graph, GraphNode, Kind, is_node, path_of, same
+from lmres.adapters.variables.nodes import (
+    BESIDE,
+    IMMUTABLE,
+    Graph,
+    GraphNode,
+    Kind,
+    Part,
+    PartKey,
+    is_node,
+    path_of,
+    same,
+)
 from lmres.adapters.variables.opaque import is_opaque
 from lmres.adapters.variables.scopes import OF_ANYONE
 from lmres.adapters.variables.tensors import Described, ValueSource
@@ -19,8 +30,16 @@ _SHOWN = 80
 
 
 class VariableDifference(NamedTuple):
-    """``then``, ``now``, ``first``: plain values, or descriptions of objects; ``first`` is from the end of the earlier
-    set-up. ``is_settled``: the loop had not changed it. ``is_own``: the program holds it, not a library."""
+    """A place that does not hold what it held when it was captured.
+
+    Attributes:
+        path: The name of the place.
+        then: What it held: a plain value, or the description of an object.
+        now: What it holds.
+        first: What it held at the end of the earlier set-up.
+        is_settled: The loop had not changed it.
+        is_own: The program holds it, not a library.
+    """
 
     path: str
     then: Any
@@ -47,7 +66,7 @@ def pairs(then: Graph, now: Graph) -> dict[int, int]:
     found, taken = {0: 0}, {0}
     scopes, others = then[0].parts(), now[0].parts()
     for is_beside in (False, True):
-        waiting: deque[tuple[Any, Any]] = deque(
+        waiting: deque[tuple[Part, Part]] = deque(
             (part, others.get(name)) for name, part in scopes.items() if (name[0] == BESIDE) is is_beside
         )
         while waiting:
@@ -63,14 +82,14 @@ def pairs(then: Graph, now: Graph) -> dict[int, int]:
     return found
 
 
-def first_of(graph: Graph, part: Any, first: Graph, was: Any) -> GraphNode | None:
+def first_of(graph: Graph, part: list[int], first: Graph, was: Part) -> GraphNode | None:
     """Return the node that the object in this part had in the baseline. ``was``: what the baseline has in its place."""
     node = graph[part[0]]
     index = (was[0] if is_node(was) else None) if node.kind in IMMUTABLE else node.first
     return first[index] if index is not None and index < len(first) and first[index].label == node.label else None
 
 
-def is_unchanged(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
+def is_unchanged(graph: Graph, part: Part, first: Graph, was: Part) -> bool:
     """Return whether a place has the same value or object as in the baseline. The object's parts may have changed."""
     if not (is_node(part) and is_node(was)):
         return same(part, was)
@@ -84,10 +103,21 @@ def is_unchanged(graph: Graph, part: Any, first: Graph, was: Any) -> bool:
     )
 
 
-def unassigned(node: GraphNode, first: GraphNode | None) -> dict[Any, Any]:
+def unassigned(node: GraphNode, first: GraphNode | None) -> dict[PartKey, Part]:
     """Return the parts of the baseline's node, without the variables that a running loop assigns."""
     found = first.parts() if first is not None else {}
     return {k: v for k, v in found.items() if k not in (node.data or ())} if node.kind is Kind.SCOPE else found
+
+
+class _Visit(NamedTuple):
+    """One place to compare, with its part in each graph. ``was``: as ``began``, unless a running loop assigns it."""
+
+    path: str
+    then: Part
+    now: Part
+    was: Part
+    began: Part
+    is_own: bool
 
 
 def differences(
@@ -99,67 +129,58 @@ def differences(
     lost: Collection[int] = (),
     unseen: list[str] | None = None,
 ) -> Iterator[VariableDifference]:
-    """Yield what is not in ``now`` as it was in ``then``. ``first``: the baseline of ``then``. ``left``: its nodes
-    that are not compared. ``lost``: those that are known to differ. ``unseen`` gets the objects that the loop has
-    made, and that cannot be compared."""
+    """Yield what is not in ``now`` as it was in ``then``.
+
+    Args:
+        then: The captured graph.
+        first: Its baseline.
+        now: The graph of this process.
+        is_own_module: Whether a module of this name is the program's.
+        left: The nodes of ``then`` that are not compared.
+        lost: Those that are known to differ.
+        unseen: Gets the objects that the loop has made, and that cannot be compared.
+    """
     here, before = now[0].parts(), first[0].parts() if first else {}
-    waiting = deque(
-        (
-            path_of("", then[0], name),
-            part,
-            here.get(name, MISSING),
-            before.get(name, MISSING),
-            MISSING,
-            is_own_module(name.partition(":")[0]),
-        )
-        for name, part in then[0].parts().items()
-        if name[0] != BESIDE and name in here
-    )
+    waiting = deque[_Visit]()
+    for name, part in then[0].parts().items():
+        if name[0] != BESIDE and name in here:
+            path, is_own = path_of("", then[0], name), is_own_module(name.partition(":")[0])
+            waiting.append(_Visit(path, part, here[name], before.get(name, MISSING), MISSING, is_own))
     seen = set(left)
     while waiting:
         path, a, b, was, began, is_own = waiting.popleft()
-        node = then[a[0]] if is_node(a) else None
-        if node is not None and unseen is not None and a[0] not in seen and node.first is None and is_opaque(node):
-            is_in_file = node.label == "numpy:memmap"
-            unseen += [] if is_in_file else [f"{path} ({_shown(then, a)}) cannot be seen into"]
-        if node is not None and (a[0] in seen or node.kind is Kind.INERT):
+        if not is_node(a):
+            if not same(a, b):
+                yield VariableDifference(path, a, _shown(now, b), _shown(first, began), same(a, was), is_own)
             continue
-        if node is not None and node.label == REFERENCE and is_node(b):  # its target may be gone in either process
+        if a[0] in seen:
             continue
-        if node is not None and is_node(b) and node.is_record and _is_equal(node, now[b[0]]):
+        node, other = then[a[0]], now[b[0]] if is_node(b) else None
+        if unseen is not None and node.first is None and is_opaque(node) and node.label != "numpy:memmap":
+            unseen.append(f"{path} ({_shown(then, a)}) cannot be seen into")
+        if node.kind is Kind.INERT:
             continue
-        old = first_of(then, a, first, was) if node is not None else None
-        is_settled = is_unchanged(then, a, first, was)
-        if node is None or not is_node(b) or not _is_alike(node, now[b[0]]):
-            if node is not None or not same(a, b):
-                is_settled = is_settled and (
-                    node is None or old is None or _is_alike(node, old) or node.kind is Kind.OBJECT
-                )
-                yield VariableDifference(
-                    path, _shown(then, a), _shown(now, b), _shown(first, began), is_settled, is_own
-                )
+        # The target of a weak reference may be gone in either process.
+        if other is not None and (node.label == REFERENCE or (node.is_record and _is_equal(node, other))):
+            continue
+        old = first_of(then, a, first, was)
+        if other is None or not _is_alike(node, other):
+            is_as_made = old is None or node.kind is Kind.OBJECT or _is_alike(node, old)
+            is_settled = is_as_made and is_unchanged(then, a, first, was)
+            yield VariableDifference(path, _shown(then, a), _shown(now, b), _shown(first, began), is_settled, is_own)
             continue
         seen.add(a[0])
         module = node.label.partition(":")[0] if ":" in node.label else ""
         is_own = is_own if module in OF_ANYONE else is_own_module(module)
-        if a[0] in lost or _is_lost(node, old, now[b[0]]):
+        if a[0] in lost or _is_lost(node, old, other):
             yield VariableDifference(path, _shown(then, a), MISSING, is_settled=False)
         elif node.kind in _WITH_PARTS:
-            mine, theirs = _parts(then, node), _parts(now, now[b[0]])
-            olds, firsts = unassigned(node, old), old.parts() if old is not None else {}
-            waiting += [
-                (
-                    path_of(path, node, at),
-                    each,
-                    theirs.get(at, MISSING),
-                    olds.get(at, MISSING),
-                    firsts.get(at, MISSING),
-                    is_own,
-                )
-                for at, each in mine.items()
-                if is_node(each) or not same(each, theirs.get(at, MISSING))
-            ]
-            if (count := len(theirs) - len(now[b[0]].names)) > len(node.items) and node.kind is not Kind.SCOPE:
+            theirs, olds, firsts = _parts(now, other), unassigned(node, old), old.parts() if old is not None else {}
+            for at, part in _parts(then, node).items():
+                if is_node(part) or not same(part, theirs.get(at, MISSING)):
+                    b, was, began = (parts.get(at, MISSING) for parts in (theirs, olds, firsts))
+                    waiting.append(_Visit(path_of(path, node, at), part, b, was, began, is_own))
+            if (count := len(theirs) - len(other.names)) > len(node.items) and node.kind is not Kind.SCOPE:
                 is_settled = old is not None and len(old.items) == len(node.items)
                 yield VariableDifference(f"the length of {path}", len(node.items), count, MISSING, is_settled, is_own)
 
@@ -177,7 +198,7 @@ def _is_lost(then: GraphNode, first: GraphNode | None, now: GraphNode) -> bool:
     return then.kind is Kind.HIDDEN or (then.kind is Kind.UNKNOWN and has_changed)
 
 
-def _parts(graph: Graph, node: GraphNode) -> dict[Any, Any]:
+def _parts(graph: Graph, node: GraphNode) -> dict[Any, Part]:
     """Return the parts without the inert items of a list, which may be missing now."""
     if node.keys is not None or node.kind is not Kind.OBJECT or not node.items:
         return node.parts()
@@ -213,7 +234,7 @@ def _is_alike(then: GraphNode, now: GraphNode) -> bool:
     )
 
 
-def _shown(graph: Graph, part: Any) -> Any:
+def _shown(graph: Graph, part: Part) -> object:
     if not is_node(part):
         return part
     node = graph[part[0]]
@@ -228,6 +249,6 @@ def _shown(graph: Graph, part: Any) -> Any:
     return Description(f"a {node.label.rpartition(':')[2] or 'generator'}")
 
 
-def _short(value: Any) -> str:
+def _short(value: object) -> str:
     text = repr(value)
     return text if len(text) <= _SHOWN else text[: _SHOWN - 3] + "..."

@@ -25,25 +25,25 @@ class Counted:
     def __iter__(self) -> Counted:
         return self
 
-    def __next__(self) -> Any:
+    def __next__(self) -> object:
         before = [each.taken for each in self.feeds]
         item = next(self.source)
         return self._count(item, [each for each, taken in zip(self.feeds, before, strict=True) if each.taken == taken])
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, *args: object, **kwargs: object) -> object:
         return self._count(type(self.source).get(self.source, *args, **kwargs), self.feeds)
 
-    def send(self, value: Any) -> Any:
+    def send(self, value: object) -> object:
         if value is not None:  # to read it again would need these values
             self.since = -1
         return self._count(self.source.send(value), self.feeds)
 
-    def _count(self, item: Any, feeds: list[Counted]) -> Any:
+    def _count(self, item: object, feeds: list[Counted]) -> object:
         for each in (self, *feeds) if threading.get_ident() == _MAIN else ():
             each.taken += 1
         return item
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(self.source, name)
 
     def __repr__(self) -> str:

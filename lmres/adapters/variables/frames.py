@@ -28,7 +28,7 @@ _WORD = ctypes.sizeof(ctypes.c_void_p)
 _VERSION = sys.version_info[:2]
 _BORROWED = int(_VERSION >= (3, 14))
 """The bit that marks a pointer which owns no reference."""
-_shown: dict[int, tuple[int, Mapping[int, Any]]] = {}
+_shown: dict[int, tuple[int, Mapping[int, object]]] = {}
 
 
 def variables(frame: FrameType, only: Container[str] | None = None) -> dict[str, Any]:
@@ -46,14 +46,14 @@ def variables(frame: FrameType, only: Container[str] | None = None) -> dict[str,
     return found
 
 
-def contents(cell: CellType) -> Any:
+def contents(cell: CellType) -> object:
     try:
         return cell.cell_contents
     except ValueError:  # it is not assigned yet
         return MISSING
 
 
-def assign(frame: FrameType, name: str, value: Any) -> None:
+def assign(frame: FrameType, name: str, value: object) -> None:
     """Assign a variable of a function's frame. Do nothing if it has no such variable."""
     code = frame.f_code
     names = _names(code)
@@ -72,13 +72,16 @@ def assign(frame: FrameType, name: str, value: Any) -> None:
 
 
 @contextlib.contextmanager
-def shown_at(frame: FrameType, offset: int, stack: Mapping[int, Any]) -> Iterator[None]:
+def shown_at(frame: FrameType, offset: int, stack: Mapping[int, object]) -> Iterator[None]:
     """Let ``offset`` and ``on_stack`` show the frame before this instruction, with these values by slot."""
     outer, _shown[id(frame)] = _shown.get(id(frame)), (offset, stack)
     try:
         yield
     finally:
-        _shown.pop(id(frame)) if outer is None else _shown.update({id(frame): outer})
+        if outer is None:
+            del _shown[id(frame)]
+        else:
+            _shown[id(frame)] = outer
 
 
 def is_shown(frame: FrameType) -> bool:
@@ -96,12 +99,12 @@ def on_stack(frame: FrameType, slot: int) -> Any:
     return _read(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD)
 
 
-def put_on_stack(frame: FrameType, slot: int, value: Any) -> None:
+def put_on_stack(frame: FrameType, slot: int, value: object) -> None:
     """Replace the value in a slot that is in use, and that no running instruction has taken."""
     _write(_first_slot(frame) + (len(_names(frame.f_code)) + slot) * _WORD, value)
 
 
-def put_on_top(frame: FrameType, value: Any) -> None:
+def put_on_top(frame: FrameType, value: object) -> None:
     """Replace the value on top of the stack, before the frame's present instruction has begun."""
     flow = flow_of(frame.f_code)
     put_on_stack(frame, flow.depths[flow.index(frame.f_lasti)] - 1, value)
@@ -121,7 +124,7 @@ def _read(address: int) -> Any:
     return ctypes.py_object.from_buffer(pointer).value if pointer.value else MISSING
 
 
-def _write(address: int, value: Any) -> None:
+def _write(address: int, value: object) -> None:
     old, owns = _read(address), not _word(address) & _BORROWED
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
     ctypes.c_size_t.from_address(address).value = id(value) | (_BORROWED and (value is None or type(value) is bool))
@@ -166,10 +169,10 @@ def _header_bytes() -> int | None:
     return None
 
 
-def set_count(counter: enumerate[Any], following: int) -> None:
+def set_count(counter: enumerate[object], following: int) -> None:
     """Set the number that an ``enumerate`` gives next. It stays as it is unless a probe has found where it lies."""
 
-    def count_of(each: enumerate[Any]) -> ctypes.c_ssize_t:
+    def count_of(each: object) -> ctypes.c_ssize_t:
         return ctypes.c_ssize_t.from_address(id(each) + object.__basicsize__)
 
     probe = enumerate([0], _WORD << 20)

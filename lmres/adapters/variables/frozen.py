@@ -20,7 +20,7 @@ _Stored = dict[str, tuple[str, list[int], bytes]]
 
 
 def freeze(
-    roots: Mapping[str, Any], baseline: Baseline | None = None, left_out: Iterable[Any] = ()
+    roots: Mapping[str, object], baseline: Baseline | None = None, left_out: Iterable[object] = ()
 ) -> tuple[bytes, Graph]:
     """Return the state of these objects, and its graph. It lacks what is as in the baseline, which must be filled.
     Without one, it lacks what has more than ``LARGEST`` elements."""
@@ -34,7 +34,7 @@ def freeze(
     return nodes.encode((found.graph, stored)), found.graph
 
 
-def thaw(data: bytes, roots: Mapping[str, Any]) -> dict[str, Any]:
+def thaw(data: bytes, roots: Mapping[str, object]) -> dict[str, Any]:
     """Write a state into these objects, and return what is in their places then. Raises ValueError."""
     graph, stored = nodes.decode(data, tuple[Graph, _Stored])
     tensors = {name: _tensor(*each) for name, each in stored.items()}

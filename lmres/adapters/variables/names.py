@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import sys
 import types
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -60,7 +60,7 @@ def is_walked(module: str) -> bool:
     return LEFT_OUT.isdisjoint(".".join(parts[:count]) for count in range(1, len(parts) + 1))
 
 
-def label_of(named: Any) -> str:
+def label_of(named: object) -> str:
     """Return the name of a class or a function."""
     return f"{getattr(named, '__module__', '')}:{getattr(named, '__qualname__', '')}"
 
@@ -75,14 +75,14 @@ def find(label: str) -> Any:
     return found if label_of(found) == label else MISSING
 
 
-def find_class(label: str) -> Any:
+def find_class(label: str) -> object:
     """Return what ``find`` does, or else the only class of this name: a function may have made it."""
     found = find(label)
     return _search(label) if found is MISSING and is_walked(label.partition(":")[0]) else found
 
 
 @functools.cache
-def _search(label: str) -> Any:
+def _search(label: str) -> object:
     name = label.partition(":")[2]
     found = [each for each in subclasses(object) if each.__qualname__ == name and label_of(each) == label]
     return found[0] if len(found) == 1 else MISSING
@@ -109,7 +109,7 @@ def _may_be_called(label: str, libraries: Collection[str]) -> bool:
     return is_own_module(module) or module in _COMPUTING or (_package(label) in libraries and is_walked(module))
 
 
-def find_callable(label: str, libraries: Collection[str] = ()) -> Any:
+def find_callable(label: str, libraries: Collection[str] = ()) -> object:
     """Return what ``find`` does, if a state may put it where the program calls it."""
     if label.startswith(_OPERATOR) and not label.endswith("from_file"):
         found = vars(torch).get(label.removeprefix(_OPERATOR))
@@ -125,7 +125,7 @@ def label_of_code(function: types.FunctionType) -> str:
     return f"{function.__globals__.get('__name__')}:{code.co_name}({','.join(code.co_freevars)}){words}"
 
 
-def new_closure(label: str, code_label: str, libraries: Collection[str]) -> Any:
+def new_closure(label: str, code_label: str, libraries: Collection[str]) -> object:
     """Return an inner function with empty cells, if its module has just one such."""
     module = sys.modules.get(code_label.partition(":")[0])
     if module is None or not _may_be_called(code_label, libraries):
@@ -143,7 +143,7 @@ def new_closure(label: str, code_label: str, libraries: Collection[str]) -> Any:
     return found[0]
 
 
-def _functions(held: Any, module: str, depth: int = 2) -> Iterator[types.FunctionType]:
+def _functions(held: Mapping[str, object], module: str, depth: int = 2) -> Iterator[types.FunctionType]:
     for each in list(held.values()):
         inner = _unbound(each)
         if type(inner) is types.FunctionType and inner.__globals__.get("__name__") == module:

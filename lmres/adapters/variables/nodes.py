@@ -8,9 +8,17 @@ from __future__ import annotations
 import enum
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeIs
+
+Atom: TypeAlias = bool | int | float | str | None
+Part: TypeAlias = Atom | list[int]
+PartKey: TypeAlias = str | int | tuple[Atom]
+"""Where a node has a part: an attribute's name, an item's position, or ``(key,)``."""
 
 NUMBERS = frozenset({type(None), bool, int, float})
 ATOMS = NUMBERS | {str}
@@ -47,8 +55,18 @@ IMMUTABLE = (Kind.TUPLE, Kind.VALUE, Kind.SCOPE)
 
 
 class GraphNode(msgspec.Struct, array_like=True):
-    """``label``: the class or function. ``names``, ``values``: the attributes. ``keys``: None for a sequence.
-    ``first``: the node of the same object in the baseline, if the set-up has made it."""
+    """One object of the program. The parts have no types here, because a decoder would check each of them.
+
+    Attributes:
+        kind: How the object is written and compared.
+        label: Its class, or its own name if it is a function or a class.
+        names: The names of its attributes.
+        values: The parts in these attributes.
+        keys: The parts that are its keys; None for a sequence.
+        items: The parts that are its items.
+        data: Plain values that depend on the ``kind``.
+        first: The node of the same object in the baseline, if the set-up has made it.
+    """
 
     kind: Kind
     label: str
@@ -71,7 +89,7 @@ class GraphNode(msgspec.Struct, array_like=True):
         is_plain = self.kind is Kind.OBJECT and self.first is None and self.label in _RECORDS and self.data is None
         return is_plain and list not in map(type, self.items) and list not in map(type, self.keys or ())
 
-    def places(self) -> Sequence[Any]:
+    def places(self) -> Sequence[PartKey]:
         if self.keys is None:
             return range(len(self.items))
         return [(key,) if type(key) in ATOMS else at for at, key in enumerate(self.keys)]
@@ -80,18 +98,18 @@ class GraphNode(msgspec.Struct, array_like=True):
 Graph: TypeAlias = list[GraphNode]
 
 
-def is_node(part: Any) -> bool:
+def is_node(part: object) -> TypeIs[list[int]]:
     return type(part) is list
 
 
-def same(a: Any, b: Any) -> bool:
+def same(a: object, b: object) -> bool:
     """Return whether two plain values are equal and of the same type. NaN equals NaN."""
     if isinstance(a, (list, tuple)) and isinstance(b, (list, tuple)):
         return len(a) == len(b) and all(map(same, a, b))
     return type(a) is type(b) and bool(a == b or (a != a and b != b))  # noqa: PLR0124
 
 
-def below(graph: Graph, part: Any, path: str = "") -> Iterator[tuple[str, GraphNode]]:
+def below(graph: Graph, part: Part, path: str = "") -> Iterator[tuple[str, GraphNode]]:
     """Yield each node that can be reached from this part, with the shortest path to it. What lies in the iterator of a
     data loader is left out, since the loader has other ways to its place."""
     waiting, seen = deque([(path, part)] if is_node(part) else []), set()
@@ -104,7 +122,7 @@ def below(graph: Graph, part: Any, path: str = "") -> Iterator[tuple[str, GraphN
             waiting += [(path_of(path, node, place), each) for place, each in inner if is_node(each)]
 
 
-def path_of(path: str, node: GraphNode, place: Any) -> str:
+def path_of(path: str, node: GraphNode, place: PartKey) -> str:
     """Return the name of a part in messages."""
     if type(place) is str:
         name = place.lstrip("./:") if path else place.removeprefix("__main__").lstrip(":") + " "
@@ -114,7 +132,7 @@ def path_of(path: str, node: GraphNode, place: Any) -> str:
     return path if node.kind is Kind.ITERATOR else f"{path}[{place[0] if type(place) is tuple else place!r}]"
 
 
-def encode(value: Any) -> bytes:
+def encode(value: object) -> bytes:
     """Return nodes and plain values as MessagePack."""
     try:
         return msgspec.msgpack.encode(value)
@@ -122,12 +140,12 @@ def encode(value: Any) -> bytes:
         return msgspec.msgpack.encode(_spelled(value))
 
 
-def decode(data: bytes | memoryview, kind: Any = Graph) -> Any:
+def decode(data: bytes | memoryview, kind: object = Graph) -> Any:
     """Raises MsgspecError."""
     return msgspec.msgpack.decode(data, type=kind, ext_hook=_unspelled)
 
 
-def _spelled(value: Any) -> Any:
+def _spelled(value: object) -> object:
     """Replace the numbers and texts for which MessagePack has no room."""
     if type(value) is int and not -(1 << 63) <= value < 1 << 64:
         return msgspec.msgpack.Ext(_LARGE_INT, hex(value).encode())
@@ -141,5 +159,5 @@ def _spelled(value: Any) -> Any:
     return list(map(_spelled, value)) if isinstance(value, (list, tuple)) else value
 
 
-def _unspelled(code: int, data: memoryview) -> Any:
+def _unspelled(code: int, data: memoryview) -> int | str:
     return int(bytes(data), 16) if code == _LARGE_INT else bytes(data).decode(errors="surrogatepass")

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Any
 
 from lmres.adapters.variables.names import REPORTERS
-from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, is_node
+from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, Part, is_node
 
 _WITHOUT_STATE = frozenset(
     {
@@ -35,7 +34,7 @@ def is_opaque(node: GraphNode) -> bool:
     return node.kind in (Kind.UNKNOWN, Kind.INERT) and bool(package) and package not in _WITHOUT_STATE
 
 
-def inside(graph: Graph, part: Any, known: Collection[int] = ()) -> Iterator[tuple[int, bool]]:
+def inside(graph: Graph, part: Part, known: Collection[int] = ()) -> Iterator[tuple[int, bool]]:
     """Yield an iterator and the nodes from which it may take its items, each with whether a generator holds it.
     ``known``: nodes that are left out."""
     waiting, seen = [(part, 2, False)], set(known)
@@ -51,7 +50,7 @@ def inside(graph: Graph, part: Any, known: Collection[int] = ()) -> Iterator[tup
             waiting += [(each, depth, is_in_generator) for each in (*node.values, *node.items)]
 
 
-def hides(graph: Graph, part: Any, known: Collection[int] = ()) -> bool:
+def hides(graph: Graph, part: Part, known: Collection[int] = ()) -> bool:
     """Return whether an iterator cannot be written: it takes its items from something that cannot be seen into, such as
     a queue, or the reader of a later shard. ``known``: nodes that are at their places."""
     return any(
@@ -61,7 +60,7 @@ def hides(graph: Graph, part: Any, known: Collection[int] = ()) -> bool:
     )
 
 
-def may_hide(graph: Graph, part: Any) -> bool:
+def may_hide(graph: Graph, part: Part) -> bool:
     """Return whether ``hides`` may become true later, when the iterator has replaced an object that it holds now."""
     held = ((graph[at], is_in_generator) for at, is_in_generator in inside(graph, part))
     return any(node.kind is Kind.HIDDEN or (is_in_generator and is_opaque(node)) for node, is_in_generator in held)

@@ -79,7 +79,7 @@ class Scope:
     """The variables of a function (``frame``), of a module (``names``), or of a module that runs (both)."""
 
     frame: FrameType | None
-    names: dict[str, Any] | None = None
+    names: dict[str, object] | None = None
 
     def variables(self) -> dict[str, Any]:
         if self.names is not None:
@@ -87,7 +87,7 @@ class Scope:
         assert self.frame is not None
         return frames.variables(self.frame)
 
-    def assign(self, name: str, value: Any) -> None:
+    def assign(self, name: str, value: object) -> None:
         if self.names is not None:
             self.names[name] = value
         else:
@@ -129,14 +129,14 @@ def scopes(frame: FrameType | None, *, of_set_up: bool = False) -> dict[str, Sco
 
 
 @functools.lru_cache(maxsize=1)
-def _own_modules(count: int, main: Any) -> tuple[dict[str, Any], ...]:
+def _own_modules(count: int, main: object) -> tuple[dict[str, object], ...]:
     """Return the globals of the modules in the folder of the main module, or below it. ``count``: the number of
     imported modules, so that they are searched again after an import."""
     first = getattr(main, "__file__", None)
     return tuple(_modules_below(f"{Path(first).absolute().parent}/")) if first is not None else ()
 
 
-def _modules_below(folder: str) -> Iterator[dict[str, Any]]:
+def _modules_below(folder: str) -> Iterator[dict[str, object]]:
     for module in list(sys.modules.values()):
         names = vars(module) if type(module) is ModuleType else {}
         source = names.get("__file__")

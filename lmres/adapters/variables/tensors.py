@@ -6,7 +6,7 @@ import array
 import enum
 import mmap
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -50,23 +50,26 @@ class Described(NamedTuple):
 
 
 class Tensors:
-    """The tensors of one walk. ``kept``: those of the models and optimizers, each with its ``where``. ``scratch``:
-    those whose memory is left out. ``guesses``: see ``Collector.collect``."""
+    """Describes the tensors and arrays of one walk. ``walk`` explains the arguments."""
 
     def __init__(
-        self, baseline: Baseline, kept: Sequence[tuple[Any, Any]], scratch: Iterable[Any], guesses: list[Guess] | None
+        self,
+        baseline: Baseline,
+        kept: Sequence[tuple[torch.Tensor, object]],
+        scratch: Iterable[torch.Tensor],
+        guesses: list[Guess] | None,
     ) -> None:
         self._baseline, self._guesses = baseline, guesses
         self._is_first = not baseline.graph
         self._room = FIRST_BYTES
         self._kept, self._kept_ids = kept, {id(each): where for each, where in kept}
         self._scratch = {_storage(each) for each in scratch}
-        self._by_storage: dict[int, list[Any]] | None = None
-        self._stored: list[tuple[GraphNode, Any]] = []
+        self._by_storage: dict[int, list[torch.Tensor]] | None = None
+        self._stored: list[tuple[GraphNode, torch.Tensor]] = []
 
-    def describe(self, node: GraphNode, tensor: Any) -> None:
+    def describe(self, node: GraphNode, tensor: torch.Tensor) -> None:
         """Complete the node. It may get the tensor's base as an item."""
-        where: Any = None
+        where: object = None
         if id(tensor) in self._kept_ids:
             holds, where = ValueSource.KEPT, self._kept_ids[id(tensor)]
         elif not _has_values(tensor) or (self._scratch and _storage(tensor) in self._scratch):
@@ -96,7 +99,7 @@ class Tensors:
             self._room -= tensor.nbytes
             node.data.append(as_bytes(to_host(tensor.detach())))
 
-    def _base_of(self, tensor: Any) -> Any:
+    def _base_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
         """Return the tensor of the set-up or of a model whose memory this one shows, as those of ``state_dict`` do."""
         if type(tensor) is not torch.Tensor or not tensor.numel():
             return None
@@ -111,7 +114,7 @@ class Tensors:
             base = next((e for e in alike if e.data_ptr() == tensor.data_ptr() and e.numel() >= tensor.numel()), None)
         return base if base is not None and base.dtype == tensor.dtype and not tensor.is_conj() else None
 
-    def join_views(self, parts: Mapping[int, Any]) -> None:
+    def join_views(self, parts: Mapping[int, list[int]]) -> None:
         """Let a tensor that the loop has made stay a view of another such one. ``parts``: of all objects, by id."""
         made = [
             (node, each, (_storage(each), each.untyped_storage().nbytes()))
@@ -149,22 +152,23 @@ class Tensors:
         is_empty = len(value) == 0
         self._stored.append((node, torch.empty(0) if is_empty else torch.frombuffer(value, dtype=torch.uint8)))
 
-    def stored(self) -> tuple[dict[str, Any], dict[str, list[Any]]]:
+    def stored(self) -> tuple[dict[str, torch.Tensor], dict[str, list[torch.Tensor]]]:
         """Name the tensors to store. Return them, and the rows of the bundles that a device has yet to fill.
 
         Shards are numbered by themselves, so that they have the same names on all ranks."""
-        groups: dict[Any, list[tuple[GraphNode, Any]]] = defaultdict(list)
+        groups: dict[Hashable, list[tuple[GraphNode, torch.Tensor]]] = defaultdict(list)
         for number, (node, tensor) in enumerate(self._stored):
             is_small = type(tensor) is torch.Tensor and tensor.nbytes <= BUNDLED_BYTES
             groups[(tensor.shape, tensor.dtype, tensor.device) if is_small else number].append((node, tensor))
-        found: dict[str, Any] = {}
-        parts: dict[str, list[Any]] = {}
+        found: dict[str, torch.Tensor] = {}
+        parts: dict[str, list[torch.Tensor]] = {}
         shards = 0
         for group in groups.values():
             if len(group) >= BUNDLED_FROM:
                 name, rows = f"bundle {len(found) - shards}", [tensor.detach() for _, tensor in group]
                 found[name] = self._bundle(rows)
-                parts |= {name: rows} if rows[0].is_cuda and self._guesses is not None else {}
+                if rows[0].is_cuda and self._guesses is not None:
+                    parts[name] = rows
                 for row, (node, _) in enumerate(group):
                     node.data[1] = [name, row]
                 continue
@@ -175,7 +179,7 @@ class Tensors:
                 found[name], node.data[1] = tensor, [name, None]
         return found, parts
 
-    def _bundle(self, rows: list[Any]) -> Any:
+    def _bundle(self, rows: list[torch.Tensor]) -> torch.Tensor:
         """Return the tensors as one, on the host: a device may have no room for it."""
         if not rows[0].is_cuda:
             return torch.stack(rows)
@@ -185,7 +189,7 @@ class Tensors:
         return made
 
 
-def _has_values(tensor: Any) -> bool:
+def _has_values(tensor: torch.Tensor) -> bool:
     try:
         local(tensor, "")
     except CaptureError:
@@ -193,16 +197,16 @@ def _has_values(tensor: Any) -> bool:
     return True
 
 
-def _storage(tensor: Any) -> int:
+def _storage(tensor: torch.Tensor) -> int:
     is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
     return int(tensor.untyped_storage().data_ptr()) if is_dense else -id(tensor)
 
 
-def _is_whole(tensor: Any) -> bool:
+def _is_whole(tensor: torch.Tensor) -> bool:
     return tensor.is_contiguous() and tensor.nbytes == tensor.untyped_storage().nbytes() > 0 and not tensor.is_conj()
 
 
-def _is_mapped(value: Any) -> bool:
+def _is_mapped(value: object) -> bool:
     """Return whether an array shows a file, which is no state of the process."""
     while (inner := getattr(value, "base", None)) is not None:
         value = inner

@@ -15,7 +15,7 @@ import uuid
 from array import array
 from collections.abc import Callable
 from pathlib import PosixPath, PurePosixPath
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 
@@ -65,9 +65,7 @@ def viewer(kind: type) -> Callable[[Any], GraphNode] | None:
     if label.startswith("pandas") and kind.__name__ == "DataFrame":
         return _table
     if _is_of_grain(kind):
-        return lambda value: GraphNode(
-            Kind.STATE, label, data=json.dumps(encode(value.get_state(), (label,), _no_tensor))
-        )
+        return lambda value: GraphNode(Kind.STATE, label, data=json.dumps(encode(value.get_state(), (label,))))
     generators = (numpy.random.Generator, numpy.random.RandomState) if numpy is not None else ()
     has_state = issubclass(kind, (torch.Generator, random.Random, io.StringIO, *generators)) or label == SHARED
     if has_state and not issubclass(kind, random.SystemRandom):
@@ -78,10 +76,6 @@ def viewer(kind: type) -> Callable[[Any], GraphNode] | None:
 def _is_of_grain(kind: type) -> bool:
     """Return whether it is an iterator of Grain. Threads change its parts, so only its own state tells its place."""
     return any(each.__name__ == "DatasetIterator" and each.__module__.startswith("grain.") for each in kind.__mro__)
-
-
-def _no_tensor(*found: object) -> NoReturn:
-    raise TypeError("the state of an iterator holds a tensor")
 
 
 def _mapped(value: Any) -> GraphNode:
@@ -106,7 +100,7 @@ def _table(frame: Any) -> GraphNode:
     return GraphNode(Kind.UNKNOWN, label, data=list(frame.shape))
 
 
-def _of_numpy(cell: Any) -> Any:
+def _of_numpy(cell: Any) -> object:
     if not isinstance(cell, (sys.modules["numpy"].number, sys.modules["numpy"].bool_)):
         raise TypeError(type(cell).__name__)
     return cell.item()
@@ -126,7 +120,7 @@ def is_table(node: GraphNode) -> bool:
     return node.label.startswith("pandas")
 
 
-def make_value(node: GraphNode) -> Any:
+def make_value(node: GraphNode) -> object:
     if node.label == _MAPPED:
         (path, dtype, offset, shape), numpy = node.data, sys.modules["numpy"]
         return MISSING if numpy.dtype(dtype).hasobject else numpy.memmap(path, dtype, "r", offset, tuple(shape))
@@ -138,7 +132,7 @@ def make_value(node: GraphNode) -> Any:
     return kind.__members__.get(node.data, MISSING) if isinstance(kind, enum.EnumMeta) else MISSING
 
 
-def _state_of(value: Any) -> Any:
+def _state_of(value: Any) -> object:
     if isinstance(value, torch.Generator):
         return [str(value.device), as_bytes(value.get_state())]
     if isinstance(value, random.Random):
@@ -149,7 +143,7 @@ def _state_of(value: Any) -> Any:
     return json.dumps(rng.state_of(value)) if rng.is_generator(value) else value.get_obj().value
 
 
-def with_state(node: GraphNode, live: Any) -> Any:
+def with_state(node: GraphNode, live: Any) -> object:
     """Return an object with the node's state: ``live``, or a new one if that is missing."""
     data = node.data
     live = _fresh(node) if live is MISSING else live
@@ -163,7 +157,7 @@ def with_state(node: GraphNode, live: Any) -> Any:
     elif is_table(node) and live is not MISSING:
         _fill_table(live, data)
     elif _is_of_grain(type(live)):
-        live.set_state(decode(json.loads(data), _no_tensor))
+        live.set_state(decode(json.loads(data)))
     elif rng.is_generator(live):
         rng.set_state_of(live, json.loads(data))
     elif live is not MISSING:
@@ -171,7 +165,7 @@ def with_state(node: GraphNode, live: Any) -> Any:
     return live
 
 
-def _fresh(node: GraphNode) -> Any:
+def _fresh(node: GraphNode) -> object:
     name, numpy = node.label.partition(":")[2], sys.modules.get("numpy")
     if is_table(node) and "pandas" in sys.modules:
         return sys.modules["pandas"].DataFrame()

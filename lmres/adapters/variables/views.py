@@ -19,7 +19,7 @@ import weakref
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import xxhash
@@ -68,7 +68,7 @@ _viewers: dict[type, Viewer] = {}
 _stateless: set[type] = set()
 
 
-def look(value: Any) -> GraphNode:
+def look(value: object) -> GraphNode:
     """Return the node of an object that is no atom. ``tensors`` adds the data of tensors and arrays."""
     kind = type(value)
     return (_viewers.get(kind) or _viewers.setdefault(kind, _viewer(kind)))(value)
@@ -92,8 +92,8 @@ def _viewer(kind: Any) -> Viewer:
         return lambda _: GraphNode(Kind.ARRAY, label)
     if issubclass(kind, (tuple, frozenset)):
         return lambda value: GraphNode(Kind.TUPLE, label, items=list(_base_of(kind).__iter__(value)))
-    if issubclass(kind, torch.optim.Optimizer) or (is_walked(module) and _layout(kind)[0]):
-        return functools.partial(_object, label, *_layout(kind)[1:])
+    if issubclass(kind, torch.optim.Optimizer) or (is_walked(module) and _layout(kind).is_plain):
+        return functools.partial(_object, label, _layout(kind).base, _layout(kind).slots)
     if hasattr(kind, "__next__") and module != "unittest.mock":  # libraries put mocks in place of what is missing
         return _iterator if module in ("builtins", "itertools", "collections", "_collections", "array") else _hidden
     if kind.__name__ == "SummaryWriter" and module.startswith(("torch.", "tensorboardX.")):
@@ -104,11 +104,11 @@ def _viewer(kind: Any) -> Viewer:
     return _unknown if is_unknown or kind is RemovableHandle else _inert
 
 
-def _with(label: str, attributes: dict[str, Any], kind: Kind = Kind.OBJECT) -> GraphNode:
+def _with(label: str, attributes: dict[str, object], kind: Kind = Kind.OBJECT) -> GraphNode:
     return GraphNode(kind, label, list(attributes), list(attributes.values()))
 
 
-def _inert(value: Any) -> GraphNode:
+def _inert(value: object) -> GraphNode:
     return GraphNode(Kind.INERT, label_of(type(value)))
 
 
@@ -120,7 +120,7 @@ def _board(writer: Any) -> GraphNode:
     return _inert(writer)
 
 
-def _hidden(value: Any) -> GraphNode:
+def _hidden(value: object) -> GraphNode:
     return GraphNode(Kind.HIDDEN, label_of(type(value)))
 
 
@@ -140,19 +140,27 @@ def _unknown(value: Any) -> GraphNode:
 # -- objects and containers --------------------------------------------------------------------------------------------
 
 
-def _base_of(kind: Any) -> Any:
+def _base_of(kind: type) -> Any:
     return next((each for each in (*CONTAINERS, tuple, frozenset) if issubclass(kind, each)), object)
 
 
+class _Layout(NamedTuple):
+    """``is_plain``: instances have no memory beside attributes and items. ``base``: their container class."""
+
+    is_plain: bool
+    base: Any
+    slots: dict[str, types.MemberDescriptorType]
+
+
 @functools.lru_cache(maxsize=4096)
-def _layout(kind: Any) -> tuple[bool, Any, dict[str, Any]]:
-    """Return whether instances have no memory beside attributes and items, their container class, and their slots."""
+def _layout(kind: type) -> _Layout:
     base = _base_of(kind)
     own = [vars(each) for each in kind.__mro__ if "__slots__" in vars(each) or each is defaultdict]
     slots = {name: each for held in own for name, each in held.items() if type(each) is types.MemberDescriptorType}
     pointers = len(slots) + (kind.__dictoffset__ > 0) + (kind.__weakrefoffset__ > 0)
     has_parts = bool(base is not object or slots or kind.__dictoffset__)
-    return has_parts and kind.__basicsize__ <= base.__basicsize__ + 8 * pointers and not kind.__itemsize__, base, slots
+    has_more = kind.__basicsize__ > base.__basicsize__ + 8 * pointers or kind.__itemsize__
+    return _Layout(has_parts and not has_more, base, slots)
 
 
 def _own(value: Any) -> dict[str, Any]:
@@ -160,7 +168,7 @@ def _own(value: Any) -> dict[str, Any]:
     return own
 
 
-def _object(label: str, base: Any, slots: dict[str, Any], value: Any) -> GraphNode:
+def _object(label: str, base: Any, slots: dict[str, types.MemberDescriptorType], value: Any) -> GraphNode:
     own = _own(value)
     own = {} if own is value else own.copy()  # some dictionaries are their own attributes
     for name, slot in slots.items():
@@ -180,18 +188,18 @@ def _object(label: str, base: Any, slots: dict[str, Any], value: Any) -> GraphNo
     return node
 
 
-def _public(own: dict[str, Any], *more: str) -> dict[str, Any]:
+def _public(own: dict[str, object], *more: str) -> dict[str, object]:
     return {name: each for name, each in own.items() if name in more or (name[0] != "_" and type(each) in ATOMS)}
 
 
 @functools.lru_cache(maxsize=4096)
-def _is_wrapper(kind: Any) -> bool:
+def _is_wrapper(kind: type) -> bool:
     """Return whether a module is of a class that is not walked, as DDP. FSDP2 only adds a base to the program's."""
     bases = kind.__mro__[1:] if hasattr(kind, "_get_fsdp_state") else (kind,)
     return not any(is_walked(str(each.__module__)) for each in bases)
 
 
-def _module(value: Any) -> GraphNode:
+def _module(value: torch.nn.Module) -> GraphNode:
     kind: Any = type(value)
     own = vars(value)
     if isinstance(value, torch.jit.ScriptModule):  # its members lie in C++, and are changed in place
@@ -205,56 +213,65 @@ def _module(value: Any) -> GraphNode:
     return _with(label_of(kind), found | _hooks_in(own))
 
 
-def _hooks_in(own: dict[str, Any]) -> dict[str, Any]:
+def _hooks_in(own: dict[str, Any]) -> dict[str, object]:
     """Return the program's own hooks of a module or an optimizer, by their positions."""
     held = [name for name in HOOKS if own.get(name)]
     return {f"{name} {at}": own[name][key] for name in held for at, key in enumerate(_own_hooks(own[name]))}
 
 
-def _own_hooks(hooks: dict[int, Any]) -> list[int]:
+def _own_hooks(hooks: dict[int, object]) -> list[int]:
     return [key for key, each in hooks.items() if _is_own(each)]
 
 
-def _is_own(function: Any) -> bool:
+def _is_own(function: object) -> bool:
     inner = function.func if type(function) is functools.partial else function
     code = getattr(inner, "__code__", None)
     return is_program(code.co_filename) if code is not None else is_own_module(str(type(inner).__module__))
 
 
-def set_attribute(owner: Any, name: str, value: Any) -> None:
+def set_attribute(owner: Any, name: str, value: object) -> None:
     """Write an attribute as ``look`` shows it, without the object's own code. ``MISSING`` removes it."""
     kind: Any = type(owner)
     if kind is Scope:
         if value is not MISSING:
             owner.assign(name, value)
-        return None
-    if issubclass(kind, type):
+    elif issubclass(kind, type):
         if name.startswith("__"):  # no walk shows these
-            return None
-        return type.__setattr__(owner, name, value) if value is not MISSING else type.__delattr__(owner, name)
-    if kind is types.FunctionType and name in owner.__code__.co_freevars:
-        cell = owner.__closure__[owner.__code__.co_freevars.index(name)]
-        return setattr(cell, "cell_contents", value) if value is not MISSING else None
-    if (slot := _layout(kind)[2].get(name)) is not None:
-        return slot.__set__(owner, value) if value is not MISSING else slot.__delete__(owner)  # type: ignore[no-any-return]
+            return
+        if value is MISSING:
+            type.__delattr__(owner, name)
+        else:
+            type.__setattr__(owner, name, value)
+    elif kind is types.FunctionType and name in owner.__code__.co_freevars:
+        if value is not MISSING:
+            owner.__closure__[owner.__code__.co_freevars.index(name)].cell_contents = value
+    elif (slot := _layout(kind).slots.get(name)) is not None:
+        if value is MISSING:
+            slot.__delete__(owner)
+        else:
+            slot.__set__(owner, value)
+    else:
+        _set_in_dict(owner, name, value)
+
+
+def _set_in_dict(owner: object, name: str, value: object) -> None:
+    """Write an ordinary attribute, a member of a module, or a hook."""
     own: Any = _own(owner)
-    key: Any = name
-    if issubclass(kind, torch.nn.Module) and name[0] in MEMBERS:
+    key: str | int = name
+    if issubclass(type(owner), torch.nn.Module) and name[0] in MEMBERS:
         own, key = own[MEMBERS[name[0]]], name[1:]
     elif name.startswith(HOOKS) and " " in name:
         hooks, at = name.split()
         own, known = own[hooks], _own_hooks(own[hooks])
-        key = (
-            known[min(int(at), len(known) - 1)] if int(at) < len(known) or value is MISSING else RemovableHandle(own).id
-        )
+        is_new = int(at) >= len(known) and value is not MISSING
+        key = RemovableHandle(own).id if is_new else known[min(int(at), len(known) - 1)]
     if value is MISSING:
         own.pop(key, None)
     else:
         own[key] = value
-    return None
 
 
-def set_items(owner: Any, keys: Sequence[Any] | None, items: Sequence[Any]) -> None:
+def set_items(owner: Any, keys: Sequence[object] | None, items: Sequence[object]) -> None:
     base = _base_of(type(owner))
     base.clear(owner)
     if keys is None:
@@ -263,9 +280,14 @@ def set_items(owner: Any, keys: Sequence[Any] | None, items: Sequence[Any]) -> N
         base.__setitem__(owner, key, item)
 
 
-def empty(node: GraphNode, like: Any) -> Any:
-    """Return a new object without parts. ``like``: the object in its place, whose class may have no name."""
-    kind = type(like) if label_of(type(like)) == node.label else names.find_class(node.label)
+def _class_of(node: GraphNode, like: object) -> object:
+    """Return the node's class. That of the object in its place comes first, because it may have no name."""
+    return type(like) if label_of(type(like)) == node.label else names.find_class(node.label)
+
+
+def empty(node: GraphNode, like: object) -> object:
+    """Return a new object without parts. ``like``: the object in its place."""
+    kind = _class_of(node, like)
     if not isinstance(kind, type) or not is_walked(kind.__module__) or hasattr(kind, "__del__"):
         return MISSING
     is_plain, base, _ = _layout(kind)
@@ -281,15 +303,16 @@ def empty(node: GraphNode, like: Any) -> Any:
     return made
 
 
-def joined(node: GraphNode, items: Sequence[Any], like: Any) -> Any:
+def joined(node: GraphNode, items: Sequence[Any], like: object) -> object:
     """Return a tuple, or what else is made of these items."""
     if node.label in _JOINERS:
         return _JOINERS[node.label](*items)
     if node.label == _BOUND:  # only the method that the program has chosen
         return getattr(items[0], items[1]) if getattr(like, "__name__", "") == items[1] else MISSING
-    kind = type(like) if label_of(type(like)) == node.label else names.find_class(node.label)
-    is_plain = isinstance(kind, type) and issubclass(kind, (tuple, frozenset)) and is_walked(kind.__module__)
-    return _base_of(kind).__new__(kind, items) if is_plain else MISSING
+    kind = _class_of(node, like)
+    if isinstance(kind, type) and issubclass(kind, (tuple, frozenset)) and is_walked(kind.__module__):
+        return _base_of(kind).__new__(kind, items)
+    return MISSING
 
 
 # -- code --------------------------------------------------------------------------------------------------------------
@@ -322,7 +345,7 @@ def _class(value: type) -> GraphNode:
     return _named(value, found)
 
 
-def _named(value: Any, attributes: dict[str, Any]) -> GraphNode:
+def _named(value: object, attributes: dict[str, object]) -> GraphNode:
     return GraphNode(Kind.OBJECT, label_of(value), list(attributes), list(attributes.values()), data=NAMED)
 
 
@@ -424,24 +447,24 @@ def _file(file: Any) -> GraphNode:
     return _hidden(file) if at is None else GraphNode(Kind.FILE, "file", data=data)
 
 
-def _queue(value: Any) -> GraphNode:
+def _queue(value: queue.Queue[object]) -> GraphNode:
     waiting = list(value.queue)[:1]
     return _hidden(value) if waiting and isinstance(waiting[0], (torch.Tensor, tuple, list, dict)) else _inert(value)
 
 
-def _future(value: Any) -> GraphNode:
+def _future(value: Future[object]) -> GraphNode:
     has_result = value.done() and not value.cancelled() and value.exception() is None
     return GraphNode(Kind.TUPLE, FINISHED, items=[value.result()]) if has_result else _inert(value)
 
 
-def _finished(result: Any = None) -> Any:
-    made: Future[Any] = Future()
+def _finished(result: object = None) -> Future[object]:
+    made: Future[object] = Future()
     made.set_result(result)
     return made
 
 
 _BOUND = "method in C"
-_JOINERS: dict[str, Callable[..., Any]] = {
+_JOINERS: dict[str, Callable[..., object]] = {
     "method": types.MethodType,
     "partial": lambda function, args, keywords: functools.partial(function, *args[:], **dict.copy(keywords)),
     REFERENCE: lambda target=None: weakref.ref(set() if target is None else target),

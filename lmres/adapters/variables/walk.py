@@ -19,7 +19,7 @@ from lmres.adapters.variables import views
 from lmres.adapters.variables.baseline import Baseline, digest_of_long, leaves, sample_of
 from lmres.adapters.variables.counted import Counted
 from lmres.adapters.variables.names import label_of
-from lmres.adapters.variables.nodes import ATOMS, IMMUTABLE, MAX_TEXT, NUMBERS, Graph, GraphNode, Kind
+from lmres.adapters.variables.nodes import ATOMS, IMMUTABLE, MAX_TEXT, NUMBERS, Graph, GraphNode, Kind, Part
 from lmres.adapters.variables.tensors import Tensors
 from lmres.errors import LmresError
 
@@ -40,34 +40,41 @@ os.register_at_fork(after_in_child=lambda: gc.enable() if _paused else None)  # 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Walk:
-    """``objects``: that of each node. ``tensors``, ``parts``: to be stored, as in ``State``."""
+    """The result of a walk. ``objects``: that of each node. ``tensors``, ``parts``: as ``TrainingState`` takes them."""
 
     graph: Graph
     objects: list[Any]
-    tensors: dict[str, Any]
-    parts: dict[str, list[Any]]
+    tensors: dict[str, torch.Tensor]
+    parts: dict[str, list[torch.Tensor]]
 
 
 def walk(
-    roots: Mapping[str, Any],
+    roots: Mapping[str, object],
     baseline: Baseline,
     *,
-    kept: Sequence[tuple[Any, Any]] = (),
-    scratch: Iterable[Any] = (),
-    left_out: Iterable[Any] = (),
+    kept: Sequence[tuple[torch.Tensor, object]] = (),
+    scratch: Iterable[torch.Tensor] = (),
+    left_out: Iterable[object] = (),
     largest: int = 0,
     guesses: list[Guess] | None = None,
 ) -> Walk:
     """Walk these scopes and other objects. The first walk with a baseline fills it, and stores nothing.
 
-    ``left_out``: objects that are not entered. ``largest``: nor are those with more elements. ``Tensors``
-    describes the other arguments."""
+    Args:
+        roots: Where the walk begins, by names that the next process has too.
+        baseline: What the set-up has made.
+        kept: The tensors of the models and optimizers, which are captured with them. Each has its ``where``.
+        scratch: Tensors whose memory is left out.
+        left_out: Objects that are not entered.
+        largest: Unless it is 0, objects with more elements are not entered.
+        guesses: With a list, the walk does not wait for a device, and adds to it what it assumes instead.
+    """
     tensors = Tensors(baseline, kept, scratch, guesses)
     objects: list[Any] = [None]
     parts: dict[int, list[int]] = {}
     skipped, is_first = set(map(id, left_out)), not baseline.graph
 
-    def part(value: Any) -> Any:
+    def part(value: object) -> Part:
         if type(value) is str and len(value) <= MAX_TEXT:
             return value
         value = value.source if type(value) is Counted else value
@@ -77,7 +84,7 @@ def walk(
             objects.append(value)
         return known
 
-    def parts_of(held: Sequence[Any]) -> Sequence[Any]:
+    def parts_of(held: Sequence[Any]) -> Sequence[Part]:
         if len(held) > LONG_FROM and set(map(type, held)) <= NUMBERS:
             return held
         return [each if type(each) in NUMBERS else part(each) for each in held]
@@ -134,7 +141,7 @@ def _uncollected() -> Iterator[None]:
         _paused.pop()
 
 
-def _node(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> GraphNode:
+def _node(value: object, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> GraphNode:
     """An object that cannot be read costs the level ``exact`` and is named, but the rest is captured."""
     try:
         is_long = issubclass(type(value), _SIZED) and _length(value) > LONG_FROM
@@ -146,10 +153,10 @@ def _node(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess
         return GraphNode(Kind.HIDDEN, label_of(type(value)))
 
 
-def _show_ids(graph: Graph, objects: list[Any], parts: Mapping[int, list[int]]) -> None:
+def _show_ids(graph: Graph, objects: list[object], parts: Mapping[int, list[int]]) -> None:
     """Let the ids of walked objects in containers stand for these objects, which have other ids in the next process."""
 
-    def shown(part: Any) -> Any:
+    def shown(part: Part) -> Part:
         if type(part) is not int or part not in parts or graph[parts[part][0]].kind in IMMUTABLE:
             return part
         graph.append(GraphNode(Kind.TUPLE, views.ID, items=[parts[part]]))
@@ -174,13 +181,9 @@ def _length(value: Any) -> int:
 def _elements(value: Any) -> int:
     if issubclass(type(value), _SIZED):
         return _length(value)
-    return int(
-        value.numel()
-        if issubclass(type(value), torch.Tensor)
-        else value.size
-        if type(value).__name__ == "ndarray"
-        else 0
-    )
+    if issubclass(type(value), torch.Tensor):
+        return int(value.numel())
+    return int(value.size) if type(value).__name__ == "ndarray" else 0
 
 
 def _long(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> GraphNode | None:
@@ -210,9 +213,6 @@ def _bytes(container: Any) -> int:
 def _keep_set_up(scope: GraphNode) -> None:
     """Leave out of the baseline what the first round of a loop has made."""
     assigned = scope.data or ()
-    kept = [
-        pair
-        for pair in zip(scope.names, scope.values, strict=True)
-        if pair[0] not in assigned or type(pair[1]) in ATOMS
-    ]
-    scope.names, scope.values, scope.items = [name for name, _ in kept], [value for _, value in kept], ()
+    held = zip(scope.names, scope.values, strict=True)
+    kept = {name: value for name, value in held if name not in assigned or type(value) in ATOMS}
+    scope.names, scope.values, scope.items = list(kept), list(kept.values()), ()

@@ -14,6 +14,7 @@ Three graphs decide: the captured one, the baseline of that process (``first``),
 
 from __future__ import annotations
 
+import enum
 import inspect
 import types
 from collections import deque
@@ -32,7 +33,7 @@ from lmres.adapters.variables.baseline import digest_of_array, digest_of_tensor
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.counted import bare
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import ATOMS, BESIDE, IMMUTABLE, Graph, GraphNode, Kind, is_node, same
+from lmres.adapters.variables.nodes import ATOMS, BESIDE, IMMUTABLE, Graph, GraphNode, Kind, Part, is_node, same
 from lmres.adapters.variables.opaque import hides
 from lmres.adapters.variables.scopes import Scope, is_own_module
 from lmres.adapters.variables.tensors import Described, ValueSource
@@ -48,7 +49,7 @@ MAX_ROUNDS = 4
 _BUILT_BY_PROGRAM = (torch.nn.Module, torch.optim.Optimizer, DataLoader)
 _EAGER = (":product", ":permutations", ":combinations", "_with_replacement")
 """These iterators read their arguments when they are made."""
-Place = Callable[[str, Any], Any]
+Place = Callable[[str, object], Any]
 
 
 class TooShort(LmresError):
@@ -57,23 +58,27 @@ class TooShort(LmresError):
 
 @dataclass(kw_only=True)
 class WriteRules:
-    """What differs between the two processes.
+    """What differs between the two processes, and so how a graph is written.
 
-    ``renames``: names of files and folders, each with the new one. ``replaced``: settings as (then, now), which inner
-    functions keep too. ``overrules``: whether an unchanged value is written all the same, given its name, then and now.
-    ``own``: nodes in whose place this process keeps what it has. ``has_new_length``: the outermost loop ends where
-    this process would end it. ``is_at_forward``: the program has already passed tensors to a forward.
-    ``makes_objects``: objects of libraries are made also where none like them stands, although they may lack parts.
-    ``is_switched_off``: a new setting may be why a place is empty. ``is_same_start``: it is not, for all we know.
-    ``in_place``: those objects of a model, by their ids.
-    ``move_pass``: see ``resume.loaders``; it returns the iterator, and whether it had to be moved.
+    Attributes:
+        renames: Names of files and folders, each with the new one.
+        replaced: Changed settings as (then, now). Inner functions keep the new value too.
+        overrules: Whether an unchanged value is written all the same, given its name, then and now.
+        own: The nodes in whose place this process keeps what it has.
+        in_place: By id, the objects that a round of this process has given to a model. They are filled in place.
+        has_new_length: The outermost loop ends where this process would end it.
+        is_at_forward: The program has already passed tensors to a forward.
+        makes_objects: Objects of libraries are made also where none like them stands, although they may lack parts.
+        is_switched_off: A new setting may be why a place is empty.
+        is_same_start: No new setting is known, so an empty place is one that the first round fills.
+        move_pass: Moves a data loader (``program.loaders``). It returns the iterator, and whether it had to move.
     """
 
     renames: Mapping[str, str] = field(default_factory=dict)
-    replaced: Collection[tuple[Any, Any]] = ()
+    replaced: Collection[tuple[object, object]] = ()
     overrules: Callable[[Any, Any, Any], bool] = lambda name, then, now: False
     own: Collection[int] = ()
-    in_place: Mapping[int, Any] = field(default_factory=dict)
+    in_place: Mapping[int, object] = field(default_factory=dict)
     has_new_length: bool = False
     is_at_forward: bool = False
     makes_objects: bool = True
@@ -82,134 +87,85 @@ class WriteRules:
     move_pass: Callable[[GraphNode, Any, Place], tuple[Any, bool]] = lambda node, live, place: (live, False)
 
 
+class _Depth(enum.IntEnum):
+    """How much a write changes."""
+
+    PLAIN = 0  # only plain variables
+    OBJECTS = 1  # also objects and tensors, but no iterator, data set or random generator
+    ALL = 2
+
+
 class _Was(NamedTuple):
-    """An object's nodes in the two baselines, or the parts in one place of them."""
+    """What one place held in the two baselines."""
 
-    first: Any = None
-    fresh: Any = None
-
-
-_NEW = _Was(MISSING, MISSING)
+    first: Part = MISSING
+    fresh: Part = MISSING
 
 
-class GraphWriter:
-    """Writes one graph, as often as asked. It holds all objects of the set-up."""
+class _Nodes(NamedTuple):
+    """The nodes of one object in the two baselines. None where the set-up has not made it."""
 
-    def __init__(
-        self,
-        graph: Graph,
-        tensors: TensorWriter,
-        rules: WriteRules,
-        first: Graph | None = None,
-        fresh: Walk | None = None,
-    ) -> None:
-        self.problems: list[str] = []
-        """The errors of the last write."""
-        self.lost: set[int] = set()
-        """The nodes of constants that have other values now. A walk does not show that."""
-        self._graph, self._tensors, self._rules = graph, tensors, rules
-        self._first, self._fresh = first or [], fresh.graph if fresh is not None else []
+    first: GraphNode | None = None
+    fresh: GraphNode | None = None
+
+
+_NEW = _Was()
+
+
+class _SetUps:
+    """The baselines of both processes. They show which object is which, and what a new setting has changed."""
+
+    def __init__(self, graph: Graph, rules: WriteRules, first: Graph | None, fresh: Walk | None) -> None:
+        self._graph, self._rules = graph, rules
+        self.first = first or []
+        self.fresh = fresh.graph if fresh is not None else []
+        self.objects = fresh.objects if fresh is not None else []
+        """The object of each node of ``fresh``."""
+        self.ids = set(map(id, self.objects))
         self._pairs = compare.pairs(first, fresh.graph) if first and fresh is not None else {}
-        self._objects = fresh.objects if fresh is not None else []
-        self._reserved = {id(self._objects[self._pairs[n.first]]) for n in graph if n.first in self._pairs}
-        self._of_set_up = set(map(id, self._objects))
-        self._libraries = names.libraries_of(node.label for node in self._fresh if node.data != views.NAMED)
-        self._built: dict[int, Any] = {}
-        self._of_models: dict[int, Any] = {}
-        self._placed: dict[int, Any] = {}
-        self._taken: set[int] = set()
-        self._waiting: deque[Callable[[], None]] = deque()
-        self._is_final = self._is_deep = self._builds = self._has_moved = self._is_outermost = False
-        self._round = 0
+        self.reserved = {id(self.objects[twin]) for twin in map(self.twin_of, graph) if twin is not None}
+        """The ids of the objects that have a captured node of their own."""
 
-    def write_early(self, roots: Mapping[str, Any], *, is_deep: bool = True) -> dict[str, Any]:
-        """Write what the head of a loop may look at, but no iterator, data set or random generator, and build nothing
-        that the program may be about to build. Without ``is_deep`` only plain variables are written."""
-        self._is_final, self._is_deep = False, is_deep
-        return self._write(roots)
+    def twin_of(self, node: GraphNode) -> int | None:
+        """Return the node of ``fresh`` that stands for this captured one, if both set-ups have made it."""
+        return None if node.first is None else self._pairs.get(node.first)
 
-    def write(self, roots: Mapping[str, Any]) -> dict[str, Any]:
-        """Write everything. Return for each root what is in its place now. Raises TooShort."""
-        self._is_final = self._is_deep = True
-        for self._round in range(MAX_ROUNDS):
-            found = self._write(roots)
-            if not self._has_moved and self._round:
-                break
-            roots = {**roots, **{k: v for k, v in found.items() if k[0] != BESIDE and v is not MISSING}}
-        return found
-
-    def write_states(self, roots: Mapping[str, Any], states: Mapping[Any, Any]) -> None:
-        """Write once more if variables hold tensors of the optimizers' states, as ``state_dict()`` gives them. These
-        exist only after the restore. ``states``: the tensors by their ``where``."""
-        kept = (
-            (at, n.data[1])
-            for at, n in enumerate(self._graph)
-            if n.kind is Kind.TENSOR and n.data[0] == ValueSource.KEPT
-        )
-        if found := {at: states[tuple(where)] for at, where in kept if where and tuple(where) in states}:
-            self._of_models |= found
-            self._write(roots)
-
-    def has_taken(self, thing: Any) -> bool:
-        """Return whether the last write has used this object for a captured one."""
-        return id(thing) in self._taken
-
-    def make(self, part: Any) -> Any:
-        """Return a new object for this part."""
-        self._placed, self._is_deep = {}, True
-        return self._whole(part, MISSING)
-
-    def _write(self, roots: Mapping[str, Any]) -> dict[str, Any]:
-        self._placed, self._taken, self._has_moved, self.problems = {}, set(), False, []
-        self.lost = set()
-        names.forget_classes()
-        first, fresh = (graph[0].parts() if graph else {} for graph in (self._first, self._fresh))
-        found, self._is_outermost = {}, self._rules.has_new_length
-        for is_beside in (False, True):
-            self._builds = self._is_final and not is_beside
-            for name, part in self._graph[0].parts().items():
-                if (name[0] == BESIDE) is is_beside and (name in roots or is_beside):
-                    was = _Was(first.get(name, MISSING), fresh.get(name, MISSING))
-                    found[name] = self._place(part, roots.get(name, MISSING), was)
-            self._drain()
-        return found
-
-    def _drain(self) -> None:
-        while self._waiting:
-            self._tried(self._waiting.popleft())
-
-    def _tried(self, work: Callable[[], Any]) -> Any:
-        try:
-            return work()
-        except (TooShort, *OUT_OF_MEMORY):
-            raise
-        except Exception as error:  # code of the program, or a graph that does not fit it
-            pass_on(error)
-            self.problems.append(f"{describe(error):.200}")
-            return MISSING
-
-    # -- one part ------------------------------------------------------------------------------------------------------
-
-    def _merged(self, name: Any, part: Any, live: Any, was: _Was, *, is_member: bool = False) -> Any:
-        """Return what must stand in a place that has ``live`` now; ``MISSING`` if that cannot be had."""
-        if live is not MISSING and was.fresh is not MISSING and self._is_setting(name, part, live, was):
-            return live
-        return self._place(part, live, was, is_member=is_member)
-
-    def _is_setting(self, name: Any, part: Any, live: Any, was: _Was) -> bool:
-        if not compare.is_unchanged(self._graph, part, self._first, was.first):
+    def is_setting(self, name: object, part: Part, live: object, was: _Was) -> bool:
+        """Return whether the loop has not changed this place, and the new set-up has put something else there."""
+        if not compare.is_unchanged(self._graph, part, self.first, was.first):
             return False
         if live is None and self._is_of_first_round(self._graph[part[0]] if is_node(part) else _holding(part)):
             return False
-        then, now = (
-            g[each[0]] if is_node(each) else each for g, each in ((self._graph, part), (self._fresh, was.fresh))
-        )
-        if is_node(part) and is_node(was.fresh):
-            is_other = then.kind is Kind.VALUE and not same(then.data, now.data)
-            is_other = is_other or (then.label != now.label and then.kind is not Kind.GENERATOR)
-            return is_other and self._objects[was.fresh[0]] is live
-        is_untouched = self._objects[was.fresh[0]] is live if is_node(was.fresh) else same(now, live)
+        if not is_node(was.fresh):
+            is_untouched = same(was.fresh, live)
+        else:
+            is_untouched = self.objects[was.fresh[0]] is live
+            if is_node(part):
+                then, now = self._graph[part[0]], self.fresh[was.fresh[0]]
+                is_other_value = then.kind is Kind.VALUE and not same(then.data, now.data)
+                is_other_class = then.label != now.label and then.kind is not Kind.GENERATOR
+                return is_untouched and (is_other_value or is_other_class)
         return is_untouched and not same(part, was.fresh) and not self._rules.overrules(name, part, live)
+
+    def has_new_size(self, node: GraphNode, was: _Nodes) -> bool:
+        """Return whether a container has other keys or another length because of a new setting."""
+        if was.first is None or was.fresh is None or Kind.LONG in (was.first.kind, was.fresh.kind):
+            return False
+        is_other = list(node.places()) == list(was.first.places()) != list(was.fresh.places())
+        return is_other and bool(was.fresh.items or not self._is_of_first_round(node))
+
+    def is_made_by_head(self, node: GraphNode, live: object) -> bool:
+        """Return whether the head of a loop has made this object. The earlier baseline is from the first forward, so
+        it has such objects."""
+        return id(live) not in self.ids and _view(live, node, looks=False) is not None
+
+    def lacks(self, node: GraphNode, live: Any) -> bool:
+        """Return whether the set-up has not made this constant. Then the first round had, such as a row in a shuffle
+        buffer, and what stands in its place now may be another one."""
+        if live is MISSING or id(live) in self.ids:
+            return live is MISSING
+        digest = digest_of_tensor if node.kind is Kind.TENSOR else digest_of_array
+        return bool(digest(live) != Described(*node.data).where)
 
     def _is_of_first_round(self, node: GraphNode) -> bool:
         """Return whether the loop has made this for a place that is empty now. The earlier baseline is from the first
@@ -222,62 +178,171 @@ class GraphWriter:
         is_reserved = bool(node.items) and all(each is None for each in node.items)
         return (ValueSource.STORED in tensors or is_reserved) and not self._rules.is_switched_off
 
-    def _has_new_size(self, node: GraphNode, was: _Was) -> bool:
-        """Return whether a container has other keys or another length because of a new setting."""
-        if was.first is None or was.fresh is None or Kind.LONG in (was.first.kind, was.fresh.kind):
-            return False
-        is_other = list(node.places()) == list(was.first.places()) != list(was.fresh.places())
-        return is_other and bool(was.fresh.items or not self._is_of_first_round(node))
 
-    def _place(self, part: Any, live: Any, was: _Was = _NEW, *, is_member: bool = False) -> Any:
+class GraphWriter:
+    """Writes one captured graph into this process, as often as asked. It holds all objects of the set-up.
+
+    Args:
+        graph: The captured graph.
+        tensors: Writes the values of its tensors.
+        rules: What differs between the two processes.
+        first: The baseline of the process that has captured it.
+        fresh: The baseline of this process. Without baselines, all parts are written.
+    """
+
+    def __init__(
+        self,
+        graph: Graph,
+        tensors: TensorWriter,
+        rules: WriteRules,
+        first: Graph | None = None,
+        fresh: Walk | None = None,
+    ) -> None:
+        self._graph, self._tensors, self._rules = graph, tensors, rules
+        self._set_ups = _SetUps(graph, rules, first, fresh)
+        self._libraries = names.libraries_of(node.label for node in self._set_ups.fresh if node.data != views.NAMED)
+        # By node, the objects that earlier writes have made or found.
+        self._built: dict[int, Any] = {}
+        self._of_models: dict[int, object] = {}
+        # The rest describes the present or the last write.
+        self._depth = _Depth.PLAIN
+        self._round = 0
+        self.problems: list[str] = []
+        self.lost: set[int] = set()
+        """The nodes of constants that have other values now. A walk does not show that."""
+        self._placed: dict[int, object] = {}
+        self._taken: set[int] = set()
+        self._waiting: deque[Callable[[], None]] = deque()
+        self._builds = False  # models, optimizers and loaders may be made
+        self._has_moved = False  # an iterator has run code of the program
+        self._is_outermost = False  # the next loop gets the length that it has in this process
+
+    def write_early(self, roots: Mapping[str, object], *, is_deep: bool = True) -> dict[str, Any]:
+        """Write what the head of a loop may look at, but no iterator, data set or random generator, and build nothing
+        that the program may be about to build. Without ``is_deep`` only plain variables are written."""
+        self._depth = _Depth.OBJECTS if is_deep else _Depth.PLAIN
+        return self._write(roots)
+
+    def write(self, roots: Mapping[str, object]) -> dict[str, Any]:
+        """Write everything. Return for each root what is in its place now. Raises TooShort."""
+        self._depth = _Depth.ALL
+        for self._round in range(MAX_ROUNDS):
+            found = self._write(roots)
+            if not self._has_moved and self._round:
+                break
+            roots = {**roots, **{k: v for k, v in found.items() if k[0] != BESIDE and v is not MISSING}}
+        return found
+
+    def write_states(self, roots: Mapping[str, object], states: Mapping[Any, torch.Tensor]) -> None:
+        """Write once more if variables hold tensors of the optimizers' states, as ``state_dict()`` gives them. These
+        exist only after the restore. ``states``: the tensors by their ``where``."""
+        tensors = ((at, Described(*node.data)) for at, node in enumerate(self._graph) if node.kind is Kind.TENSOR)
+        kept = {at: tuple(each.where) for at, each in tensors if each.holds == ValueSource.KEPT and each.where}
+        if found := {at: states[where] for at, where in kept.items() if where in states}:
+            self._of_models |= found
+            self._write(roots)
+
+    def has_taken(self, thing: object) -> bool:
+        """Return whether the last write has used this object for a captured one."""
+        return id(thing) in self._taken
+
+    def make(self, part: Part) -> Any:
+        """Return a new object for this part."""
+        self._placed, self._depth = {}, max(self._depth, _Depth.OBJECTS)
+        return self._whole(part, MISSING)
+
+    def _write(self, roots: Mapping[str, object]) -> dict[str, Any]:
+        self._placed, self._taken, self._has_moved, self.problems = {}, set(), False, []
+        self.lost = set()
+        names.forget_classes()
+        first, fresh = (graph[0].parts() if graph else {} for graph in (self._set_ups.first, self._set_ups.fresh))
+        found, self._is_outermost = {}, self._rules.has_new_length
+        for is_beside in (False, True):
+            self._builds = self._depth is _Depth.ALL and not is_beside
+            for name, part in self._graph[0].parts().items():
+                if (name[0] == BESIDE) is is_beside and (name in roots or is_beside):
+                    was = _Was(first.get(name, MISSING), fresh.get(name, MISSING))
+                    found[name] = self._place(part, roots.get(name, MISSING), was)
+            self._drain()
+        return found
+
+    def _drain(self) -> None:
+        while self._waiting:
+            self._tried(self._waiting.popleft())
+
+    def _tried(self, work: Callable[[], object]) -> object:
+        try:
+            return work()
+        except (TooShort, *OUT_OF_MEMORY):
+            raise
+        except Exception as error:  # code of the program, or a graph that does not fit it
+            pass_on(error)
+            self.problems.append(f"{describe(error):.200}")
+            return MISSING
+
+    # -- one part ------------------------------------------------------------------------------------------------------
+
+    def _merged(self, name: object, part: Part, live: object, was: _Was, *, is_member: bool = False) -> object:
+        """Return what must stand in a place that has ``live`` now; ``MISSING`` if that cannot be had."""
+        if live is not MISSING and was.fresh is not MISSING and self._set_ups.is_setting(name, part, live, was):
+            return live
+        return self._place(part, live, was, is_member=is_member)
+
+    def _place(self, part: Part, live: object, was: _Was = _NEW, *, is_member: bool = False) -> object:
+        """Return the object for a part, or ``MISSING``. ``is_member``: it is a parameter or buffer of a module."""
         if not is_node(part):
             return self._renamed(part) if type(part) is str else part
         index, node, live = part[0], self._graph[part[0]], bare(live)
-        if index in self._rules.own or not (self._is_deep or node.kind in IMMUTABLE):
+        if index in self._rules.own or (self._depth is _Depth.PLAIN and node.kind not in IMMUTABLE):
             return live
         if node.is_record and not self._rules.renames and id(live) not in self._rules.in_place:
             return self._record(index, node)
-        first = compare.first_of(self._graph, part, self._first, was.first)
+        set_ups = self._set_ups
+        first = compare.first_of(self._graph, part, set_ups.first, was.first)
         if node.kind in IMMUTABLE:
-            fresh = self._fresh[was.fresh[0]] if is_node(was.fresh) else None
-            return self._tried(lambda: self._immutable(node, live, _Was(first, fresh)))
+            fresh = set_ups.fresh[was.fresh[0]] if is_node(was.fresh) else None
+            return self._tried(lambda: self._immutable(node, live, _Nodes(first, fresh)))
         if node.kind is Kind.TENSOR and node.data[0] == ValueSource.KEPT:
             return self._of_model(index, node, live, first, is_member=is_member)
         if index not in self._placed:
-            twin = self._pairs.get(node.first) if first is not None and node.first is not None else None
-            if twin is not None and was.first == [node.first] and self._is_made_by_head(live, node):
-                twin = None
-            if twin is not None and first is not None and self._is_impostor(node, first, self._objects[twin], live):
-                twin = None
-            target = live if twin is None else self._objects[twin]
-            is_free = twin is not None or not (id(live) in self._taken or id(live) in self._reserved)
-            nodes = _Was(first, self._fresh[twin]) if twin is not None else _Was()
-            made = self._tried(lambda: self._mutable(index, target if is_free else MISSING, target, nodes, is_member))
+            twin = None if first is None else self._twin(node, first, live, was)
+            if twin is None:
+                is_free = id(live) not in self._taken and id(live) not in set_ups.reserved
+                target, like, nodes = live if is_free else MISSING, live, _Nodes()
+            else:
+                target = like = set_ups.objects[twin]
+                nodes = _Nodes(first, set_ups.fresh[twin])
+            made = self._tried(lambda: self._mutable(index, target, like, nodes, is_member))
             if made is MISSING:
                 return MISSING
             self._placed[index] = made
             self._taken.add(id(made))
         return self._placed[index]
 
-    def _record(self, index: int, node: GraphNode) -> Any:
+    def _record(self, index: int, node: GraphNode) -> object:
+        """Return a plain list or dictionary of atoms, by a short way: a log may have very many."""
         if index not in self._placed:
             made = self._placed[index] = self._built.setdefault(index, [] if node.keys is None else {})
             made.clear()
-            made.extend(node.items) if node.keys is None else made.update(zip(node.keys, node.items, strict=True))
+            if node.keys is None:
+                made.extend(node.items)
+            else:
+                made.update(zip(node.keys, node.items, strict=True))
             self._taken.add(id(made))
         return self._placed[index]
 
-    def _is_impostor(self, node: GraphNode, first: GraphNode, twin: Any, live: Any) -> bool:
-        """Return whether a container in a new place may only have the address of one that the set-up had made and the
-        program had dropped. Here that one may still be in use."""
-        if twin is live or type(twin) not in (dict, list) or node.kind is not Kind.OBJECT:
-            return False
+    def _twin(self, node: GraphNode, first: GraphNode, live: object, was: _Was) -> int | None:
+        """Return the node of this process's set-up whose object gets the captured node, or None."""
+        twin = self._set_ups.twin_of(node)
+        if twin is None or (was.first == [node.first] and self._set_ups.is_made_by_head(node, live)):
+            return None
+        found = self._set_ups.objects[twin]
+        if found is live or type(found) not in (dict, list) or node.kind is not Kind.OBJECT:
+            return twin
+        # A container in a new place may only have the address of one that the set-up had made and the program had
+        # dropped. Here that one may still be in use.
         has_other_keys = bool(node.keys and first.keys) and set(node.places()).isdisjoint(first.places())
-        return has_other_keys or not self._is_final
-
-    def _is_made_by_head(self, live: Any, node: GraphNode) -> bool:
-        """The earlier baseline is from the first forward, so it has what the heads of the loops make before that."""
-        return id(live) not in self._of_set_up and _view(live, node, looks=False) is not None
+        return twin if self._depth is _Depth.ALL and not has_other_keys else None
 
     def _renamed(self, text: str) -> str:
         for old, new in self._rules.renames.items():
@@ -285,7 +350,7 @@ class GraphWriter:
                 return text.replace(old, new)
         return text
 
-    def _immutable(self, node: GraphNode, live: Any, was: _Was) -> Any:
+    def _immutable(self, node: GraphNode, live: Any, was: _Nodes) -> object:
         if node.kind is Kind.SCOPE:
             self._waiting.append(lambda: self._fill_scope(node, live, was))
             return live
@@ -297,54 +362,51 @@ class GraphWriter:
                 if view and same(view.data, data)
                 else values.make_value(GraphNode(node.kind, node.label, data=data))
             )
-        if self._has_new_size(node, was) and view:
+        if self._set_ups.has_new_size(node, was) and view:
             return live
         items = self._items(node, view, was)[1]
         if view and len(items) == len(view.items) and all(map(_is_same, items, view.items)):
             return live
         self._drain()  # a partial copies its keywords
-        return (
-            views.joined(node, items, live)
-            if len(items) == len(node.items) or node.label in (views.REFERENCE, views.FINISHED)
-            else MISSING
-        )
+        is_complete = len(items) == len(node.items) or node.label in (views.REFERENCE, views.FINISHED)
+        return views.joined(node, items, live) if is_complete else MISSING
 
-    def _mutable(self, index: int, live: Any, like: Any, was: _Was, is_member: bool) -> Any:
-        """``live``: the object that may be changed. ``like``: the one whose parts may be."""
+    def _mutable(self, index: int, live: object, like: object, was: _Nodes, is_member: bool) -> object:
+        """Write an object that can change. ``live``: the one that may be changed. ``like``: one whose parts may be."""
         node = self._graph[index]
-        is_alike = _view(live, node, looks=False) is not None
+        alike = live if _view(live, node, looks=False) is not None else MISSING
         match node.kind:
             case Kind.OBJECT:
-                return self._object(index, live if is_alike else MISSING, like, was)
+                return self._object(index, alike, like, was)
             case Kind.TENSOR | Kind.ARRAY:
-                return self._tensor(index, live if is_alike else MISSING, like, was, is_member)
+                return self._tensor(index, alike, like, was, is_member)
+            case _ if self._depth is not _Depth.ALL:
+                pass
             case Kind.STATE if values.is_table(node) and was.first is not None and was.first.data == node.data:
                 pass  # the set-up has made it
-            case Kind.STATE if self._is_final and not (self._round and node.label == values.SHARED):
-                return values.with_state(
-                    node, live if is_alike else MISSING
-                )  # loader workers count on in the shared one
-            case Kind.FILE if self._is_final:
+            case Kind.STATE if not (self._round and node.label == values.SHARED):  # loader workers count on in it
+                return values.with_state(node, alike)
+            case Kind.FILE:
                 return file_at(node, self._renamed(node.data[0]), live)
-            case Kind.PASS if self._is_final:
+            case Kind.PASS:
                 parts = node.parts()
                 moved, has_moved = self._rules.move_pass(node, live, lambda name, now: self._whole(parts[name], now))
                 self._has_moved |= has_moved
                 return moved if self._builds or moved is live else MISSING
-            case Kind.GENERATOR if self._is_final and not hides(self._graph, [index], self._rules.own):
+            case Kind.GENERATOR if not hides(self._graph, [index], self._rules.own):
                 return self._generator(index, live, was)
-            case Kind.ITERATOR if self._is_final and not hides(self._graph, [index], self._rules.own):
+            case Kind.ITERATOR if not hides(self._graph, [index], self._rules.own):
                 return self._iterator(node, like)
-        return live if is_alike else MISSING
+        return alike
 
-    def _whole(self, part: Any, live: Any) -> Any:
+    def _whole(self, part: Part, live: object) -> Any:
         made = self._place(part, live)
         self._drain()
         return made
 
     # -- objects -------------------------------------------------------------------------------------------------------
 
-    def _object(self, index: int, live: Any, like: Any, was: _Was) -> Any:
+    def _object(self, index: int, live: object, like: object, was: _Nodes) -> object:
         node = self._graph[index]
         is_ours = self._built.get(index) is live or id(live) in self._rules.in_place
         if was.first is None and type(live) in views.CONTAINERS and not is_ours:
@@ -360,22 +422,21 @@ class GraphWriter:
             if not self._builds and isinstance(live, _BUILT_BY_PROGRAM):
                 return MISSING
         kind = type(live)
-        is_data = (hasattr(kind, "__iter__") or hasattr(kind, "__next__")) and not issubclass(
-            kind, (*views.CONTAINERS, torch.nn.Module, type)
-        )
-        if live is not MISSING and (self._is_final or not is_data):
+        is_iterable = hasattr(kind, "__iter__") or hasattr(kind, "__next__")
+        is_data = is_iterable and not issubclass(kind, (*views.CONTAINERS, torch.nn.Module, type))
+        if live is not MISSING and (self._depth is _Depth.ALL or not is_data):
             self._waiting.append(lambda: self._fill(node, live, like, was))
         return live
 
     def _is_of_library(self, node: GraphNode) -> bool:
         return not is_own_module(node.label.partition(":")[0]) and bool(names.libraries_of([node.label]))
 
-    def _function(self, node: GraphNode) -> Any:
+    def _function(self, node: GraphNode) -> object:
         found, code = names.find_callable(node.label, self._libraries), node.parts().get(views.CODE)
         is_found = code is None or (type(found) is types.FunctionType and names.label_of_code(found) == code)
         return found if is_found else names.new_closure(node.label, str(code), self._libraries)
 
-    def _fill(self, node: GraphNode, target: Any, like: Any, was: _Was) -> None:
+    def _fill(self, node: GraphNode, target: object, like: object, was: _Nodes) -> None:
         view = _view(like, node)
         if view is not None and view.kind is Kind.STATE:  # formats 5 and 6 have the parts of Grain's iterators
             return
@@ -393,7 +454,7 @@ class GraphWriter:
                 views.set_items(target, keys, items)
 
     def _fill_attributes(
-        self, node: GraphNode, target: Any, view: GraphNode | None, was: _Was, *, is_new: bool = False
+        self, node: GraphNode, target: object, view: GraphNode | None, was: _Nodes, *, is_new: bool = False
     ) -> None:
         here = dict(zip(view.names, view.values, strict=True)) if view is not None else {}
         first, fresh = compare.unassigned(node, was.first), was.fresh.parts() if was.fresh is not None else {}
@@ -401,23 +462,19 @@ class GraphWriter:
         is_module = issubclass(type(target), torch.nn.Module)
         for name, part in zip(node.names, node.values, strict=True):
             live = here.get(name, MISSING)
-            if (
-                is_inner
-                and type(live) in ATOMS
-                and name not in (node.data or ())
-                and (part, live) in self._rules.replaced
-            ):
+            is_argument = is_inner and type(live) in ATOMS and name not in (node.data or ())
+            if is_argument and (part, live) in self._rules.replaced:
                 continue
             place = _Was(first.get(name, MISSING), fresh.get(name, MISSING))
             value = self._merged(name, part, live, place, is_member=is_module and name[0] in ".:")
             if value is not MISSING and name[0] != BESIDE and (is_new or not _is_same(value, live)):
                 views.set_attribute(target, name, value)
-        if node.kind is Kind.OBJECT and self._is_final and not is_new:
+        if node.kind is Kind.OBJECT and self._depth is _Depth.ALL and not is_new:
             for name in sorted(here.keys() - set(node.names), reverse=True):
                 if name in first or (is_module and was.first is None and name[0] in views.MEMBERS):
                     views.set_attribute(target, name, MISSING)
 
-    def _items(self, node: GraphNode, view: GraphNode | None, was: _Was) -> tuple[list[Any] | None, list[Any]]:
+    def _items(self, node: GraphNode, view: GraphNode | None, was: _Nodes) -> tuple[list[object] | None, list[Any]]:
         """Return the keys and the items that a container must have, without those that cannot be had."""
         if was.first is None and node.keys is None and not self._rules.renames and not any(map(is_node, node.items)):
             return None, list(node.items)
@@ -428,14 +485,12 @@ class GraphWriter:
         for at, (place, part) in enumerate(zip(node.places(), node.items, strict=True)):
             live = here.get(place, MISSING)
             item = self._merged(place, part, live, _Was(first.get(place, MISSING), fresh.get(place, MISSING)))
-            key = (
-                None
-                if node.keys is None
-                else self._place(node.keys[at], keys_here[at] if at < len(keys_here) else MISSING)
-            )
-            if key is not MISSING and (item := live if item is MISSING else item) is not MISSING:
+            item = live if item is MISSING else item
+            key_here = keys_here[at] if at < len(keys_here) else MISSING
+            key = None if node.keys is None else self._place(node.keys[at], key_here)
+            if key is not MISSING and item is not MISSING:
                 found[place] = key, item
-        if view is not None and self._has_new_size(node, was) and not self._rules.overrules("", None, None):
+        if view is not None and self._set_ups.has_new_size(node, was) and not self._rules.overrules("", None, None):
             keys = view.keys or [None] * len(view.items)
             found = {
                 place: found.get(place, (key, item))
@@ -445,67 +500,52 @@ class GraphWriter:
 
     # -- tensors -------------------------------------------------------------------------------------------------------
 
-    def _of_model(self, index: int, node: GraphNode, live: Any, first: GraphNode | None, *, is_member: bool) -> Any:
-        """A model shows best which tensor is which: a variable may be in another place of its list."""
-        twin = self._pairs.get(node.first) if node.first is not None else None
+    def _of_model(
+        self, index: int, node: GraphNode, live: object, first: GraphNode | None, *, is_member: bool
+    ) -> object:
+        """Return a tensor of a model. The model shows best which is which: a variable may be elsewhere in its list."""
+        twin = self._set_ups.twin_of(node)
         if is_member:
-            known = self._of_models.get(index, MISSING) if not isinstance(live, torch.Tensor) else live
+            known = live if isinstance(live, torch.Tensor) else self._of_models.get(index, MISSING)
             live = self._tensors.kept(node, known, may_build=self._builds and twin is None)
-            self._of_models |= {index: live} if live is not MISSING else {}
-        live = self._of_models.get(index, live if twin is None else self._objects[twin])
+            if live is not MISSING:
+                self._of_models[index] = live
+        live = self._of_models.get(index, live if twin is None else self._set_ups.objects[twin])
         if not isinstance(live, torch.Tensor):
             return MISSING
-        described = Described(*node.data)
+        described, is_setting = Described(*node.data), False
         if first is not None and not described.is_parameter and described.dtype != Described(*first.data).dtype:
             live.data = live.data.to(DTYPES[described.dtype])  # the first forward has converted this buffer
-        is_setting = (
-            twin is not None and first is not None and first.data[5] == described.grad != self._fresh[twin].data[5]
-        )
+        if first is not None and twin is not None and Described(*first.data).grad == described.grad:
+            is_setting = described.grad != Described(*self._set_ups.fresh[twin].data).grad
         if described.is_parameter and live.is_leaf and live.requires_grad != bool(described.grad) and not is_setting:
             live.requires_grad_(bool(described.grad))
         return live
 
-    def _lacks(self, node: GraphNode, live: Any) -> bool:
-        """Return whether the set-up has not made this constant. Then the first round had, such as a row in a shuffle
-        buffer, and what stands in its place now may be another one."""
-        if live is MISSING or id(live) in self._of_set_up:
-            return live is MISSING
-        digest = digest_of_tensor if node.kind is Kind.TENSOR else digest_of_array
-        return bool(digest(live) != Described(*node.data).where)
-
-    def _tensor(self, index: int, live: Any, like: Any, was: _Was, is_member: bool) -> Any:
-        node = self._graph[index]
+    def _tensor(self, index: int, live: Any, like: object, was: _Nodes, is_member: bool) -> object:
+        node, set_ups = self._graph[index], self._set_ups
         described, is_old = Described(*node.data), was.first is not None and live is not MISSING
-        if (
-            described.holds == ValueSource.CONSTANT
-            and node.first is not None
-            and self._first
-            and self._lacks(node, live)
-        ):
-            if (made := self._tensors.constant(self._first[node.first])) is not MISSING or live is MISSING:
+        is_constant = described.holds == ValueSource.CONSTANT
+        if is_constant and node.first is not None and set_ups.first and set_ups.lacks(node, live):
+            if (made := self._tensors.constant(set_ups.first[node.first])) is not MISSING or live is MISSING:
                 return made
             self.lost.add(index)
-        if described.holds == ValueSource.CONSTANT or (described.holds == ValueSource.VIEW and is_old):
+        if is_constant or (described.holds == ValueSource.VIEW and is_old):
             return live
+        rebinds = self._rules.is_at_forward and live is not MISSING and id(live) not in set_ups.ids
         if described.holds == ValueSource.VIEW:
             base = self._rules.in_place.get(id(getattr(live, "_base", None)), MISSING)
             made = self._tensors.view(node, self._place(node.items[0], base))
-            if (
-                self._rules.is_at_forward
-                and made is not MISSING
-                and live is not MISSING
-                and id(live) not in self._of_set_up
-            ):
+            if rebinds and made is not MISSING:
                 live.data, made = made, live
             return made
-        keeps_shape = (
-            is_old and was.fresh.data is not None and was.first.data[2] == described.shape != was.fresh.data[2]
-        )
+        keeps_shape = False
+        if is_old and was.first is not None and was.fresh is not None and was.fresh.data is not None:
+            keeps_shape = was.first.data[2] == described.shape != was.fresh.data[2]
         if node.kind is Kind.ARRAY:
             return self._tensors.array(node, live, in_place=is_old, keeps_shape=keeps_shape)
         is_built = id(live) in self._rules.in_place and not described.grad
         in_place = live is not MISSING and (is_old or is_member or described.is_parameter or is_built)
-        rebinds = self._rules.is_at_forward and live is not MISSING and id(live) not in self._of_set_up
         target = live if in_place or rebinds or described.is_sharded else like
         made = self._tensors.stored(index, node, target, in_place=in_place, keeps_shape=keeps_shape, rebinds=rebinds)
         if described.is_parameter and made is not MISSING:
@@ -514,11 +554,11 @@ class GraphWriter:
 
     # -- frames and iterators ------------------------------------------------------------------------------------------
 
-    def _fill_scope(self, node: GraphNode, scope: Scope, was: _Was, *, with_loops: bool = True) -> None:
+    def _fill_scope(self, node: GraphNode, scope: Scope, was: _Nodes, *, with_loops: bool = True) -> None:
         view = GraphNode(node.kind, "", list(found := scope.variables()), list(found.values()))
         self._fill_attributes(node, scope, view, was)
         frame = scope.frame
-        if frame is None or not (self._is_final and with_loops and frames.has_known_layout()):
+        if frame is None or not (self._depth is _Depth.ALL and with_loops and frames.has_known_layout()):
             return
         flow = flow_of(frame.f_code)
         assigned, unread = flow.variables(frame.f_lasti)
@@ -528,17 +568,17 @@ class GraphWriter:
                 scope.assign(name, None)
         slots, running = flow.iterators(frames.offset(frame)), flow.instructions[flow.index(frame.f_lasti)].opname
         is_asked = node.kind is Kind.SCOPE and running in ("FOR_ITER", "SEND") and not frames.is_shown(frame)
-        for slot, part in (
-            list(zip(slots, node.items, strict=False))[: len(slots) - is_asked] if len(slots) == len(node.items) else ()
-        ):
+        if len(slots) != len(node.items):
+            return
+        for slot, part in zip(slots[:-1] if is_asked else slots, node.items, strict=False):  # that one is in use
             live = frames.on_stack(frame, slot)
             if hasattr(type(live), "__next__") and hasattr(type(made := self._whole(part, live)), "__next__"):
                 frames.put_on_stack(frame, slot, made)
             self._is_outermost &= node.kind is not Kind.SCOPE
 
-    def _iterator(self, node: GraphNode, like: Any) -> Any:
+    def _iterator(self, node: GraphNode, like: object) -> object:
         view = _view(like, node)
-        arguments = self._items(node, view, _Was())[1]
+        arguments = self._items(node, view, _Nodes())[1]
         state = self._place(node.values[0], view.values[0] if view is not None else MISSING)
         if self._is_outermost and view is not None and type(arguments[0]) is type(view.items[0]) is range:
             rest, stop = arguments[0], view.items[0].stop
@@ -555,21 +595,22 @@ class GraphWriter:
             made.__setstate__(state)
         return made
 
-    def _generator(self, index: int, live: Any, was: _Was) -> Any:
+    def _generator(self, index: int, live: Any, was: _Nodes) -> object:
         node = self._graph[index]
         if node.data == views.ENDED:
             live = live if type(live) is types.GeneratorType else (_ for _ in ())
             live.close()
             return live
         is_alike = _view(live, node, looks=False) is not None
-        for generator in ([live] if is_alike and (node.data or not views.yield_of(live)) else []) + [None]:
+        is_usable = is_alike and (node.data or not views.yield_of(live))
+        for generator in (live, None) if is_usable else (None,):
             made = self._placed[index] = generator or _new_generator(node.label, self._libraries)
             if made is not MISSING and self._run_to_yield(node, made, was):
                 return made
         del self._placed[index]
         return MISSING
 
-    def _run_to_yield(self, node: GraphNode, generator: Any, was: _Was) -> bool:
+    def _run_to_yield(self, node: GraphNode, generator: Any, was: _Nodes) -> bool:
         for _ in range(MAX_YIELDS):
             at, frame = views.yield_of(generator), generator.gi_frame
             if at == views.ENDED:
@@ -589,7 +630,7 @@ class GraphWriter:
         return False
 
 
-def _new_generator(label: str, libraries: Collection[str]) -> Any:
+def _new_generator(label: str, libraries: Collection[str]) -> object:
     """Return a generator of this function that has not begun. Its arguments are written like its other variables."""
     function = names.find(label) if label.startswith("torch.") else names.find_callable(label, libraries)
     function = inspect.unwrap(function) if type(function) is types.FunctionType else None
@@ -600,7 +641,7 @@ def _new_generator(label: str, libraries: Collection[str]) -> Any:
     return function(*[None] * code.co_argcount, **dict.fromkeys(named))
 
 
-def _view(live: Any, node: GraphNode, *, looks: bool = True) -> GraphNode | None:
+def _view(live: object, node: GraphNode, *, looks: bool = True) -> GraphNode | None:
     """Return the node of an object if it is of the same class as this one. Without ``looks`` it may lack its parts."""
     if live is MISSING or (type(live) in ATOMS and node.label not in ("str", "builtins:str")):
         return None
@@ -610,9 +651,9 @@ def _view(live: Any, node: GraphNode, *, looks: bool = True) -> GraphNode | None
     return view if view.label == node.label and (view.data == views.NAMED) is (node.data == views.NAMED) else None
 
 
-def _holding(atom: Any) -> GraphNode:
+def _holding(atom: Part) -> GraphNode:
     return GraphNode(Kind.TUPLE, "", items=[] if atom is None else [atom])
 
 
-def _is_same(a: Any, b: Any) -> bool:
+def _is_same(a: object, b: object) -> bool:
     return bare(a) is bare(b) or (type(a) in ATOMS and same(a, b))

@@ -21,8 +21,13 @@ from lmres.adapters.variables.tensors import Described, ValueSource
 
 
 class TensorWriter:
-    """``stored``: the values by name. ``strides``: of those that were not contiguous. ``on_backward``: called if a
-    backward reaches a tensor whose graph was lost."""
+    """Writes the tensors and arrays of one graph.
+
+    Args:
+        stored: Their values, by name.
+        strides: Of those that were not contiguous.
+        on_backward: Called if a backward reaches a tensor whose autograd graph was lost.
+    """
 
     def __init__(
         self,
@@ -33,24 +38,24 @@ class TensorWriter:
         self.shards: dict[str, torch.Tensor] = {}
         """The sharded tensors that must get the values of these names. Only ``capture.restore`` can join shards."""
         self._stored, self._strides, self._on_backward = stored, strides or {}, on_backward
-        self._written: dict[int, tuple[Any, int]] = {}
-        self._parameters: list[Any] = []
+        self._written: dict[int, tuple[torch.Tensor, int]] = {}
+        self._parameters: list[torch.Tensor] = []
 
-    def kept(self, node: GraphNode, live: Any, *, may_build: bool) -> Any:
+    def kept(self, node: GraphNode, live: object, *, may_build: bool) -> torch.Tensor:
         """Return the tensor of a model. The restore of the model fills it. ``may_build``: the loop has made it."""
         described = Described(*node.data)
         is_plain = type(live) in (torch.Tensor, torch.nn.Parameter) and not hasattr(live, "ds_tensor")
         is_other = not isinstance(live, torch.Tensor) or (is_plain and list(live.shape) != described.shape)
         if may_build and is_other and not described.is_sharded:
-            live = _as_described(
-                torch.zeros(described.shape, dtype=DTYPES[described.dtype], device=_device(described, live)), described
-            )
+            zeros = torch.zeros(described.shape, dtype=DTYPES[described.dtype], device=_device(described, live))
+            live = _as_described(zeros, described)
         if not isinstance(live, torch.Tensor):
             return MISSING
-        self._parameters += [live] if described.is_sharded else []
+        if described.is_sharded:
+            self._parameters.append(live)
         return live
 
-    def constant(self, first: GraphNode) -> Any:
+    def constant(self, first: GraphNode) -> torch.Tensor:
         """Return a constant that the set-up has not made, from its node in the baseline."""
         described = Described(*first.data)
         if described.raw is None:
@@ -59,7 +64,7 @@ class TensorWriter:
         made = raw.view(DTYPES[described.dtype]).reshape(described.shape)
         return _as_described(made.to(_device(described, None)), described)
 
-    def view(self, node: GraphNode, base: Any) -> Any:
+    def view(self, node: GraphNode, base: object) -> torch.Tensor:
         if not isinstance(base, torch.Tensor):
             return MISSING
         described = Described(*node.data)
@@ -68,7 +73,7 @@ class TensorWriter:
 
     def stored(
         self, index: int, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool, rebinds: bool
-    ) -> Any:
+    ) -> torch.Tensor:
         """Return a tensor with the stored values: ``live`` if it may be changed ``in_place``. ``keeps_shape``: its
         shape follows from a new setting. ``rebinds``: the program is about to use this very object."""
         described = Described(*node.data)
@@ -98,7 +103,7 @@ class TensorWriter:
         name, row = described.where
         return self._stored[name] if row is None else self._stored[name][row]
 
-    def _new(self, described: Described, source: torch.Tensor, live: Any) -> torch.Tensor:
+    def _new(self, described: Described, source: torch.Tensor, live: object) -> torch.Tensor:
         made = torch.empty(source.shape, dtype=source.dtype, device=_device(described, live))
         if (strides := self._strides.get(described.where[0])) is not None:  # kernels are chosen by the layout
             order = sorted(range(source.dim()), key=lambda dim: -strides[dim])
@@ -114,7 +119,7 @@ class TensorWriter:
         with torch.enable_grad():
             return made.clone()  # the program may add to it in place, which a leaf does not allow
 
-    def _sharded(self, described: Described, live: Any) -> Any:
+    def _sharded(self, described: Described, live: object) -> torch.Tensor:
         name, alike = described.where[0], (self.shards.get(described.where[0]), live, *self._parameters)
         like = next((each for each in alike if spec_of(each) is not None and list(each.shape) == described.shape), None)
         if like is None:
@@ -123,7 +128,7 @@ class TensorWriter:
         self.shards[name] = like if is_place else torch.empty_like(like, dtype=DTYPES[described.dtype]).detach()
         return self.shards[name]
 
-    def array(self, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool) -> Any:
+    def array(self, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool) -> object:
         described = Described(*node.data)
         if described.holds != ValueSource.STORED:
             return live
@@ -134,12 +139,8 @@ class TensorWriter:
                 live[:] = made
             return live if in_place else made
         values = sys.modules["numpy"].frombuffer(raw, dtype=described.dtype).reshape(described.shape)
-        if (
-            in_place
-            and live.dtype == values.dtype
-            and live.flags.writeable
-            and (live.shape == values.shape or keeps_shape)
-        ):
+        is_alike = in_place and live.dtype == values.dtype and live.flags.writeable
+        if is_alike and (live.shape == values.shape or keeps_shape):
             both = tuple(map(slice, map(min, live.shape, values.shape)))
             live[both] = values[both]
             return live
@@ -158,7 +159,7 @@ def _as_described(made: torch.Tensor, described: Described) -> torch.Tensor:
     return made.requires_grad_() if described.grad else made
 
 
-def file_at(node: GraphNode, path: str, live: Any) -> Any:
+def file_at(node: GraphNode, path: str, live: Any) -> object:
     """Return the open file of a node, at its position. A log that is not appended to loses the lines of lost steps."""
     _, mode, encoding, at = node.data
     is_open = not getattr(live, "closed", True) and (not path or getattr(live, "name", None) == path)
@@ -168,10 +169,9 @@ def file_at(node: GraphNode, path: str, live: Any) -> Any:
             live.seek(at)
         return live
     if not is_open:
-        is_missing = live is None or live is MISSING
-        return (
-            open(path, "ab" if "b" in mode else "a", encoding=encoding) if is_missing and Path(path).is_file() else live
-        )
+        if (live is None or live is MISSING) and Path(path).is_file():
+            return open(path, "ab" if "b" in mode else "a", encoding=encoding)
+        return live
     live.flush()
     is_placed = "a" not in mode and "a" not in live.mode and (at > 0 or "+" in mode)
     if is_placed and path == node.data[0] and at <= os.fstat(live.fileno()).st_size:

@@ -9,22 +9,17 @@ An operation on CUDA tensors is only queued, so it also gets a span on the devic
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from threading import get_ident
 from typing import Any
 
 import torch
+from torch._ops import OpOverload
 
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.watch.marks import (
-    BACKWARD,
-    COLLECTIVE,
-    WatchedGroup,
-    WorkerWatch,
-    ranks_of,
-    ranks_text,
-)
+from lmres.adapters.watch.groups import PageMemory, WatchedGroup, ranks_of, ranks_text
+from lmres.adapters.watch.marks import BACKWARD, COLLECTIVE, WorkerWatch
 from lmres.adapters.watch.timeline import WAIT, DeviceTimeline
 from lmres.link.page import (
     COUNTERS,
@@ -50,31 +45,32 @@ _SECOND = ("gather", "gather_into_tensor")
 """The shape is taken from the second argument, because the first is empty on ranks that receive nothing."""
 _HOST, _ELSEWHERE = -1, -2
 """Where a tensor is, if not on a CUDA device: on the CPU; on another kind of device, or there is no tensor."""
+_libraries: list[torch.library.Library] = []
+"""Torch removes our functions when these are freed."""
 
 
 class Collectives:
-    """Our functions in torch's dispatcher. Keep this object: torch removes them when ``libraries`` is freed."""
+    """Our functions in torch's dispatcher. They stay there until the process ends."""
 
-    def __init__(self, watch: WorkerWatch) -> None:
+    def __init__(self, watch: WorkerWatch, page: PageMemory) -> None:
         self._watch = watch
         self._groups: dict[tuple[str, int], WatchedGroup | None] = {}
         self._members: dict[WatchedGroup, list[int]] = {}
-        self._shapes: dict[Any, bytes] = {}
+        self._shapes: dict[Hashable, bytes] = {}
         self._unbox = torch.distributed.ProcessGroup.unbox
         self._key = getattr(torch._C.DispatchKey, _KEY)
         self._modes = getattr(torch._C, "_len_torch_function_stack", lambda: 0)
         self._backward = -1
-        self.libraries: list[Any] = []
+        self._partners = Partners(page)
 
-    def install(self) -> list[str]:
-        """Register our functions and return the names of the recorded operations."""
-        recorded = []
+    def install(self) -> None:
+        """Register our functions."""
         for function in (DeviceTimeline.open, DeviceTimeline.close, DeviceTimeline.launch, self._await_backward):
             untraced(function.__code__, all_below=True)
         for wrapper in (DeviceTimeline.waiting, self._launch):
             untraced(wrapper.__code__)
         library = torch.library.Library("c10d", "IMPL")
-        self.libraries.append(library)
+        _libraries.append(library)
         for name in _names("c10d"):
             op = getattr(torch.ops.c10d, name).default
             arguments = op._schema.arguments
@@ -84,21 +80,19 @@ class Collectives:
             flags = [i for i, a in enumerate(arguments) if a.name == "async_op"]
             kernel = self._kernel(op, name.strip("_"), places[0], flags[0] if flags else len(arguments))
             library.impl(name, kernel, _KEY, with_keyset=True)
-            recorded.append(name)
         for name in ("wait_tensor", "wait_tensors"):
             self._install_wait(name)
-        return recorded
 
     def _install_wait(self, name: str) -> None:
         """Record an operation with which compiled graphs and distributed tensors wait."""
         if name not in _names("_c10d_functional") or self._has_kernel(f"_c10d_functional::{name}"):
             return
         library = torch.library.Library("_c10d_functional", "IMPL")
-        self.libraries.append(library)
+        _libraries.append(library)
         op = getattr(torch.ops._c10d_functional, name).default
         watch, key, device = self._watch, self._key, self._watch.device
 
-        def wait(keyset: Any, *args: Any) -> Any:
+        def wait(keyset: torch._C.DispatchKeySet, *args: object) -> object:
             thread = get_ident()
             call = partial(device.waiting, op.redispatch) if thread in device.waiters else op.redispatch
             if not watch.on or thread != watch.main:
@@ -110,7 +104,7 @@ class Collectives:
     def _has_kernel(self, name: str) -> bool:
         return bool(torch._C._dispatch_has_kernel_for_dispatch_key(name, _KEY))
 
-    def _kernel(self, op: Any, name: str, group_at: int, flag_at: int) -> Callable[..., Any]:
+    def _kernel(self, op: OpOverload, name: str, group_at: int, flag_at: int) -> Callable[..., object]:
         watch, key, note, codes = self._watch, self._key, self._note, self._watch.codes
         encoded = name.encode()[:OP_BYTES]
         counts = name not in NOT_COUNTED
@@ -118,7 +112,7 @@ class Collectives:
         typed = _UNEQUAL in name
         blocking = name in BLOCKING
 
-        def kernel(keyset: Any, *args: Any, **kwargs: Any) -> Any:
+        def kernel(keyset: torch._C.DispatchKeySet, *args: object, **kwargs: object) -> object:
             keyset = keyset.remove(key)
             if not watch.on:
                 return op.redispatch(keyset, *args, **kwargs)
@@ -140,8 +134,16 @@ class Collectives:
         return kernel
 
     def _launch(
-        self, op: Any, device: int, group: WatchedGroup, number: int, waits: bool, /, *args: Any, **kwargs: Any
-    ) -> Any:
+        self,
+        op: OpOverload,
+        device: int,
+        group: WatchedGroup,
+        number: int,
+        waits: bool,
+        /,
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         """Queue an operation on a device, inside a span."""
         timeline = self._watch.device
         if group.started < 0 and number:
@@ -169,7 +171,7 @@ class Collectives:
         queue(lambda: queue(partial(timeline.close, timeline.open(WAIT, sure=False))))
 
     def _note(
-        self, op: bytes, args: Any, group_at: int, tensor_at: int, counts: bool, typed: bool
+        self, op: bytes, args: Sequence[Any], group_at: int, tensor_at: int, counts: bool, typed: bool
     ) -> tuple[WatchedGroup | None, int, int]:
         """Record an operation. Return its group (None for one rank), number, and the place of its tensor."""
         try:
@@ -187,14 +189,16 @@ class Collectives:
             self._watch.failed(error)
             return None, 0, _ELSEWHERE
 
-    def _note_partner(self, group: WatchedGroup, process_group: Any, other: int, *, sends: bool) -> None:
+    def _note_partner(
+        self, group: WatchedGroup, process_group: torch.distributed.ProcessGroup, other: int, *, sends: bool
+    ) -> None:
         if group not in self._members:
             self._members[group] = ranks_of(process_group)
         ranks, own = self._members[group], process_group.rank()
         if 0 <= other < len(ranks) and 0 <= own < len(ranks):
-            self._watch.partners.note(ranks[other] - ranks[own], sends=sends)
+            self._partners.note(ranks[other] - ranks[own], sends=sends)
 
-    def _new_group(self, key: tuple[str, int], process_group: Any) -> WatchedGroup | None:
+    def _new_group(self, key: tuple[str, int], process_group: torch.distributed.ProcessGroup) -> WatchedGroup | None:
         """Return a new record for this group; None for a group of one."""
         if len(self._groups) >= _MAX_GROUPS:
             self._groups.clear()
@@ -205,7 +209,7 @@ class Collectives:
         self._groups[key] = group
         return group
 
-    def _describe(self, tensors: Any, typed: bool) -> tuple[bytes, int]:
+    def _describe(self, tensors: object, typed: bool) -> tuple[bytes, int]:
         """Return the first tensor's type and shape as text, and its place."""
         while isinstance(tensors, (list, tuple)):
             if not tensors:
@@ -216,7 +220,7 @@ class Collectives:
                 return self._text(tensors, typed), _place(tensors)
         return self._text(tensors, typed), _place(tensors)
 
-    def _text(self, tensor: Any, typed: bool) -> bytes:
+    def _text(self, tensor: torch.Tensor, typed: bool) -> bytes:
         key = (tensor.dtype, None if typed else tensor.shape)
         text = self._shapes.get(key)
         if text is None:
@@ -229,7 +233,7 @@ class Collectives:
         return text
 
 
-def _place(tensor: Any) -> int:
+def _place(tensor: torch.Tensor) -> int:
     """Return the index of the tensor's CUDA device, ``_HOST`` or ``_ELSEWHERE``."""
     return _HOST if tensor.is_cpu else tensor.device.index if tensor.is_cuda else _ELSEWHERE
 
@@ -242,9 +246,16 @@ def _names(library: str) -> list[str]:
 
 
 class Partners:
-    """Writes the partners of a step to the page when the next step's first send or receive begins."""
+    """Notes the ranks before and after this one in a pipeline, without knowing the framework.
 
-    def __init__(self, page: Any) -> None:
+    Neighbouring stages exchange tensors in both directions in every step: activations one way, gradients back. The
+    gathering of metrics sends in one direction only. A ring of context parallelism that goes back in the backward looks
+    like an interleaved pipeline, so its ranks are compared with those at the same place in other rings.
+
+    The partners of a step are written to the page when the next step's first send or receive begins.
+    """
+
+    def __init__(self, page: PageMemory) -> None:
         self._page = page
         self._step = 0
         self._sent: set[int] = set()

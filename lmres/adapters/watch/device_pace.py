@@ -8,13 +8,14 @@ spans, and for other streams in ``Stream.wait_event``, which is how FSDP waits f
 from __future__ import annotations
 
 import functools
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch.compiler import is_compiling
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.watch.groups import PageMemory
 from lmres.adapters.watch.stream_times import WAITING, StreamTimes
 from lmres.adapters.watch.timeline import MARK, DeviceSpan, DeviceTimeline
 from lmres.link.page import COUNTERS, COUNTERS_AT, PACE, PACE_AT
@@ -37,13 +38,13 @@ class _Change(NamedTuple):
 class DevicePacer:
     """Record the events of one worker, and add up their times."""
 
-    def __init__(self, page: Any, timeline: DeviceTimeline) -> None:
+    def __init__(self, page: PageMemory, timeline: DeviceTimeline) -> None:
         self._page = page
         self._timeline = timeline
         self._is_listening = False
         # Only the poller changes these.
         self._times = StreamTimes()
-        self._stream: Any = None
+        self._stream: torch.cuda.Stream | None = None
         self._began: _Change | None = None
 
     def mark(self, code: int, waited_ns: int = 0) -> None:
@@ -59,7 +60,7 @@ class DevicePacer:
     def _mark_stream_waits(self) -> None:
         original, timeline = torch.cuda.Stream.wait_event, self._timeline
 
-        def wait_event(stream: Any, *args: Any, **kwargs: Any) -> Any:
+        def wait_event(stream: torch.cuda.Stream, *args: object, **kwargs: object) -> object:
             is_measured = not is_compiling() and timeline.on and stream == self._stream
             if not is_measured:
                 return original(stream, *args, **kwargs)

@@ -19,15 +19,14 @@ import contextlib
 import os
 import threading
 import time
-import zlib
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TypeVar
 
 import torch
 
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.watch.collectives import Partners
 from lmres.adapters.watch.device_pace import DevicePacer
+from lmres.adapters.watch.groups import WatchedGroup
 from lmres.adapters.watch.timeline import DeviceTimeline
 from lmres.link.page import (
     ARMED,
@@ -47,11 +46,9 @@ from lmres.link.page import (
     GROUPS_AT,
     IN_LOOP_AT,
     MAX_GROUPS,
-    NAME_BYTES,
     NOTE,
     OP,
     PAGE_BYTES,
-    RANKS_BYTES,
     RETURNED_AT,
     RING,
     RING_AT,
@@ -65,26 +62,13 @@ from lmres.scout.hangs.report import PHASES
 
 START, USER, FORWARD, BACKWARD, OPTIMIZER, COLLECTIVE, LOADER, CHECKPOINT_IO, END = range(9)
 assert PHASES == ("start", "user", "forward", "backward", "optimizer", "collective", "loader", "checkpoint_io", "end")
+_R = TypeVar("_R")
 _NOT_TIMED = 0
 _BLOCKED_NS = 1_000_000
 """A collective that takes the host this long has blocked it. Shorter ones get no event beside their span."""
 _LEARNING = (FORWARD, BACKWARD, OPTIMIZER)
 
 _OURS = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))) + os.sep  # noqa: PTH100, PTH120
-
-
-class WatchedGroup:
-    """A process group of several ranks. ``slot`` is -1 while the group has no place in the page's table."""
-
-    __slots__ = ("entered", "left", "name", "ranks", "slot", "started", "used", "written")
-
-    def __init__(self, name: str, ranks: str) -> None:
-        self.name = short_name(name)
-        self.ranks = ranks.encode() if len(ranks) <= RANKS_BYTES else b""
-        self.slot = -1
-        self.started = -1
-        """Operations that the device has started; -1 if the group has none on a device."""
-        self.written = self.entered = self.left = self.used = 0
 
 
 class WorkerWatch:
@@ -99,10 +83,7 @@ class WorkerWatch:
         self.sync: tuple[WatchedGroup, int] | None = None
         """A synchronous operation that has just been entered. The next wait is for it."""
         self.on_detach: list[Callable[[], None]] = []
-        self.parts: list[Any] = []
-        """Objects that must live as long as the watch."""
         self.device = DeviceTimeline(session.page, self.started)
-        self.partners = Partners(session.page)
         self._pacer = DevicePacer(session.page, self.device)
         self._page = session.page
         self._events = session.events
@@ -159,7 +140,9 @@ class WorkerWatch:
 
     # -- phases -------------------------------------------------------------------------------------------------------
 
-    def within(self, code: int, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    def within(
+        self, code: int, function: Callable[..., _R], args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> _R:
         """Call ``function`` as a phase of the main thread. In a backward, the time from its last collective to its end
         counts as waiting for others."""
         depth = len(self.codes)
@@ -174,7 +157,7 @@ class WorkerWatch:
                 del self.codes[depth:], self._timed[depth:]
                 raise
 
-    def waiting(self, function: Callable[..., Any], args: Any) -> Any:
+    def waiting(self, function: Callable[..., _R], args: Sequence[object]) -> _R:
         """Call ``function``, which waits for other ranks. On a GPU, a thread of the backward waits in place of the main
         thread."""
         is_in_backward = self.codes[-1] == BACKWARD and torch._C._current_graph_task_id() != -1
@@ -268,15 +251,15 @@ class WorkerWatch:
     def entered(self, group: WatchedGroup, op: bytes, shape: bytes, *, counts: bool) -> int:
         """Record that an operation begins, in any thread. Return its number, or 0 if it is not counted."""
         with self._lock:
-            if group.slot < 0:
-                self._assign_slot(group)
+            if group.row < 0:
+                self._assign_row(group)
             now = time.monotonic_ns()
             number = 0
             if counts:
                 group.entered = number = group.entered + 1
             group.written = index = group.written + 1
             group.used = now
-            at = GROUP_AT + group.slot * GROUP_BYTES
+            at = GROUP_AT + group.row * GROUP_BYTES
             page = self._page
             step = COUNTERS.unpack_from(page, COUNTERS_AT)[0]
             OP.pack_into(page, at + RING_AT + (index - 1) % RING * OP.size, index, number, step, op, shape, index)
@@ -292,8 +275,8 @@ class WorkerWatch:
         try:
             with self._lock:
                 group.left = max(group.left, number)
-                if group.slot >= 0:
-                    at = GROUP_AT + group.slot * GROUP_BYTES
+                if group.row >= 0:
+                    at = GROUP_AT + group.row * GROUP_BYTES
                     GROUP.pack_into(self._page, at, group.written, group.entered, group.left)
         except Exception as error:
             self.failed(error)
@@ -302,57 +285,23 @@ class WorkerWatch:
         """Record that the device has started the operations up to this one."""
         with self._lock:
             group.started = max(group.started, number)
-            if group.slot >= 0:
-                NOTE.pack_into(self._page, GROUP_AT + group.slot * GROUP_BYTES + STARTED_AT, group.started + 1)
+            if group.row >= 0:
+                NOTE.pack_into(self._page, GROUP_AT + group.row * GROUP_BYTES + STARTED_AT, group.started + 1)
 
-    def _assign_slot(self, group: WatchedGroup) -> None:
-        """Give the group a slot in the table: a free one, or that of the group that was unused for longest."""
+    def _assign_row(self, group: WatchedGroup) -> None:
+        """Give the group a row in the table: a free one, or that of the group that was unused for longest."""
         if len(self._table) < MAX_GROUPS:
-            group.slot = len(self._table)
+            group.row = len(self._table)
             self._table.append(group)
         else:
             oldest = min(self._table, key=lambda g: g.used)
-            group.slot, oldest.slot = oldest.slot, -1
-            self._table[group.slot] = group
+            group.row, oldest.row = oldest.row, -1
+            self._table[group.row] = group
         group.written = 0
-        at = GROUP_AT + group.slot * GROUP_BYTES
+        at = GROUP_AT + group.row * GROUP_BYTES
         page = self._page
         page[at : at + GROUP_BYTES] = bytes(GROUP_BYTES)
         GROUP.pack_into(page, at, 0, group.entered, group.left)
         NOTE.pack_into(page, at + STARTED_AT, group.started + 1)
         GROUP_TEXTS.pack_into(page, at + GROUP_TEXTS_AT, group.name, group.ranks)
         GROUPS.pack_into(page, GROUPS_AT, len(self._table))
-
-
-def short_name(name: str) -> bytes:
-    """Shorten a group's name with a checksum. The result is equal on all ranks and differs from other groups."""
-    full = name.encode("utf-8", "replace")
-    if len(full) <= NAME_BYTES:
-        return full
-    return full[: NAME_BYTES - 9].decode("utf-8", "ignore").encode() + b"#%08x" % zlib.crc32(full)
-
-
-def ranks_text(ranks: list[int]) -> str:
-    """Format ranks as ranges such as ``0-3,8`` or ``0-12/4`` (every fourth)."""
-    parts = []
-    at = 0
-    while at < len(ranks):
-        first, end = ranks[at], at + 1
-        step = ranks[end] - first if end < len(ranks) else 0
-        while step > 0 and end < len(ranks) and ranks[end] - ranks[end - 1] == step:
-            end += 1
-        if end - at >= 3 or (step == 1 and end - at == 2):
-            parts.append(f"{first}-{ranks[end - 1]}" + (f"/{step}" if step > 1 else ""))
-        else:
-            end = at + 1
-            parts.append(str(first))
-        at = end
-    return ",".join(parts)
-
-
-def ranks_of(process_group: Any) -> list[int]:
-    """Return the global ranks of the group's members; empty if torch does not know them."""
-    try:
-        return [int(rank) for rank in torch.distributed.get_process_group_ranks(process_group)]
-    except (AttributeError, KeyError, RuntimeError, ValueError):
-        return []

@@ -1,7 +1,7 @@
 """Wrap functions of torch and of checkpoint libraries, so that each call is recorded as a phase.
 
 Only the main thread has phases, and a compiler that traces the program does not see the wrappers. They work above or
-below the wrappers of ``adapters.resume``; neither depends on the other.
+below the wrappers of ``adapters.program``; neither depends on the other.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import io
 from collections.abc import Callable, Iterator
 from functools import partial
 from threading import get_ident
-from typing import Any
 
 import torch
 from torch.compiler import is_compiling
@@ -25,7 +24,7 @@ from lmres.adapters.watch.marks import BACKWARD, COLLECTIVE, FORWARD, LOADER, OP
 def install(watch: WorkerWatch) -> None:
     untraced(WorkerWatch.within.__code__)
 
-    def phase(code: int, *inside: int) -> Callable[[Any], Any]:
+    def phase(code: int, *inside: int) -> Callable[[Callable[..., object]], Callable[..., object]]:
         return partial(_phase, watch, code=code, inside=inside)
 
     # The modules inside a forward are no phases of their own.
@@ -45,11 +44,13 @@ def install(watch: WorkerWatch) -> None:
         patches.wrap(table.WAITS, dist.Work, "wait", partial(_wait, watch))
 
 
-def _phase(watch: WorkerWatch, original: Any, code: int, *, inside: tuple[int, ...] = ()) -> Any:
+def _phase(
+    watch: WorkerWatch, original: Callable[..., object], code: int, *, inside: tuple[int, ...] = ()
+) -> Callable[..., object]:
     """Return ``original`` so that each call is a phase, except in the phases ``inside`` (by default its own)."""
     codes, main, inside = watch.codes, watch.main, inside or (code,)
 
-    def call(*args: Any, **kwargs: Any) -> Any:
+    def call(*args: object, **kwargs: object) -> object:
         if is_compiling() or not watch.on or codes[-1] in inside or get_ident() != main:
             return original(*args, **kwargs)
         return watch.within(code, original, args, kwargs)
@@ -67,15 +68,17 @@ def _loaders(watch: WorkerWatch) -> None:
     patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", partial(_loading, watch, lambda _: True))
 
 
-def _is_fresh(iterator: Any) -> bool:
+def _is_fresh(iterator: object) -> bool:
     """Return whether the next batch may be the first one of the process that makes it."""
     return bool(getattr(iterator, "_num_yielded", 0) <= getattr(iterator, "_num_workers", 0))
 
 
-def _loading(watch: WorkerWatch, is_first: Callable[[Any], bool], original: Any) -> Any:
+def _loading(
+    watch: WorkerWatch, is_first: Callable[[object], bool], original: Callable[..., object]
+) -> Callable[..., object]:
     codes, main = watch.codes, watch.main
 
-    def call(self: Any) -> Any:
+    def call(self: object) -> object:
         if is_compiling() or not watch.on or codes[-1] == LOADER or get_ident() != main:
             return original(self)
         if not is_first(self):
@@ -95,8 +98,8 @@ def _files(watch: WorkerWatch) -> None:
     checkpoints.around_each(partial(_accessing, watch), "its checkpoint phases are not recorded")
 
 
-def _accessing(watch: WorkerWatch, original: Any, saves: bool) -> Any:
-    def call(*args: Any, **kwargs: Any) -> Any:
+def _accessing(watch: WorkerWatch, original: Callable[..., object], saves: bool) -> Callable[..., object]:
+    def call(*args: object, **kwargs: object) -> object:
         if is_compiling():
             return original(*args, **kwargs)
         with watch.accessing_files(saves=saves):
@@ -105,11 +108,13 @@ def _accessing(watch: WorkerWatch, original: Any, saves: bool) -> Any:
     return call
 
 
-def _opening(watch: WorkerWatch, original: Any) -> Any:
+def _opening(
+    watch: WorkerWatch, original: Callable[..., contextlib.AbstractContextManager[object]]
+) -> Callable[..., object]:
     """Wrap a context manager around the work of ``torch.save`` or ``torch.load``. A save in memory pickles a tensor."""
 
     @contextlib.contextmanager
-    def opened(target: Any, *mode: str) -> Iterator[Any]:
+    def opened(target: object, *mode: str) -> Iterator[object]:
         saves = mode != ("rb",) and not issubclass(type(target), io.BytesIO)
         with watch.accessing_files(saves=saves), original(target, *mode) as file:
             yield file
@@ -120,11 +125,11 @@ def _opening(watch: WorkerWatch, original: Any) -> Any:
 # -- waiting ----------------------------------------------------------------------------------------------------------
 
 
-def _wait(watch: WorkerWatch, original: Any) -> Any:
+def _wait(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
     main, device = watch.main, watch.device
     on_device = partial(device.waiting, original)
 
-    def wait(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def wait(self: object, *args: object, **kwargs: object) -> object:
         if is_compiling() or not watch.on:
             return original(self, *args, **kwargs)
         thread = get_ident()

@@ -10,7 +10,7 @@ Rules:
 1. Events are only recorded and queried: the host never waits for the device.
 2. No stream is added, and no ``Work`` is kept. A stream may share a hardware queue with the program's, and a ``Work``
    holds device memory.
-3. While a CUDA graph is captured, events are neither recorded nor queried. Either would break the capture.
+3. While a CUDA graph is recorded, events are neither recorded nor queried. Either would break the graph.
 4. No lock is held while an event is recorded, because that blocks when the launch queue is full.
 5. After an error the timeline stops and says so once. The agent then knows nothing of this device.
 """
@@ -25,12 +25,13 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable
-from typing import Any
+from typing import TypeVar
 
 import torch
 
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.watch.groups import PageMemory, WatchedGroup
 from lmres.link.page import DEVICE, DEVICE_AT, NOTE, QUEUED_AT
 from lmres.system.log_output import say
 
@@ -42,6 +43,7 @@ STALL_KEPT_NS = 30_000_000_000
 """A stall stays on the page for this long after its end. NCCL's watchdog releases the device before it aborts."""
 _POLLER_S = 2.0
 """The longest wait for the poller, which the driver may block."""
+_R = TypeVar("_R")
 _THREAD_LOCAL = 1  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL
 
 
@@ -53,11 +55,11 @@ class DeviceSpan:
     last event was last known not to have completed.
     """
 
-    def __init__(self, kind: int, device: int, group: Any, number: int, tag: Any) -> None:
+    def __init__(self, kind: int, device: int, group: WatchedGroup | None, number: int, tag: object) -> None:
         self.kind, self.device, self.group, self.number, self.tag = kind, device, group, number, tag
-        self.stream: Any = None
-        self.begin: Any = None
-        self.end: Any = None
+        self.stream: torch.cuda.Stream | None = None
+        self.begin: torch.cuda.Event | None = None
+        self.end: torch.cuda.Event | None = None
         self.is_listed = self.is_void = False
         self.queued_ns = self.returned_ns = self.pending_ns = time.monotonic_ns()
         self.begin_ns = self.end_ns = 0
@@ -66,7 +68,7 @@ class DeviceSpan:
 class DeviceTimeline:
     """The spans of one worker, their events, and the thread that polls them."""
 
-    def __init__(self, page: Any, on_started: Callable[[Any, int], None]) -> None:
+    def __init__(self, page: PageMemory, on_started: Callable[[WatchedGroup, int], None]) -> None:
         """``on_started`` is called with a group and the number of the newest operation that the device has started."""
         self.on = False
         """True from the first collective on a device."""
@@ -76,26 +78,20 @@ class DeviceTimeline:
         """The poller calls these with each completed span, in the host's order."""
         self.dropped = 0
         self._page = page
-        self._on_started = on_started
         self._device = 0
         self._spans: deque[DeviceSpan] = deque()
-        self._free: defaultdict[int, list[Any]] = defaultdict(list)
+        self._free: defaultdict[int, list[torch.cuda.Event]] = defaultdict(list)
         self._queued = 0
         self._listing = threading.RLock()  # a signal handler of the program may interrupt and call this again
         self._polling = threading.Lock()
         self._thread: threading.Thread | None = None
         self._over = threading.Event()
-        self._in_capture = self._graph_waits = False
-        # Only the poller uses these.
-        self._passed = 0
-        self._moved_ns = 0
-        self._stall = (0, 0)
-        self._current = -1
-        self._clock: tuple[Any, int] = (None, 0)
+        self._in_graph = self._graph_waits = False
+        self._reader = _SpanReader(page, on_started, self.listeners, self._free)
 
     # -- the program's threads ----------------------------------------------------------------------------------------
 
-    def launch(self, device: int, group: Any, number: int) -> DeviceSpan | None:
+    def launch(self, device: int, group: WatchedGroup, number: int) -> DeviceSpan | None:
         """Open the span of a collective. The first one starts the timeline."""
         self._device = device
         if self._thread is None:
@@ -103,20 +99,20 @@ class DeviceTimeline:
         if not self.on:
             self._count()  # the page must not say that the device has completed everything
             return None
-        if self._in_capture and not self._graph_waits:
+        if self._in_graph and not self._graph_waits:
             # A replay launches the collective without us. This span shows at least that the device is not done.
             self._graph_waits = graphs.with_replays(lambda: self.close(self.open(WAIT)))
         return self.open(LAUNCH, group=group, number=number)
 
-    def mark(self, tag: Any) -> None:
+    def mark(self, tag: object) -> None:
         """Record one event on the current stream."""
         self.open(MARK, tag=tag)
 
     def open(
-        self, kind: int, *, group: Any = None, number: int = 0, tag: Any = None, sure: bool = True
+        self, kind: int, *, group: WatchedGroup | None = None, number: int = 0, tag: object = None, sure: bool = True
     ) -> DeviceSpan | None:
         """Record the first event of a span. Unless it is ``sure`` to be closed, the poller sees it only after that."""
-        if not self.on or self._in_capture:
+        if not self.on or self._in_graph:
             return None
         if len(self._spans) >= MAX_SPANS:
             self.dropped += 1
@@ -149,7 +145,7 @@ class DeviceTimeline:
         except BaseException as error:
             self._interrupted(span, error)
 
-    def waiting(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def waiting(self, function: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         """Call a function that makes the current stream wait for collectives."""
         span = self.open(WAIT)
         try:
@@ -174,9 +170,9 @@ class DeviceTimeline:
             if self._thread is not None:
                 return
             self._thread = threading.Thread(target=self._run, name="lmres-device", daemon=True)
-        self._in_capture = graphs.is_recording()
-        graphs.before.append(self._capture_begins)
-        graphs.after.append(self._capture_ends)
+        self._in_graph = graphs.is_recording()
+        graphs.before.append(self._graph_begins)
+        graphs.after.append(self._graph_ends)
         atexit.register(self.stop)
         self.on = True
         try:
@@ -184,13 +180,13 @@ class DeviceTimeline:
         except RuntimeError as error:  # no more threads
             self._fail(error)
 
-    def _capture_begins(self) -> None:
-        self._in_capture = True
+    def _graph_begins(self) -> None:
+        self._in_graph = True
         if self._polling.acquire(timeout=_POLLER_S):
             self._polling.release()
 
-    def _capture_ends(self) -> None:
-        self._in_capture = self._graph_waits = False
+    def _graph_ends(self) -> None:
+        self._in_graph = self._graph_waits = False
 
     def _list(self, span: DeviceSpan) -> None:
         with self._listing:
@@ -203,7 +199,7 @@ class DeviceTimeline:
             self._queued += 1
             NOTE.pack_into(self._page, QUEUED_AT, self._queued)
 
-    def _record(self, span: DeviceSpan) -> Any:
+    def _record(self, span: DeviceSpan) -> torch.cuda.Event:
         try:
             event = self._free[span.device].pop()
         except IndexError:
@@ -238,27 +234,50 @@ class DeviceTimeline:
     def poll(self) -> None:
         """Pass the events that have completed, and write the result to the page."""
         with self._polling:
-            passed, now = self._passed, time.monotonic_ns()
+            passed, now = self._reader.passed, time.monotonic_ns()
             for _ in range(len(self._spans)):
-                if not self.on or self._in_capture:
+                if not self.on or self._in_graph:
                     return
-                if not self._pass_oldest():
+                if not self._reader.pass_oldest(self._spans):
                     break
-            if self._passed != passed or not self._moved_ns:
-                self._moved_ns = now
-            stall_ns, stall_at = self._stall
-            if now - self._moved_ns >= stall_ns or now - stall_at > STALL_KEPT_NS:
-                self._stall = (now - self._moved_ns, now)
-            DEVICE.pack_into(self._page, DEVICE_AT, self._passed, self._moved_ns, now, self._stall[0])
-            if not self._spans:  # a device without work does not stall
-                self._moved_ns = 0
+            self._reader.publish(now, has_moved=self._reader.passed != passed, is_idle=not self._spans)
 
-    def _pass_oldest(self) -> bool:
-        """Return whether the oldest span has completed. ``_passed`` counts events, so it is odd inside a span."""
-        span = self._spans[0]
+
+class _SpanReader:
+    """How far the device has come. Only the poller uses it. It puts the events that it has passed into ``free``."""
+
+    def __init__(
+        self,
+        page: PageMemory,
+        on_started: Callable[[WatchedGroup, int], None],
+        listeners: list[Callable[[DeviceSpan], None]],
+        free: defaultdict[int, list[torch.cuda.Event]],
+    ) -> None:
+        self._page, self._on_started, self._listeners, self._free = page, on_started, listeners, free
+        self.passed = 0
+        """The events that have completed, two for each span. So it is odd inside a span."""
+        self._moved_ns = 0
+        self._stall = (0, 0)
+        self._current = -1
+        self._clock: tuple[torch.cuda.Event | None, int] = (None, 0)
+
+    def publish(self, now: int, *, has_moved: bool, is_idle: bool) -> None:
+        """Write the progress to the page, with the longest recent stall."""
+        if has_moved or not self._moved_ns:
+            self._moved_ns = now
+        stall_ns, stall_at = self._stall
+        if now - self._moved_ns >= stall_ns or now - stall_at > STALL_KEPT_NS:
+            self._stall = (now - self._moved_ns, now)
+        DEVICE.pack_into(self._page, DEVICE_AT, self.passed, self._moved_ns, now, self._stall[0])
+        if is_idle:  # a device without work does not stall
+            self._moved_ns = 0
+
+    def pass_oldest(self, spans: deque[DeviceSpan]) -> bool:
+        """Remove the oldest span if it has completed, and return whether it has."""
+        span = spans[0]
         if span.is_void:
-            self._passed = (self._passed | 1) + 1
-            self._spans.popleft()
+            self.passed = (self.passed | 1) + 1
+            spans.popleft()
             return True
         if span.device != self._current:
             self._use(span.device)
@@ -266,26 +285,26 @@ class DeviceTimeline:
         has_ended = end is not None and end.query()
         if end is not None and not has_ended:
             span.pending_ns = asked_ns
-        if self._passed % 2 == 0:
+        if self.passed % 2 == 0:
             if not has_ended and (span.begin is None or span.kind == MARK or not span.begin.query()):
                 return False
-            if span.number:
+            if span.group is not None and span.number:
                 self._on_started(span.group, span.number)
-            self._passed += 1
+            self.passed += 1
         if not has_ended:
             return False
-        self._passed += 1
-        self._spans.popleft()
+        self.passed += 1
+        spans.popleft()
         self._completed(span)
         return True
 
     def _completed(self, span: DeviceSpan) -> None:
         """Call the listeners. The span's last event is kept, because the next time is measured from it."""
         last, last_ns = self._clock
-        if self.listeners:
+        if self._listeners:
             span.begin_ns = last_ns + (_between_ns(last, span.begin) if last is not None else 0)
             span.end_ns = span.begin_ns + (_between_ns(span.begin, span.end) if span.kind != MARK else 0)
-            for listener in self.listeners:
+            for listener in self._listeners:
                 listener(span)
         self._clock = (span.end, span.end_ns)
         free = self._free[span.device]
@@ -301,12 +320,12 @@ class DeviceTimeline:
         _ignore_captures_of_other_threads()
 
 
-def _between_ns(first: Any, second: Any) -> int:
+def _between_ns(first: torch.cuda.Event, second: torch.cuda.Event) -> int:
     return round(float(first.elapsed_time(second)) * 1e6)
 
 
 def _ignore_captures_of_other_threads() -> None:
-    """Keep this thread's queries from breaking a capture that was not begun through ``torch.cuda.CUDAGraph``."""
+    """Keep this thread's queries from breaking a CUDA graph that is not recorded through ``torch.cuda.CUDAGraph``."""
     with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
         driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
         driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))

@@ -10,7 +10,7 @@ import torch
 
 from lmres.adapters.runtime import graphs
 from lmres.adapters.watch import timeline
-from lmres.adapters.watch.marks import WatchedGroup
+from lmres.adapters.watch.groups import WatchedGroup
 from lmres.adapters.watch.timeline import WAIT
 from tests.unit.adapters.watch_kit import Pages
 

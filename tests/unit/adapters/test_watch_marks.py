@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from lmres.adapters.watch import marks
+from lmres.adapters.watch.groups import WatchedGroup, ranks_text, short_name
 from lmres.adapters.watch.marks import (
     BACKWARD,
     CHECKPOINT_IO,
@@ -18,9 +19,6 @@ from lmres.adapters.watch.marks import (
     FORWARD,
     LOADER,
     OPTIMIZER,
-    WatchedGroup,
-    ranks_text,
-    short_name,
 )
 from lmres.link import page
 from lmres.rendezvous.workers import progress

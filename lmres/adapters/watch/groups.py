@@ -1,0 +1,61 @@
+"""A process group as the progress page shows it: a short name, its ranks as text, and its counts of operations."""
+
+from __future__ import annotations
+
+import mmap
+import zlib
+
+import torch
+
+from lmres.link.page import NAME_BYTES, RANKS_BYTES
+
+PageMemory = mmap.mmap | bytearray
+"""The progress page. A forked child has private memory in its place."""
+
+
+class WatchedGroup:
+    """A process group of several ranks. ``row`` is -1 while the group has no place in the page's table."""
+
+    __slots__ = ("entered", "left", "name", "ranks", "row", "started", "used", "written")
+
+    def __init__(self, name: str, ranks: str) -> None:
+        self.name = short_name(name)
+        self.ranks = ranks.encode() if len(ranks) <= RANKS_BYTES else b""
+        self.row = -1
+        self.started = -1
+        """Operations that the device has started; -1 if the group has none on a device."""
+        self.written = self.entered = self.left = self.used = 0
+
+
+def short_name(name: str) -> bytes:
+    """Shorten a group's name with a checksum. The result is equal on all ranks and differs from other groups."""
+    full = name.encode("utf-8", "replace")
+    if len(full) <= NAME_BYTES:
+        return full
+    return full[: NAME_BYTES - 9].decode("utf-8", "ignore").encode() + b"#%08x" % zlib.crc32(full)
+
+
+def ranks_text(ranks: list[int]) -> str:
+    """Format ranks as ranges such as ``0-3,8`` or ``0-12/4`` (every fourth)."""
+    parts = []
+    at = 0
+    while at < len(ranks):
+        first, end = ranks[at], at + 1
+        step = ranks[end] - first if end < len(ranks) else 0
+        while step > 0 and end < len(ranks) and ranks[end] - ranks[end - 1] == step:
+            end += 1
+        if end - at >= 3 or (step == 1 and end - at == 2):
+            parts.append(f"{first}-{ranks[end - 1]}" + (f"/{step}" if step > 1 else ""))
+        else:
+            end = at + 1
+            parts.append(str(first))
+        at = end
+    return ",".join(parts)
+
+
+def ranks_of(process_group: torch.distributed.ProcessGroup) -> list[int]:
+    """Return the global ranks of the group's members; empty if torch does not know them."""
+    try:
+        return [int(rank) for rank in torch.distributed.get_process_group_ranks(process_group)]
+    except (AttributeError, KeyError, RuntimeError, ValueError):
+        return []
