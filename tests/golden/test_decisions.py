@@ -312,7 +312,7 @@ def test_state_from_a_peer_after_the_loss_of_a_node(golden: Golden) -> None:
 def test_state_from_live_replicas(golden: Golden) -> None:
     story = golden(started(standbys="c", checkpointing=True))
     story.goes("b")
-    story.holds("a", "0@7/1", "1@7/1+own+log", ddp=True).holds("c").commits()
+    story.holds("a", "0@7/1", "1@7/1+own", ddp=True).holds("c").commits()
 
 
 def test_state_of_an_older_common_step(golden: Golden) -> None:
