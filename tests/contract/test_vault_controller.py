@@ -12,7 +12,7 @@ from lmres.errors import VaultError
 from lmres.gemini.client import agent as vault
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.gemini.protocol.inventory import PART_NAMES, Holdings
 from lmres.policy.schema import parse_policy
 from lmres.rendezvous.agent import vault_controller
 from lmres.rendezvous.protocol.plan import Plan
@@ -92,7 +92,10 @@ def test_a_standby_that_comes_late_holds_copies(agent: Agent, other: Node) -> No
     other.assign(1)
     worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
     capture(worker, 1)
-    until(lambda: [c for c in other.vault.freeze(1) if c.step == 1 and len(c.has) == 3], "the standby has a copy")
+    until(
+        lambda: [c for c in other.vault.freeze(1) if c.step == 1 and len(c.has) == len(PART_NAMES)],
+        "the standby has a copy",
+    )
     agent.safe.follow(vault_plan(FIRST))
     assert agent.copies_wanted() == 1, "it has gone"
     worker.close()
@@ -202,7 +205,10 @@ def test_a_vault_is_replaced_while_the_workers_go_on(
     assert agent.told.count("gone") == 1
     told = agent.safe.holdings
     assert told is not None and told.port == agent.vault().port and told.copies == ()
-    until(lambda: [c for c in other.vault.freeze(1) if c.step == 5 and len(c.has) == 3], "there is a copy again")
+    until(
+        lambda: [c for c in other.vault.freeze(1) if c.step == 5 and len(c.has) == len(PART_NAMES)],
+        "there is a copy again",
+    )
     worker.close()
 
 

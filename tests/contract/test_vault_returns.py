@@ -12,6 +12,7 @@ import pytest
 
 from lmres.errors import VaultAway
 from lmres.gemini.client.mapped import Restored
+from lmres.gemini.protocol.inventory import PART_NAMES
 from lmres.gemini.protocol.messages import GrantSlot, Prepare, SlotMemory, WorkerWelcome
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import pack
@@ -113,7 +114,7 @@ def test_a_new_hub_keeps_the_safe_key(group: Group) -> None:
     for step in (3, 4, 5):
         capture_again(workers[1], step, size=SIZE)  # none of these can become safe, since rank 0 is already past them
     until(lambda: group.nodes[1].status()["safe"] == [1, 1], "step 1 is still the safe one")
-    held = {(copy.rank, copy.step) for copies in group.freeze(1) for copy in copies if len(copy.has) == 3}
+    held = {(copy.rank, copy.step) for copies in group.freeze(1) for copy in copies if len(copy.has) == len(PART_NAMES)}
     assert held >= {(0, 1), (1, 1)}
 
 
