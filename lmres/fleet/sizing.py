@@ -15,7 +15,7 @@ from typing import Final, Literal
 from lmres.fleet.faults import DAY_S, OF_HOSTS, Fault
 from lmres.fleet.losses import DETECT_S, SOURCES, Times, in_quorum, restarting
 from lmres.fleet.slots import Interruption, interruptions
-from lmres.gemini.protocol.pace import CapturePace, Span
+from lmres.gemini.protocol.pace import CapturePace, CostSpan
 from lmres.policy.schema import Policy
 
 WORTH_IT: Final = 0.005
@@ -91,7 +91,7 @@ def young_s(cost_s: float, between_s: float) -> float:
 def automatic_steps(step_s: float, capture_s: float, budget: float) -> int:
     """Return the interval that ``checkpoint.interval_steps: auto`` comes to."""
     pace = CapturePace(0, budget)
-    pace.passed(Span(steps=1, wall_s=step_s + capture_s, capture_s=capture_s))
+    pace.passed(CostSpan(steps=1, wall_s=step_s + capture_s, capture_s=capture_s))
     return pace.wanted
 
 

@@ -173,7 +173,7 @@ class Segment:
             self._free()
 
     def close(self) -> None:
-        """Return the memory to the system as soon as it has no reader. Any thread."""
+        """Return the memory to the system as soon as it has no reader. Thread-safe."""
         with self._lock:
             if self._closed:
                 return
@@ -219,7 +219,7 @@ class Wish:
 
 
 class SegmentPool:
-    """Creates segments within the limit, and keeps a few spare ones for reuse. Any thread."""
+    """Creates segments within the limit, and keeps a few spare ones for reuse. Thread-safe."""
 
     def __init__(self, room: Callable[[int], MemoryRoom]) -> None:
         self._room = room
@@ -326,7 +326,7 @@ class PartPlace:
 
 
 class PartIndex:
-    """An index from digests to memory. Any thread."""
+    """An index from digests to memory. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

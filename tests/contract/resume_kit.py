@@ -477,6 +477,8 @@ class FileVault:
     """A fake vault inside the worker. It saves the chosen steps in files, together with the program's folder."""
 
     def __init__(self, rank: int, keep: Sequence[int], images: Path, note: Callable[..., None]) -> None:
+        from lmres.gemini.protocol.coordinator import AgreedSteps
+
         self.step_hashes = memoryview(bytearray(HASHES_BYTES))
         self._rank = rank
         self._keep = keep
@@ -488,7 +490,7 @@ class FileVault:
         self.memories: tuple[memoryview, ...] = ()
         self._turn = 0
         self.round_s = 0.0
-        self.interval = self.replay_interval = self.gate = self.soon = 0
+        self.agreed = AgreedSteps()
 
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str) -> None:
         self._sizes = (shared_bytes, own_bytes)
@@ -523,29 +525,20 @@ class FileVault:
         ):
             (self._images / f"{step}-{name}{self._rank}").write_bytes(data)
 
-    def insist(self, step: int) -> None:
-        pass
-
-    def poll_opened(self) -> Any:
-        return SimpleNamespace(is_sealed=False)
-
-    def need_slot(self, step: int) -> None:
-        pass
-
-    def poll_flushed(self, step: int) -> bool:
-        return True
+    def poll_forced(self, step: int, capture: Callable[[], bool], *, waits_for_copies: bool) -> bool:
+        return capture()
 
     def withdraw(self, step: int) -> None:
         for name in ("shared", "own"):
             (self._images / f"{step}-{name}{self._rank}").unlink(missing_ok=True)
 
-    def spoilt(self, step: int, *, layout: str) -> None:
+    def not_finite(self, step: int, *, layout: str) -> None:
         pass
 
     def has_grant(self) -> bool:
         return bool(self._grants)
 
-    def missed(self, step: int, *, soon: int = 0) -> None:
+    def missed(self, step: int, *, extra_step: int = 0) -> None:
         """Name no step in its place."""
 
     def pace(self, **_: Any) -> None:

@@ -110,7 +110,7 @@ def test_memory_is_reported_and_captures_go_on_while_the_directory_is_silent(sta
             capture(node.reserving(0, generation, SIZE), 1)
             until(lambda: node.safe_step() == 1, "step 1 is safe")
             assert [copy.key for copy in node.vault.freeze(generation)] == [(1, generation)]
-            assert node.vault.unlisted
+            assert node.vault.listed.unlisted
 
 
 @pytest.mark.parametrize(
@@ -452,7 +452,7 @@ def test_the_last_finite_state_is_written_and_stays(stack: ExitStack, tmp_path: 
     group.until_safe(7)
     for step in (8, 9, 10):
         for worker in workers:
-            worker.spoilt(step, layout="l")
+            worker.not_finite(step, layout="l")
     for node in group.nodes:
         until(lambda node=node: node.told("durable") and not node.status()["is_rescuing"], "step 7 is written")
     assert {(copy.step, copy.place) for copy in group.freeze(1)[0]} == {(7, "memory"), (7, "durable")}

@@ -56,6 +56,11 @@ def test_a_worker_learns_of_a_long_round_even_if_it_gets_no_grant(stack: ExitSta
     until(lambda: worker.round_s >= 2 * LONG_ROUND_S, "the worker learns how long a round takes")
 
 
+def is_flushed(worker: WorkerVault, step: int) -> bool:
+    """Force a step that is sealed already."""
+    return worker.poll_forced(step, lambda: False, waits_for_copies=True)
+
+
 def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: ExitStack, tmp_path: Path) -> None:
     group, worker = started(stack, tmp_path)
     owner, holder = group.nodes
@@ -67,13 +72,13 @@ def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: Exi
     with gate(holder, "link"):
         with gate(owner, "digest"):
             capture(worker, 2, size=SIZE)
-            assert not worker.poll_flushed(2)
+            assert not is_flushed(worker, 2)
             owner.vault.save(2, 1, (0,))  # it has no fixed time here
             reached(owner, "digest")
-            assert owner.safe_step() == 1 and not worker.poll_flushed(2)
+            assert owner.safe_step() == 1 and not is_flushed(worker, 2)
         reached(holder, "link")
-        assert owner.safe_step() == 1 and not worker.poll_flushed(2) and not owner.told("saved")
-    until(lambda: worker.poll_flushed(2), "the step is flushed")
+        assert owner.safe_step() == 1 and not is_flushed(worker, 2) and not owner.told("saved")
+    until(lambda: is_flushed(worker, 2), "the step is flushed")
     assert 2 in {copy.step for copy in holder.vault.snapshots()}
     assert until(lambda: owner.told("saved"), "the step is saved")[0]["problem"] == ""
 
@@ -82,7 +87,7 @@ def test_a_copy_that_never_arrives_holds_up_a_pause_for_one_round_only(stack: Ex
     group, worker = started(stack, tmp_path)
     with gate(group.nodes[1], "link"):
         capture(worker, 1, size=SIZE)
-        until(lambda: worker.poll_flushed(1), "the step is flushed")
+        until(lambda: is_flushed(worker, 1), "the step is flushed")
         assert [copy.step for copy in group.nodes[0].vault.freeze(1)] == [1]
 
 

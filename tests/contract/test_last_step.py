@@ -1,4 +1,4 @@
-"""Real vaults keep a step on which the workers insist, and mark the last step in files."""
+"""Real vaults keep a step that the workers force, and mark the last step in files."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,27 +14,36 @@ from tests.contract.vault_kit import RUN, SIZE, capture, group_of, wait_grant
 from tests.waiting import until
 
 
-def insist(worker: WorkerVault, step: int) -> bool:
-    worker.insist(step)
-    return bool(until(worker.poll_opened, f"step {step} is opened for rank {worker.rank}").is_sealed)
+def force(worker: WorkerVault, step: int) -> bool:
+    """Force this step. Return whether the vault had it already."""
+    captures = []
+
+    def write() -> bool:
+        captures.append(step)
+        capture(worker, step, grant=wait_grant(worker, step))
+        return True
+
+    until(lambda: worker.poll_forced(step, write, waits_for_copies=False), f"rank {worker.rank} has step {step}")
+    return not captures
 
 
-def test_a_step_behind_the_gate_becomes_safe_and_training_goes_on(stack: ExitStack, tmp_path: Path) -> None:
+def test_a_skipped_step_that_is_forced_becomes_safe_and_training_goes_on(stack: ExitStack, tmp_path: Path) -> None:
     group = group_of(stack, tmp_path, 2)
     group.assign(1, world_size=2)
     workers = group.workers(1)
     step = 0
-    while (gate := max(worker.gate for worker in workers)) < step + 4:  # the ranks never capture the same step
-        step = max(step + 1, gate)
-        assert step < 200, "the coordinator has not shut the gate"
+    while (
+        not_before := max(worker.agreed.not_before for worker in workers)
+    ) < step + 4:  # the ranks never capture the same step
+        step = max(step + 1, not_before)
+        assert step < 200, "the coordinator does not back off"
         capture(workers[step % 2], step)
         wait_grant(workers[1 - step % 2])
     last = step + 1
     for worker in workers:
-        assert not insist(worker, last)
-        capture(worker, last, grant=wait_grant(worker, last))
+        assert not force(worker, last)
     group.until_safe(last)
-    assert [insist(worker, last) for worker in workers] == [True, True]
+    assert [force(worker, last) for worker in workers] == [True, True]
     for worker in workers:
         capture(worker, last + 1000)
     group.until_safe(last + 1000)
@@ -54,7 +63,7 @@ def test_the_last_step_is_marked_as_finished(
     assert saved(node) == ""
     for lists_all in (True, False):
         marked = {(c.step, c.place) for c in node.vault.freeze(1, lists_all=lists_all) if c.is_finished}
-        assert marked == {(last, "durable")} and node.vault.problem == ""
+        assert marked == {(last, "durable")} and node.vault.listed.problem == ""
     assert [step["step"] for step in lmres("list", files)["steps"] if step["finished"]] == [last]
     assert main(["checkpoints", "list", str(files)]) == 0
     assert capsys.readouterr().out.count("finished") == 1

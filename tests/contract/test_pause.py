@@ -24,7 +24,7 @@ from lmres.adapters.bootstrap.attach import attach
 from lmres.link.page import COUNTERS, COUNTERS_AT
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots import pause as pausing
-from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
+from lmres.adapters.snapshots.pause import WorkerPause
 attach(os.environ["LMRES_WORKER_FDS"])
 session = agent_link.current()
 reporter = Reporter(session)
@@ -32,7 +32,9 @@ pausing.MAX_PAUSE_S = {stand_s}
 worker_pause = WorkerPause(reporter)
 def save():
     if step < {not_before}:
-        raise CanNotSave(not_before={not_before})
+        reporter.paused(step, not_before={not_before})
+        time.sleep(0.1)
+        return False
     return True
 for step in range(1, {steps} + 1):
     time.sleep({step_s})

@@ -65,7 +65,7 @@ def test_the_slot_of_the_safe_key_is_never_granted(node: Node) -> None:
         grant = wait_grant(worker)
         state = node.status()["ranks"]["0"]
         if step > 2:
-            assert sorted(state["slots"]) == ["granted", "sealed"]
+            assert sorted(state["buffers"]) == ["granted", "sealed"]
         capture(worker, step, size=SIZE, own=64, grant=grant)
     until(lambda: node.safe_step() == 19, "step 19 is safe")
 
@@ -82,7 +82,7 @@ def test_a_worker_killed_while_it_writes_never_leaves_a_torn_snapshot(node: Node
         time.sleep(rng.random() * 0.03)
         kill(writer)
         copies = node.vault.freeze(generation)
-        slots = node.status()["ranks"]["0"]["slots"]
+        slots = node.status()["ranks"]["0"]["buffers"]
         torn_grants += "empty" in slots
         newest = max(((copy.step, copy.origin) for copy in copies), default=None)
         generation += 1

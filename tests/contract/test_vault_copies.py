@@ -49,20 +49,23 @@ def test_vaults_that_captured_different_steps_meet_at_the_gate(stack: ExitStack,
     group.assign(1)
     early, late = workers = group.workers(1)
     group.advance(workers, 1)
-    for step in (2, 3, 4, 5):  # each kills the one before, and three misses make a gate
+    for step in (2, 3, 4, 5):  # each kills the one before, and three misses make a not_before
         capture(workers[step % 2], step, size=SIZE)
-    gate = until(lambda: early.gate, "a gate")
-    capture(late, gate + 1, size=SIZE)
-    until(lambda: group.nodes[1].told("captured")[-1]["step"] == gate + 1, "the later snapshot")
-    capture(early, gate, size=SIZE)
-    until(lambda: early.gate > gate, "the next gate")
-    step = gate + 1
-    for _ in range(3):  # the coordinator may still be hearing of the earlier misses, and then names another gate
-        step = max(step + 1, early.gate, late.gate)
+    not_before = until(lambda: early.agreed.not_before, "a back-off")
+    capture(late, not_before + 1, size=SIZE)
+    until(lambda: group.nodes[1].told("captured")[-1]["step"] == not_before + 1, "the later snapshot")
+    capture(early, not_before, size=SIZE)
+    until(lambda: early.agreed.not_before > not_before, "the next back-off")
+    step = not_before + 1
+    for _ in range(3):  # the coordinator may still be hearing of the earlier misses, and then names another step
+        step = max(step + 1, early.agreed.not_before, late.agreed.not_before)
         for worker in workers:
             capture(worker, step, size=SIZE)
-        until(lambda step=step: group.nodes[0].safe_step() == step or early.gate > step, "a safe step or a gate")
-        if early.gate <= step:
+        until(
+            lambda step=step: group.nodes[0].safe_step() == step or early.agreed.not_before > step,
+            "a safe step or a back-off",
+        )
+        if early.agreed.not_before <= step:
             break
     group.until_safe(step)
 
@@ -209,12 +212,12 @@ def test_the_group_agrees_on_one_interval_and_reports_the_overhead(stack: ExitSt
     for worker, wanted in zip(workers, (64, 256), strict=True):
         worker.pace(interval=1, wanted=wanted, replay_interval=512, overhead={"captures": 0.01})
     for worker in workers:
-        until(lambda worker=worker: worker.interval == 256, f"the interval of rank {worker.rank}")
-        assert worker.replay_interval == 512
+        until(lambda worker=worker: worker.agreed.interval == 256, f"the interval of rank {worker.rank}")
+        assert worker.agreed.replay_interval == 512
     assert group.nodes[0].status()["ranks"]["0"]["overhead"] == {"captures": 0.01}
     workers[1].pace(interval=256, wanted=2, replay_interval=2, overhead={})
     for worker in workers:
-        until(lambda worker=worker: worker.interval == 64, f"the shorter interval of rank {worker.rank}")
+        until(lambda worker=worker: worker.agreed.interval == 64, f"the shorter interval of rank {worker.rank}")
 
 
 def test_a_key_is_not_safe_before_its_copies_exist(stack: ExitStack, tmp_path: Path) -> None:
@@ -316,7 +319,7 @@ def test_files_outlive_all_vaults_and_old_ones_are_removed(stack: ExitStack, tmp
     group.close()
     again = group_of(stack, tmp_path / "b", 2, copies=1, **files)
     copies = sum(again.freeze(0), ())
-    assert all(node.vault.ever for node in again.nodes)
+    assert all(node.vault.listed.ever for node in again.nodes)
     key = max((c.step, c.origin) for c in copies)
     assert key == (8, 1)
     for rank, node in enumerate(again.nodes):

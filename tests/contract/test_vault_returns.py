@@ -45,7 +45,7 @@ def test_a_message_between_the_end_of_a_connection_and_its_notice_only_costs_the
     kill(node)
     assert closed.wait(BOUND_S)
     with pytest.raises(VaultAway):
-        worker.insist(1)
+        worker.poll_forced(1, bool, waits_for_copies=False)
     may_notice.set()
 
 

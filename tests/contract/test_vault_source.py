@@ -115,7 +115,7 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
         assert (hold.key, hold.directory) == ((1, 1), str(directory))
         write(2)
         for node in group.nodes:
-            assert node.status()["ranks"][node.name[1]]["slots"] == ["sealed", "sealed"]
+            assert node.status()["ranks"][node.name[1]]["buffers"] == ["sealed", "sealed"]
         source = source_of(stack, group, 1)
         assert [read(source, rank, "shared", 0, SIZE) for rank in (0, 1)] == [shared_bytes(1, SIZE, r) for r in (0, 1)]
         assert not hold.why_lost()
@@ -125,7 +125,7 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
     write(4)
     with StepHold(coordinator, None, run_id=RUN, secret=None) as hold:
         write(5)
-        workers[0].need_slot(6)
+        assert not workers[0].poll_forced(6, lambda: False, waits_for_copies=False)
         wait_grant(workers[1])
         assert "needs this memory" in hold.why_lost()
 

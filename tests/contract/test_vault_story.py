@@ -146,7 +146,7 @@ class Story:
                 address=node.vault.address,
                 port=node.vault.port,
                 copies=node.vault.freeze(generation - 1),
-                ever=node.vault.ever,
+                ever=node.vault.listed.ever,
             )
             for node in nodes
         ]

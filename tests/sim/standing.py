@@ -150,8 +150,6 @@ class MemberProgress:
             self.tell(process, workers, problem="there is no vault")
         elif vault.save(step):
             self.tell(process, workers)
-        elif vault.verdict.steps.not_before > step:
-            self.tell(process, workers, not_before=vault.verdict.steps.not_before)
         else:
             self.world.after(RETRY_MS, lambda: self._save(process, workers, step))
 

@@ -57,6 +57,7 @@ class Vault:
     members: dict[str, Vault] = field(default_factory=dict)
     verdict: GroupVerdict = field(default_factory=GroupVerdict)
     passed: int = -1
+    forced: int = -1
     buffers: dict[int, list[Image | None]] = field(default_factory=dict)
     held: set[tuple[str, Key]] = field(default_factory=set)
     waiting: dict[tuple[int, Key], Vault] = field(default_factory=dict)
@@ -98,6 +99,7 @@ class Vault:
         )
         self.verdict, self.passed, self.peers = GroupVerdict(safe=start), plan.recovery_step, ()
         self.persisted = {k for k in self.persisted if self.states.is_kin(k.origin, plan.origin)}
+        self.forced = -1
         self.held.clear()
         self.waiting.clear()
         for pair in self.buffers.values():
@@ -134,27 +136,38 @@ class Vault:
             and step >= self.verdict.steps.not_before
             and self._put(self.rank, Image(key))
         ):
-            for peer in self.peers:
-                self.send(peer, lambda p=peer: p.offered(self, key))  # type: ignore[misc]
+            self._offer(key)
         self.report()
 
     def save(self, step: int) -> bool:
-        """This very step, whatever the interval: True once it is there."""
+        """Force this step: True once the coordinator has accepted it and it is there."""
         assert self.rank is not None
         key = Key(step, self.origin)
-        if self.find(self.rank, key) is not None:
-            return True
-        if (
-            self.alive
-            and not self.frozen
-            and step >= self.verdict.steps.not_before
-            and self._put(self.rank, Image(key))
-        ):
-            for peer in self.peers:
-                self.send(peer, lambda p=peer: p.offered(self, key))  # type: ignore[misc]
+        if self.forced != step and not self.frozen:
+            self.forced = step
             self.report()
-            return True
-        return False
+        if self.verdict.accepted_step < step:
+            return False
+        if self.find(self.rank, key) is None:
+            if not self.alive or self.frozen or not self._put(self.rank, Image(key)):
+                return False
+            self.passed = max(self.passed, step)
+            self._offer(key)
+            self.report()
+        return True
+
+    def _offer(self, key: Key) -> None:
+        for peer in self.peers:
+            self.send(peer, lambda p=peer: p.offered(self, key))  # type: ignore[misc]
+
+    def _reopen(self, step: int) -> None:
+        """The coordinator has accepted this step, so it is not settled, and its copies are offered again."""
+        key = Key(step, self.origin)
+        if self.rank is not None and self.find(self.rank, key) is not None:
+            self.held = {(by, held) for by, held in self.held if held != key}
+            self._offer(key)
+        else:
+            self.passed = min(self.passed, step - 1)
 
     def _put(self, rank: int, image: Image) -> bool:
         pair = self.buffers.setdefault(rank, [None, None])
@@ -197,6 +210,8 @@ class Vault:
             seen=seen,
             settled_step=min([self.passed, *pending]),
             durable=frozenset(self.persisted),
+            forced_step=self.forced,
+            accepted_step=self.verdict.accepted_step,
         )
         coordinator_at = self.coordinator_at
         self.send(coordinator_at, lambda: coordinator_at.judge(report))
@@ -218,6 +233,8 @@ class Vault:
     def learn(self, verdict: GroupVerdict) -> None:
         if verdict.number <= self.verdict.number:
             return
+        if self.verdict.accepted_step < verdict.accepted_step > (verdict.safe.step if verdict.safe else -1):
+            self._reopen(verdict.accepted_step)
         self.verdict, self.ever = verdict, self.ever or verdict.safe is not None
         for key in () if self.frozen else verdict.persist:
             if self.rank is not None and key not in self.persisted and self.find(self.rank, key) is not None:

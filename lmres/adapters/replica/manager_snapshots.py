@@ -25,9 +25,9 @@ from lmres.adapters.capture.state import Item, TrainingState
 from lmres.adapters.capture.tensors import spec_of, without_replica
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.checkpointer import RESERVE_EXTRA_BYTES
 from lmres.adapters.snapshots.meter import Meter
-from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
+from lmres.adapters.snapshots.pause import WorkerPause
+from lmres.adapters.snapshots.writer import RESERVE_EXTRA_BYTES
 from lmres.errors import CaptureError, LmresError, StateError, VaultAway
 from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.pace import FIRST_OF_REPLICA, CapturePace
@@ -102,7 +102,7 @@ class ManagerSnapshots:
             return
         self._step, pace, meter, state = step, self._pace, self._meter, functools.cache(self._state)
         if meter is not None and pace.is_measured:
-            pace.interval = self._vault.interval or FIRST_OF_REPLICA
+            pace.interval = self._vault.agreed.interval or FIRST_OF_REPLICA
         is_due = meter is not None and (self._is_due or pace.is_due(step))
         if any(self._max_of_ranks(is_due)):  # the program's ``state_dict`` may run collectives
             state()
@@ -114,7 +114,8 @@ class ManagerSnapshots:
             elif pace.is_late(steps=step - self._measured, since_s=meter.since_s):
                 self._send_pace()
             if self._pause.is_asked(step):
-                self._pause.pause(step, lambda: self._save(step, meter, state))
+                capture = functools.partial(self._capture, step, meter, state)
+                self._pause.pause(step, lambda: self._vault.poll_forced(step, capture, waits_for_copies=True))
         except VaultAway:  # the agent starts the next vault
             self._copier.forget_soon()
             self._is_due, self._sealed = True, 0
@@ -122,20 +123,12 @@ class ManagerSnapshots:
             self._meter = None
             self._report.off(str(error))
 
-    def _save(self, step: int, meter: Meter, state: Callable[[], object]) -> bool:
-        """Capture exactly this step. Return False until the vault is done with it. Raises CanNotSave."""
-        if self._sealed != step:
-            if self._vault.gate > step:
-                raise CanNotSave(not_before=self._vault.gate)
-            self._capture(step, meter, state)
-        return self._sealed == step and self._vault.poll_flushed(step)
-
-    def _capture(self, step: int, meter: Meter, state: Callable[[], object]) -> None:
-        """Copy the state into the vault, or ask for the memory."""
+    def _capture(self, step: int, meter: Meter, state: Callable[[], object]) -> bool:
+        """Copy the state into the vault, or ask for the memory. Return whether the vault has the state."""
         began_s, vault = time.perf_counter(), self._vault
         grant = vault.poll_grant(step)
         if grant is None and self._reserved:
-            return
+            return False
         snapshot = collect(TrainingState(states={_NAME: SimpleNamespace(state_dict=state, load_state_dict=self.load)}))
         shared = Item(name="step", tensor=torch.tensor([step], device="cpu"))  # the vault needs a shared part
         snapshot = replace(snapshot, shared=(shared,))
@@ -143,7 +136,7 @@ class ManagerSnapshots:
         if layout.own_bytes > self._reserved:
             self._reserved, self._is_due = layout.own_bytes + layout.own_bytes // 64 + RESERVE_EXTRA_BYTES, True
             vault.reserve(shared_bytes=layout.shared_bytes, own_bytes=self._reserved)
-            return
+            return False
         assert grant is not None  # without one, no memory was requested yet
         self._copier.keep(vault.memories)
         self._copier.prepare_for(snapshot, grant.shared, grant.own, waits=True)
@@ -168,6 +161,7 @@ class ManagerSnapshots:
             self._send_pace()
         self._sealed = self._measured = step
         self._is_due = False
+        return True
 
     def _send_pace(self) -> None:
         pace, wanted = self._pace, self._pace.wanted if self._pace.is_measured else 0

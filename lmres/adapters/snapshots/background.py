@@ -6,11 +6,10 @@ from the time in between would lead to an incomplete one. A finished future is c
 
 from __future__ import annotations
 
-import concurrent.futures
 import time
 import weakref
 from collections.abc import Sequence
-from typing import Any
+from concurrent.futures import Future, wait
 
 SOON_S = 0.5
 """A capture waits so long for futures that it meets for the first time. They may only fetch the next batch."""
@@ -19,12 +18,12 @@ OTHER_S, SAVE_S = 5.0, 3600.0
 _REASON = "the program has work in the background, such as a save, that has not finished"
 
 
-class Background:
+class BackgroundWork:
     """Knows the futures that the captures of this process wait for."""
 
     def __init__(self) -> None:
-        self._awaited: Sequence[concurrent.futures.Future[Any]] = ()
-        self._ignored: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._awaited: Sequence[Future[object]] = ()
+        self._ignored: weakref.WeakSet[Future[object]] = weakref.WeakSet()
         self._since_s: float | None = None
         self._has_saved = False  # since the last capture
 
@@ -35,12 +34,12 @@ class Background:
         """Return why no state is captured now, or an empty text."""
         return _REASON if not self._is_overdue() and not all(each.done() for each in self._awaited) else ""
 
-    def accepts(self, unfinished: Sequence[concurrent.futures.Future[Any]]) -> bool:
+    def accepts(self, unfinished: Sequence[Future[object]]) -> bool:
         """Return whether a state may be captured in which these futures have no result."""
         new = [each for each in unfinished if each not in self._ignored]
         if new and not self._is_overdue():
             self._awaited, self._since_s = new, self._since_s or time.monotonic()
-            concurrent.futures.wait(new, SOON_S)
+            wait(new, SOON_S)
             return False
         self._ignored.update(new)
         self._awaited, self._since_s, self._has_saved = (), None, False

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from types import CodeType, FrameType
 from typing import Any
 
@@ -20,7 +20,7 @@ from lmres.adapters.variables.nodes import Kind, is_node
 from lmres.adapters.variables.scopes import stack
 from lmres.adapters.variables.walk import Walk
 
-Key = tuple[str, str]
+Variable = tuple[str, str]
 """The class or function that holds a variable, and its name."""
 _EXITS = frozenset({"exit", "_exit", "quit", "SystemExit"})
 
@@ -32,7 +32,7 @@ class ExitFlags:
         running = stack(frame)
         loops = [loop.statement.node for each in running for loop in function_of(each).running(each)]
         tests = [node.test for loop in loops for node in _ends(loop)]
-        owners = [*(each.f_globals for each in running), *_namespaces(found)]
+        owners: list[Mapping[str, object]] = [*(each.f_globals for each in running), *_namespaces(found)]
         called = [code for code in _codes(_names(loops), owners) if _EXITS.intersection(code.co_names)]
         self._names = _read_by(tests, owners).union(*(code.co_names for code in called))
         inner = [node.test for loop in loops[-1:] for node in _ends(loop)]
@@ -55,10 +55,10 @@ class ExitFlags:
         changed += [key for key, limit in limits.items() if limit < self._lowest.get(key, limit)]
         return changed[0][1] if changed else ""
 
-    def _read(self, found: Walk) -> tuple[dict[Key, set[bool]], dict[Key, int]]:
+    def _read(self, found: Walk) -> tuple[dict[Variable, set[bool]], dict[Variable, int]]:
         """Return the values of the flags, and the lowest value of each limit."""
-        flags: dict[Key, set[bool]] = {}
-        limits: dict[Key, int] = {}
+        flags: dict[Variable, set[bool]] = {}
+        limits: dict[Variable, int] = {}
         for node in found.graph[1:]:
             for name, part in [*zip(node.names, node.values, strict=True), *zip(node.keys or (), node.items)]:  # noqa: B905
                 if type(name) is str and name in self._names:
@@ -103,7 +103,7 @@ def _deciding(test: ast.expr) -> Iterator[ast.expr]:
             yield test
 
 
-def _name(node: ast.AST) -> Any:
+def _name(node: ast.AST) -> object:
     """Return the name of a variable or an attribute, or a text, which may be a key."""
     return node.value if isinstance(node, ast.Constant) else getattr(node, "id", None) or getattr(node, "attr", None)
 
@@ -112,17 +112,17 @@ def _names(trees: Iterable[ast.AST]) -> set[str]:
     return {name for tree in trees for node in ast.walk(tree) if type(name := _name(node)) is str}
 
 
-def _read_by(tests: list[ast.expr], owners: list[Any]) -> set[str]:
+def _read_by(tests: list[ast.expr], owners: list[Mapping[str, object]]) -> set[str]:
     """Return the names in these conditions, and in the functions that they name."""
     names = _names(tests)
     return names.union(*(code.co_names for code in _codes(names, owners)))
 
 
-def _namespaces(found: Walk) -> list[Any]:
+def _namespaces(found: Walk) -> list[Mapping[str, object]]:
     return [vars(base) for base in {base for kind in set(map(type, found.objects)) for base in kind.__mro__}]
 
 
-def _codes(names: set[str], owners: list[Any]) -> list[CodeType]:
+def _codes(names: set[str], owners: list[Mapping[str, object]]) -> list[CodeType]:
     """Return the code of the functions, methods and properties with these names."""
     named = (owner[name] for owner in owners for name in names.intersection(owner))
     return [f.__code__ for each in named if inspect.isfunction(f := each.fget if type(each) is property else each)]

@@ -13,7 +13,7 @@ _ARE_DROPPED = "the loop begins by dropping its gradients"
 
 
 class Gradients:
-    """``are_watched``: call ``were_dropped`` at the next training forward."""
+    """Knows whether snapshots need the gradients. ``are_watched``: call ``were_dropped`` at the next forward."""
 
     def __init__(self, engine: ProgramEngine) -> None:
         self.are_watched = self._are_left_out = False

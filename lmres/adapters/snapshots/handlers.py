@@ -28,11 +28,11 @@ _UNREADABLE = "its variables cannot be read"
 
 
 class HandlerChanges:
-    """The ``Program`` of ``runtime.signals``."""
+    """Knows what the program's signal handlers have changed. It is the ``Program`` of ``runtime.signals``."""
 
     def __init__(self, engine: ProgramEngine, contents: ProgramContents) -> None:
         self._engine, self._contents = engine, contents
-        self._changes: dict[tuple[int, str], dict[Any, tuple[Any, Any]]] = {}
+        self._changes: dict[tuple[int, str], dict[object, tuple[object, object]]] = {}
         """By object and place, the values before and after."""
         self._flags: ExitFlags | None = None
         """As they were before a signal, while that may still change one."""
@@ -70,8 +70,10 @@ class HandlerChanges:
 
     def objection(self, frame: FrameType) -> str:
         """Return why the present state must not be captured, "" if it may."""
-        why = (name := self.changed_flag(frame)) and f"'{name}' has changed after a signal, and can end the loop"
-        if not why and (name := self.unseen_signal()):
+        why = ""
+        if name := self.changed_flag(frame):
+            why = f"'{name}' has changed after a signal, and can end the loop"
+        elif name := self.unseen_signal():
             why = f"the handler of {name} has run before lmres could watch it, and what it has changed can end the loop"
         if why and why != self._told:
             self._told = why
@@ -109,8 +111,10 @@ class HandlerChanges:
 
     def _note(self, before: dict[tuple[int, str], GraphNode], after: Walk) -> None:
         for key, node in _by_object(after):
-            then = _places(before[key]) if key in before else {}
-            for at, new in _places(node).items() if key in before else ():
+            if key not in before:
+                continue
+            then = _places(before[key])
+            for at, new in _places(node).items():
                 old = then.get(at, MISSING)
                 is_plain = not any(map(is_node, old if at is _ITEMS and old is not MISSING else [old]))
                 if is_plain and not same(old, new):
@@ -142,6 +146,6 @@ def _put(node: GraphNode, places: dict[Any, Any]) -> None:
     node.items = places.get(_ITEMS, node.items)
 
 
-def _is(now: Any, then: Any) -> bool:
+def _is(now: object, then: object) -> bool:
     """Return whether a place is unchanged. The numbers of nodes differ between walks, so lists count by length."""
-    return len(now) == len(then) if type(now) is type(then) is list else same(now, then)
+    return len(now) == len(then) if type(now) is list and type(then) is list else same(now, then)

@@ -15,7 +15,7 @@ import time
 
 from lmres.adapters.runtime.agent_link import agent_pid
 from lmres.gemini.client.worker import WorkerVault
-from lmres.gemini.protocol.pace import Span
+from lmres.gemini.protocol.pace import CostSpan
 
 INNER_CALL_S = 0.6e-6
 """What the patches add to the call of a module inside another one."""
@@ -44,14 +44,14 @@ class Meter:
         """Return the seconds since the last cut."""
         return time.perf_counter() - self._before[0]
 
-    def cut(self, *, steps: int, steps_s: float) -> Span:
+    def cut(self, *, steps: int, steps_s: float) -> CostSpan:
         """Return the costs since the last cut, and start again at zero."""
         before, now = self._before, self._clocks()
         wall_s, worker_s, beside_s, idle_s = (after - then for after, then in zip(now, before, strict=True))
         wall_s = max(wall_s, 1e-6)
         busy = 1 - min(1.0, max(0.0, idle_s / wall_s / (os.cpu_count() or 1)))
         cores = max(0.1, worker_s / wall_s)
-        span = Span(
+        span = CostSpan(
             steps=steps,
             wall_s=wall_s,
             steps_s=min(steps_s, wall_s),

@@ -1,9 +1,8 @@
 """Pause the worker at a boundary when the agent requests it, so that all ranks stop at the same saved step.
 
-The agent writes one number to the progress page: the step to pause at, ``NEXT`` for the next boundary, or 0 for none.
+The agent writes its request to the progress page: the step to pause at, ``NEXT`` for the next boundary, or 0 for none.
 The worker reads it once a step. While it is paused it still marks progress, so that it does not look hung. It continues
-when the number changes, or after a time limit, even if the agent is gone. The limit is ``MAX_PAUSE_S`` and
-``PAUSE_ROUNDS`` times what the state may take to become safe.
+when the request changes, or after a time limit, even if the agent is gone.
 
 For a rehearsal the worker goes on for some steps after it has saved the step, and only then reports that one.
 """
@@ -25,12 +24,7 @@ _MARK_S = 0.05
 
 
 class CanNotSave(Exception):
-    """This step cannot be saved. ``not_before``: the first step that can; ``problem``: why none can."""
-
-    def __init__(self, *, not_before: int = 0, problem: str = "") -> None:
-        super().__init__(problem or f"not before step {not_before}")
-        self.not_before = not_before
-        self.problem = problem
+    """The worker cannot save the requested step. The message says why."""
 
 
 class WorkerPause:
@@ -44,42 +38,44 @@ class WorkerPause:
         *,
         round_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        self._round_s = round_s
-        self._agent = agent
-        self._now_s = now_s
-        self._sleep = sleep
+        self._agent, self._now_s, self._sleep, self._round_s = agent, now_s, sleep, round_s
         self._ignored = 0
+        """A request that came too late, or has lasted too long."""
         self._saved = self._last = 0
         """In a rehearsal, the step that is saved and the one at which the worker pauses."""
+
+    @property
+    def limit_s(self) -> float:
+        """How long a pause may last. That grows with the time that the state needs to become safe."""
+        return MAX_PAUSE_S + PAUSE_ROUNDS * self._round_s()
 
     def is_beyond(self) -> bool:
         """Return whether the worker has gone on from the saved step, which must stay the newest one."""
         return self._saved > 0 and self._agent.pause_at() in (NEXT, self._saved)
 
     def is_asked(self, step: int) -> bool:
-        word = self._agent.pause_at()
-        return word not in (0, self._ignored) and word <= max(step, NEXT)
+        requested = self._agent.pause_at()
+        return requested not in (0, self._ignored) and requested <= max(step, NEXT)
 
     def pause(self, step: int, save: Callable[[], bool]) -> None:
         """Pause until the agent lets go. ``save`` is called until it returns True (saved) or raises CanNotSave."""
-        agent, reported, marked_s = self._agent, False, float("-inf")
-        end_s = self._now_s() + MAX_PAUSE_S
-        while 0 < (word := agent.pause_at()) <= step:
-            now_s = self._now_s()
-            if word == self._saved and step < self._last:
+        agent, has_reported, marked_s, began_s = self._agent, False, float("-inf"), self._now_s()
+        while 0 < (requested := agent.pause_at()) <= step:
+            now_s, is_rehearsal, is_past = self._now_s(), requested == self._saved, NEXT < requested < step
+            if is_rehearsal and step < self._last:
                 return
-            if now_s >= end_s + PAUSE_ROUNDS * self._round_s() or (NEXT < word < step and word != self._saved):
-                self._ignored, self._saved = word, 0
-                if word < step and word != NEXT:
-                    agent.paused(step, not_before=step + 1)  # the requested step is over
-                elif reported:
+            if now_s >= began_s + self.limit_s or (is_past and not is_rehearsal):
+                self._ignored, self._saved = requested, 0
+                if is_past:
+                    agent.paused(step, not_before=step + 1)
+                elif has_reported:
                     agent.goes_on(step)
                 return
-            if word == self._saved and not reported:
-                agent.paused(word)
-                reported = True
-            elif word == step and not reported:
-                reported = self._save(step, save)
+            if is_rehearsal and not has_reported:
+                agent.paused(requested)
+                has_reported = True
+            elif requested == step and not has_reported:
+                has_reported = self._save(step, save)
             if now_s - marked_s >= _MARK_S:
                 marked_s = now_s
                 agent.alive()
@@ -87,13 +83,14 @@ class WorkerPause:
         self._saved = 0
 
     def _save(self, step: int, save: Callable[[], bool]) -> bool:
+        """Try to save the step once. Return whether that is over, with or without success."""
         try:
             if not save():
                 return False
         except VaultAway:  # try again with the next vault
             return False
-        except CanNotSave as why:
-            self._agent.paused(step, not_before=why.not_before, problem=why.problem)
+        except CanNotSave as problem:
+            self._agent.paused(step, problem=str(problem))
         else:
             if beyond := self._agent.beyond():
                 self._saved, self._last = step, step + beyond

@@ -42,7 +42,7 @@ Places = dict[tuple[str, str], Any]
 
 
 class Stop(NamedTuple):
-    """``names``: the clocked ones, or those in the comparison with the limit."""
+    """Why the loop has ended at a step. ``names``: the clocked ones, or those in the comparison with the limit."""
 
     step: int
     cause: Literal["", "limit", "clock", "other"] = ""

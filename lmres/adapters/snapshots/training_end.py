@@ -23,7 +23,10 @@ from lmres.adapters.snapshots.self_stop import STOP, Causes, Stop
 
 
 class TrainingEnd:
-    """``signals``: None without an agent. ``refusal`` is called if the loop ends without a step in this process."""
+    """Forces a snapshot of the last step when the program leaves its loop, unless a signal has ended that.
+
+    ``signals``: None without an agent. ``refusal`` is called if the loop ends without a step in this process.
+    """
 
     def __init__(
         self,

@@ -8,7 +8,7 @@ Rules:
 3. Events of the vault arrive as calls of ``on_event(kind, fields)``, from a thread of this module:
 
    - ``captured``, ``restored``, ``durable``: a snapshot was captured, restored or written to files.
-   - ``safe``: the first safe state that this vault holds.
+   - ``safe``: the first safe snapshot that this vault holds. ``forced_safe``: a forced step is safe.
    - ``copies``: how many copies exist, of how many.
    - ``verified``: the newest verified key, about once a second.
    - ``saved``, ``set_aside``: the results of ``save`` and ``set_aside``.
@@ -61,7 +61,7 @@ Events = Callable[[str, Mapping[str, Any]], None]
 
 
 class Vault:
-    """A running vault. Calls may come from any thread."""
+    """The agent's connection to its running vault. Calls may come from any thread."""
 
     def __init__(
         self,
@@ -75,9 +75,8 @@ class Vault:
         self.address = welcome.address
         self.port = welcome.port
         self.adopted = process is None
-        self.ever = False
-        self.problem = self.unlisted = self.unreadable = ""
-        """From ``freeze`` and ``snapshots``: see ``inventory.Holdings``."""
+        self.listed = messages.Frozen(copies=(), ever=False, problem="")
+        """The last answer to ``freeze`` or ``snapshots``."""
         self._sock = sock
         self._reader = reader
         self._process = process
@@ -146,8 +145,7 @@ class Vault:
     def _copies(self, frozen: messages.Result) -> tuple[Copy, ...]:
         if not isinstance(frozen, messages.Frozen):
             raise VaultError(f"the vault did not list its snapshots: {frozen!r:.80}")
-        self.ever = self.ever or frozen.ever
-        self.problem, self.unlisted, self.unreadable = frozen.problem, frozen.unlisted, frozen.unreadable
+        self.listed = frozen
         return frozen.copies
 
     def prepare(self, prepare: Prepare) -> None:
@@ -288,7 +286,7 @@ class Vault:
             killed = self._process is not None and self._process.returncode == -signal.SIGKILL and not self._killed
             self._emit("gone", {"reason": self._gone, "pid": self.pid, "killed": killed})
 
-    def _emit(self, kind: str, fields: Mapping[str, Any]) -> None:
+    def _emit(self, kind: str, fields: Mapping[str, object]) -> None:
         with contextlib.suppress(Exception):  # an error in the listener must not end this thread
             self._on_event(kind, fields)
 

@@ -10,27 +10,31 @@ import contextlib
 import mmap
 import os
 import threading
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lmres.gemini.populate import forget, populate, read_ahead, remove
+from lmres.gemini.protocol import messages
 
 if TYPE_CHECKING:
     from lmres.gemini.reading import StepSource
 
 _AHEAD_BYTES = 32 << 20
+_LEFT_S, _POLL_S = 30.0, 0.05
+_NO_MEMORY = memoryview(bytearray())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Grant:
-    """A slot to write. ``shared`` and ``own`` are writable and at least as long as requested.
+    """A buffer to write. ``shared`` and ``own`` are writable and at least as long as requested.
 
     If not ``stores_shared``, a replica on this host stores the shared part, and ``shared`` is empty.
     ``wants_checksum``: the seal must have a checksum of the shared part, by which such replicas are compared.
     """
 
-    slot: int
+    buffer: int
     number: int
     shared: memoryview
     own: memoryview
@@ -60,12 +64,55 @@ class Restored:
     other: StepSource | None = None
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class MappedPart:
-    """The memory of one part of a slot. The worker may write to it while the slot is granted."""
+class MappedBuffers:
+    """The buffers that the present vault has sent. The client's thread changes them, and the program's reads them."""
 
-    view: memoryview
-    file: tuple[int, int]
+    def __init__(self) -> None:
+        self.grant: Grant | None = None
+        self.is_written = False
+        """Whether the worker may be writing to a granted buffer. It stays set if the vault dies."""
+        self.views: tuple[memoryview, ...] = ()
+        self._parts: dict[tuple[int, str], tuple[memoryview, tuple[int, int]]] = {}  # each with its file
+
+    def map(self, message: messages.BufferMemory, fds: list[int]) -> None:
+        """Map the parts of a buffer. Memory that is mapped already stays so, since it may be pinned."""
+        parts = {place: part for place, part in self._parts.items() if place[0] != message.buffer}
+        lengths = {"shared": message.shared_bytes, "own": message.own_bytes}
+        for name, fd in zip([name for name in lengths if lengths[name]], fds, strict=True):
+            part, file = self._parts.get((message.buffer, name)), _file_of(fd)
+            if part is None or part[1] != file:
+                part = map_writable(fd, lengths[name]), file
+            parts[message.buffer, name] = part
+        self._parts, self.views = parts, tuple(view for view, _ in parts.values())
+
+    def granted(self, message: messages.GrantBuffer) -> None:
+        self.grant = Grant(
+            buffer=message.buffer,
+            number=message.number,
+            shared=self._parts[message.buffer, "shared"][0] if message.stores_shared else _NO_MEMORY,
+            own=self._parts[message.buffer, "own"][0],
+            stores_shared=message.stores_shared,
+            wants_checksum=message.wants_checksum,
+        )
+
+    def forget(self) -> tuple[memoryview, ...]:
+        """Forget all buffers, and return their memory."""
+        views, self.views, self.grant, self._parts = self.views, (), None, {}
+        return views
+
+    def give_back(self, views: tuple[memoryview, ...], owner: int, ending: threading.Event) -> None:
+        """Release this memory once the worker no longer writes to it, and its ``owner`` has had time to end.
+
+        The kernel does not free shared memory when the owner ends. So its pages are freed here, although they are still
+        mapped. ``ending`` ends the wait.
+        """
+        end_s = time.monotonic() + _LEFT_S
+        while views and (self.is_written or not has_ended(owner)) and time.monotonic() < end_s:
+            if ending.wait(_POLL_S):
+                break
+        for view in () if self.is_written else views:
+            with contextlib.suppress(OSError):  # then the memory is freed with the last mapping
+                (remove if has_ended(owner) else forget)(view)
 
 
 class Descriptor:
@@ -91,12 +138,6 @@ class Descriptor:
             os.close(self.fd)
 
 
-def map_part(fd: int, length: int, before: MappedPart | None) -> MappedPart:
-    """Map a part. If it is the same memory as ``before``, keep that mapping, since it may be pinned."""
-    file = _file_of(fd)
-    return before if before is not None and before.file == file else MappedPart(map_writable(fd, length), file)
-
-
 def map_writable(fd: int, length: int, *, touch: bool = True) -> memoryview:
     view = memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED))
     if touch:
@@ -117,15 +158,6 @@ def map_readonly(fd: int, length: int) -> memoryview:
         with contextlib.suppress(RuntimeError):  # no more threads: likewise
             threading.Thread(target=ahead, name="lmres-read-ahead", daemon=True).start()
     return view[:length]
-
-
-def give_back(view: memoryview, owner: int) -> None:
-    """Release memory. If its ``owner`` has died, free its pages too, although they are still mapped here.
-
-    The kernel does not free shared memory when the owner ends.
-    """
-    with contextlib.suppress(OSError):  # then the memory is freed with the last mapping
-        (remove if has_ended(owner) else forget)(view)
 
 
 def has_ended(pid: int) -> bool:

@@ -22,11 +22,11 @@ from typing import TypeVar
 from lmres.errors import PartMissing, RecordError, StateError, TransferError, VaultAway, VaultError
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
-from lmres.gemini.protocol.messages import VaultPeer
-from lmres.gemini.reading import StepSource
+from lmres.gemini.protocol.messages import OldGroup, VaultOptions, VaultPeer
+from lmres.gemini.reading import FilesSource, StepSource
 from lmres.gemini.vault.replication.transfer import Puller, PullLimits
 from lmres.gemini.wire.channel import pack, read_message
-from lmres.system.auth import Secret
+from lmres.system.auth import Secret, read_secret
 from lmres.system.handshake import VAULT, shake_hands
 
 ASK_S = 10.0
@@ -34,6 +34,8 @@ _AT_ONCE = 32
 _MAX_PULLERS = 4
 """A vault serves a limited number of connections, so a reader keeps few of them open."""
 _MAX_SHOWN = 3
+_RANKS_READ = 64
+"""A worker needs fewer old ranks than this, unless the group has shrunk to a small part."""
 _Answer = TypeVar("_Answer")
 _Found = TypeVar("_Found")
 
@@ -108,7 +110,7 @@ def ask_vaults(
 
 
 class VaultSource:
-    """A ``StepSource`` for the memory of these vaults. Any thread may use it, until ``close``.
+    """A ``StepSource`` for the memory of these vaults. It is thread-safe, until ``close``.
 
     ``likely``: returns the ids of the nodes that probably have a rank's snapshot, the best first. ``fallback``: serves
     what no vault has. ``timeout_s``: how long a vault may be silent.
@@ -251,3 +253,25 @@ class VaultSource:
                 is_final = is_final and isinstance(error, StateError)
         why = "; ".join([f"no vault can send {what} at step {self.key.step}", *problems])
         raise StateError(why) if is_final else TransferError(why)
+
+
+def old_ranks(old: OldGroup, key: Key, options: VaultOptions, *, reader: int) -> VaultSource:
+    """Return the snapshots of all ranks of a group of another size, from the vaults and else from files.
+
+    ``reader``: the rank of the worker that reads. The source connects to a vault only when it reads.
+    """
+
+    def likely(rank: int) -> list[str]:
+        holders = old.holders.get(rank // old.local_world_size, ())
+        first = reader % max(1, len(holders))  # so that the holders share the load
+        return [options.node_id, *holders[first:], *holders[:first]]
+
+    directory = options.durable_directory
+    return VaultSource(
+        old.vaults,
+        options.run_id,
+        key,
+        secret=read_secret(options.secret_file),
+        likely=likely,
+        fallback=None if directory is None else FilesSource(directory, options.run_id, key, one_by_one=_RANKS_READ),
+    )

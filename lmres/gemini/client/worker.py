@@ -1,4 +1,4 @@
-"""A worker's client for the vault: it writes snapshots into memory that the vault grants.
+"""A worker's client for the vault: it writes snapshots into buffers that the vault grants.
 
 Rules:
 
@@ -9,8 +9,8 @@ Rules:
 3. If the vault dies, hangs or sends invalid data, only the current capture is lost (``VaultAway``). The thread connects
    to the next vault, which the agent starts at the same path. Any other ``VaultError`` is final: this worker is no
    longer protected, and training continues.
-4. The step hashes outlive the vault, since the worker hands their memory to the next vault. All other memory of
-   a dead vault is returned to the system, because the next vault needs it.
+4. The step hashes outlive the vault, since the worker hands their memory to the next vault. All other memory of a dead
+   vault is returned to the system, because the next vault needs it.
 5. A forked child (such as a data loader's worker) has no vault.
 """
 
@@ -24,35 +24,61 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from enum import IntEnum, auto
 from pathlib import Path
 from typing import Any
 
 from lmres.errors import RecordError, StateError, VaultAway, VaultError
-from lmres.gemini.client.mapped import (
-    Descriptor,
-    Grant,
-    MappedPart,
-    Restored,
-    give_back,
-    has_ended,
-    map_part,
-    map_readonly,
-    map_writable,
-)
+from lmres.gemini.client.mapped import Descriptor, Grant, MappedBuffers, Restored, map_readonly, map_writable
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Replayed
+from lmres.gemini.protocol.coordinator import AgreedSteps
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.limits import STEP_HASHES_BYTES, round_limit_s
 from lmres.gemini.wire import unix
-from lmres.gemini.wire.channel import MessageReader, pack
+from lmres.gemini.wire.channel import MessageReader, close_all, pack
 
 _CONNECT_S = 10.0
 _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 1.0
 _CALM_S = 5.0
-_LEFT_S = 30.0
-_NO_MEMORY = memoryview(bytearray())
+
+
+class _Phase(IntEnum):
+    """How far a forced snapshot has come. It only goes forward."""
+
+    ASKED = auto()
+    ACCEPTED = auto()
+    SEALED = auto()
+    FLUSHING = auto()
+    FLUSHED = auto()
+
+
+@dataclass(slots=True)
+class _Forced:
+    step: int
+    phase: _Phase = _Phase.ASKED
+
+
+@dataclass(slots=True)
+class _Requests:
+    """What the worker has asked for and a new vault must hear again. ``replays``: see ``WorkerVault.can_replay``."""
+
+    sizes: messages.Reserve | None = None
+    pace: messages.Pace | None = None
+    restore: messages.Await | None = None
+    replays: bool | None = None
+
+
+@dataclass(slots=True)
+class _Restore:
+    """What the vault has said of the snapshot to continue from. ``loadings``: its reports of progress."""
+
+    answer: messages.Found | messages.NotFound | None = None
+    snapshot: Restored | None = None
+    loadings: int = 0
+    sources: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
 
 
 class WorkerVault:
@@ -60,40 +86,25 @@ class WorkerVault:
 
     def __init__(self, path: Path, *, rank: int, generation: int, run_id: str) -> None:
         self.rank = rank
-        self.generation = generation
+        self.pid = 0
+        """The process id of the vault."""
+        self.agreed = AgreedSteps()
+        """The steps that all ranks capture. Another object replaces it when they change."""
+        self.round_s = 0.0
+        """How long this state may take from its capture until it is safe, or to be copied back. It only grows."""
         self._path = path
-        self._run_id = run_id
+        self._hello = messages.WorkerHello(rank=rank, generation=generation, run_id=run_id)
         self._changed = threading.Condition()
         self._ending = threading.Event()
         self._disconnected = f"no vault has answered at {path} yet"  # empty while connected
         self._off = ""  # why this worker will have no vault any more
         self._connection: _VaultConnection | None = None
-        self._pid = 0
-        self._grant: Grant | None = None
-        self._writing: Grant | None = None  # stays set if its vault dies
-        self._gate = 0
-        self.interval = 0
-        """Steps between two captures, as the group has agreed; 0 if it has not."""
-        self.replay_interval = 0
-        """Steps between two replays, likewise."""
-        self.soon = 0
-        """A step that all ranks capture beside those of the interval; 0 if there is none."""
-        self.round_s = 0.0
-        """How long this state may take from its capture until it is safe, or to be copied back. It only grows."""
-        self._flush_step = self._flushed_step = self._needed_step = self._insisted_step = -1
-        self._opened: messages.Opened | None = None
-        self._loadings = 0
-        self._paced: messages.Pace | None = None
-        self._wanted: messages.Reserve | None = None
-        self._replays: bool | None = None
-        self._slots: dict[tuple[int, str], MappedPart] = {}  # replaced as a whole, since two threads read it
+        self._buffers = MappedBuffers()
+        self._requests = _Requests()
+        self._forced: _Forced | None = None
+        self._restore = _Restore()
         self._step_hashes: memoryview | None = None
         self._hashes_file: Descriptor | None = None
-        self._restored: Restored | None = None
-        self._found: messages.Found | None = None
-        self._sources = contextlib.ExitStack()
-        self._awaits = False
-        self._restore_answer: str | None = None  # "restored", "nothing", or why it failed
         self._thread = threading.Thread(target=self._run, name="lmres-vault", daemon=True)
         _live.add(self)
 
@@ -111,56 +122,73 @@ class WorkerVault:
             raise
         return vault
 
+    def close(self) -> None:
+        """Disconnect. A grant that was not sealed is lost. Memory stays mapped while views of it are in use."""
+        self._end("the connection to the vault was closed")
+        with self._changed:
+            if self._connection is not None:
+                self._connection.shut_down()
+        if self._thread.is_alive():
+            self._thread.join(5.0)
+        self._buffers.forget()
+        self._release_restored()
+        if self._hashes_file is not None:
+            self._hashes_file.close()
+
+    # -- memory
+
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str = "") -> None:
-        """Ask this vault and later ones for slots of this size. Call it again if a part has grown.
+        """Ask this vault and later ones for buffers of this size. Call it again if a part has grown.
 
         ``layout``: as in ``seal``. A worker that names it agrees to compute checksums, so that replicas on this host
         can store their shared part once (``Grant``).
         """
-        self._wanted = messages.Reserve(
-            shared_bytes=shared_bytes, own_bytes=own_bytes, layout=layout, replays=self._replays
-        )
-        self._send_or_skip(self._wanted)
+        self._requests.sizes = messages.Reserve(shared_bytes, own_bytes, layout, self._requests.replays)
+        self._send_or_skip(self._requests.sizes)
 
     def can_replay(self, replays: bool) -> None:
-        """Say whether any module can be replayed. If none can, no key is certified, and older ones need no slots."""
-        if replays != self._replays:
-            self._replays = replays
-            if (asked := self._wanted) is not None:
+        """Say whether any module can be replayed. If none can, no key is certified, and older ones need no buffers."""
+        if replays != self._requests.replays:
+            self._requests.replays = replays
+            if (asked := self._requests.sizes) is not None:
                 self.reserve(shared_bytes=asked.shared_bytes, own_bytes=asked.own_bytes, layout=asked.layout)
 
     @property
     def memories(self) -> tuple[memoryview, ...]:
         """All memory that grants may name now. The vault has freed any other, so views of it should be dropped."""
-        return tuple(part.view for part in self._slots.values())
+        return self._buffers.views
+
+    @property
+    def step_hashes(self) -> memoryview:
+        """Writable memory that outlives this worker and its vault. It does not leave the host."""
+        if self._step_hashes is None:
+            raise VaultError(self._off or self._disconnected)
+        return self._step_hashes
+
+    # -- snapshots
 
     def poll_grant(self, step: int | None = None) -> Grant | None:
-        """Return the slot to write now, or None to skip this capture. The same slot is returned until it is used.
+        """Return the buffer to write now, or None to skip this capture. The same one is returned until it is used.
 
         ``step``: the step to capture. It is skipped if the group has agreed on a later one, so that all vaults capture
-        the same steps. With None a slot is returned anyway, but the vault drops a snapshot that comes too early.
+        the same steps. With None a buffer is returned anyway, but the vault drops a snapshot that comes too early.
         """
-        self._writing = None
+        self._buffers.is_written = False
         self._check()
-        grant = self._grant
-        if grant is None or self._wanted is None or (step is not None and step < self._gate):
+        grant, wanted = self._buffers.grant, self._requests.sizes
+        if grant is None or wanted is None or (step is not None and step < self.agreed.not_before):
             return None
-        lacks_shared = grant.stores_shared and len(grant.shared) < self._wanted.shared_bytes
-        if lacks_shared or len(grant.own) < self._wanted.own_bytes:
+        if (grant.stores_shared and len(grant.shared) < wanted.shared_bytes) or len(grant.own) < wanted.own_bytes:
             self.discard(grant)  # it was granted before a larger size was requested
             return None
-        self._writing = grant
+        self._buffers.is_written = True
         return grant
 
-    @property
-    def pid(self) -> int:
-        """The process id of the vault."""
-        return self._pid
-
-    @property
-    def gate(self) -> int:
-        """The group has agreed to capture no earlier step."""
-        return self._gate
+    def has_grant(self) -> bool:
+        """Return whether a buffer of the requested size is free. No capture may be in progress."""
+        grant = self.poll_grant()
+        self._buffers.is_written = False
+        return grant is not None
 
     def seal(
         self,
@@ -176,18 +204,28 @@ class WorkerVault:
         blocking_ms: float = 0.0,
         checksum: str = "",
     ) -> None:
-        """Hand over a slot that is completely written. The vault computes the digests and makes the snapshot readable.
+        """Hand over a buffer that is completely written. The vault computes the digests and makes it readable.
 
-        ``finite``: of the parameters; ``all_finite``: of the whole shared part. ``layout``: only ranks with the same
-        text can be replicas, whose shared parts are compared. ``checksum``: of the shared part, if the grant wants it.
-        Raises VaultAway if the vault that granted the slot is gone.
+        Args:
+            grant: The buffer.
+            step: The step whose state it has.
+            shared_length: The bytes that are written to its shared part.
+            own_length: The same for its own part.
+            finite: Whether the parameters are finite.
+            all_finite: Whether the whole shared part is.
+            layout: Only ranks with the same text can be replicas, whose shared parts are compared.
+            topology: The shape of the group; empty for that of the vault's assignment.
+            blocking_ms: How long the program has waited for the capture.
+            checksum: Of the shared part, if the grant wants it.
+
+        Raises:
+            VaultAway: The vault that granted the buffer is gone.
         """
         self._use_up(grant)
-        self._flush_step = self._flushed_step = -1
         self._release_restored()
         self._send(
             messages.Seal(
-                slot=grant.slot,
+                buffer=grant.buffer,
                 number=grant.number,
                 step=step,
                 shared_length=shared_length,
@@ -201,52 +239,58 @@ class WorkerVault:
             )
         )
 
-    def poll_flushed(self, step: int) -> bool:
-        """Return whether the vault is done with the digests and the copies of this sealed step. The first call asks.
+    def discard(self, grant: Grant) -> None:
+        """Return a buffer that was not completely written. It will be granted again."""
+        with contextlib.suppress(VaultAway):
+            self._use_up(grant)
+            self._send(messages.Discard(buffer=grant.buffer, number=grant.number))
 
-        Raises VaultAway if the vault is gone.
+    def poll_forced(self, step: int, capture: Callable[[], bool], *, waits_for_copies: bool) -> bool:
+        """Force a snapshot of this step. Call it again and again, without training, until it returns True.
+
+        This is the only way to get a snapshot of an exact step. All ranks must force the same one. The group first
+        accepts the step, whatever it has decided before, and readers give up their holds on buffers.
+
+        Args:
+            step: The step at whose boundary the worker waits. No capture may be in progress.
+            capture: Captures and seals the step, and returns whether it could. It is not called if the vault has it.
+            waits_for_copies: Also wait until the vault has the digests, and other vaults have their copies.
+
+        Raises:
+            VaultAway: There is no vault at present. A later call begins again with the next one.
         """
         self._check()
-        if self._flush_step != step:
+        forced = self._forced
+        if forced is None or forced.step != step:
+            forced = self._forced = _Forced(step)
+            self._send(messages.Force(step))
+        if forced.phase is _Phase.ACCEPTED and capture():
+            forced.phase = _Phase.SEALED
+        if forced.phase is _Phase.SEALED and waits_for_copies:
+            forced.phase = _Phase.FLUSHING
             self._send(messages.Flush(step))
-            self._flush_step = step
-        return self._flushed_step == step
+        if forced.phase < (_Phase.FLUSHED if waits_for_copies else _Phase.SEALED):
+            return False
+        self._forced = None
+        return True
 
-    def insist(self, step: int) -> None:
-        """Ask the group to keep this step whatever its gate says. All ranks must. Raises VaultAway."""
-        self._opened, self._insisted_step = None, step
-        self._send(messages.Insist(step))
+    # -- reports, which are dropped while there is no vault
 
-    def poll_opened(self) -> messages.Opened | None:
-        """Return the answer to ``insist`` once it is there. Raises VaultAway if the vault that was asked is gone."""
-        self._check()
-        if self._insisted_step < 0:
-            raise VaultAway("the vault was replaced")
-        return self._opened
+    def withdraw(self, step: int) -> None:
+        """Withdraw the snapshot of this step, captured in this generation: it must not be used."""
+        self._send_or_skip(messages.Withdraw(step))
 
-    def has_grant(self) -> bool:
-        """Return whether a slot of the requested size is free. No capture may be in progress."""
-        grant = self.poll_grant()
-        self._writing = None
-        return grant is not None
-
-    def missed(self, step: int, *, soon: int = 0) -> None:
+    def missed(self, step: int, *, extra_step: int = 0) -> None:
         """Report a missed capture, so that other ranks do not keep theirs. See ``messages.Missed``."""
-        self._send_or_skip(messages.Missed(step=step, soon=soon))
+        self._send_or_skip(messages.Missed(step=step, extra_step=extra_step))
 
     def overdue(self, *, steps: int, work_s: float) -> None:
-        """Report that so much work has no capture."""
+        """Report that so much work has no snapshot."""
         self._send_or_skip(messages.Overdue(steps=steps, work_s=work_s))
 
-    def need_slot(self, step: int) -> None:
-        """Say that the training is paused until this step is captured, so that no reader keeps a slot from it."""
-        if self._needed_step != step:
-            self._needed_step = step
-            self._send_or_skip(messages.NeedSlot())
-
-    def spoilt(self, step: int, *, layout: str) -> None:
+    def not_finite(self, step: int, *, layout: str) -> None:
         """Report that this step has no snapshot, because its parameters are not finite. Replicas may have one."""
-        self._send_or_skip(messages.Spoilt(step=step, layout=layout))
+        self._send_or_skip(messages.StepNotFinite(step=step, layout=layout))
 
     def replayed(self, **fields: Any) -> None:
         """Report the result of computing one part of the model again, with the fields of ``certify.Replayed``."""
@@ -254,27 +298,10 @@ class WorkerVault:
 
     def pace(self, *, interval: int, wanted: int, replay_interval: int, overhead: dict[str, float]) -> None:
         """Report the current interval, the ones this rank asks for (0 for none), and the overhead of protection."""
-        self._paced = messages.Pace(
-            interval=interval, wanted=wanted, replay_interval=replay_interval, overhead=overhead
-        )
-        self._send_or_skip(self._paced)
+        self._requests.pace = messages.Pace(interval, wanted, replay_interval, overhead)
+        self._send_or_skip(self._requests.pace)
 
-    def discard(self, grant: Grant) -> None:
-        """Return a slot that was not completely written. It will be granted again."""
-        with contextlib.suppress(VaultAway):
-            self._use_up(grant)
-            self._send(messages.Discard(slot=grant.slot, number=grant.number))
-
-    def withdraw(self, step: int) -> None:
-        """Withdraw the snapshot of this step, captured in this generation: it must not be used."""
-        self._send_or_skip(messages.Withdraw(step))
-
-    @property
-    def step_hashes(self) -> memoryview:
-        """Writable memory that outlives this worker and its vault. It does not leave the host."""
-        if self._step_hashes is None:
-            raise VaultError(self._off or self._disconnected)
-        return self._step_hashes
+    # -- the snapshot to continue from
 
     def await_restore(
         self, timeout_s: float = 600.0, on_progress: Callable[[], None] = lambda: None
@@ -284,52 +311,30 @@ class WorkerVault:
         ``on_progress`` is called about once a second while the vault is loading it. Raises StateError if no source has
         a complete snapshot, VaultError if there is no progress for ``timeout_s``.
         """
-        self._restore_answer = None
-        self._awaits = True
+        restore = self._restore = _Restore(sources=self._restore.sources)
+        self._requests.restore = messages.Await()
         self._send_or_skip(messages.Await())
-        what = f"the state of rank {self.rank} for generation {self.generation}"
-        seen = self._loadings
-
-        def is_answered() -> bool:
-            return self._restore_answer is not None
-
-        while not is_answered():
-            self._wait(lambda: is_answered() or self._loadings > seen, timeout_s, what)  # noqa: B023
-            if self._loadings > seen:
-                seen = self._loadings
+        what = f"the state of rank {self.rank} for generation {self._hello.generation}"
+        while (answer := restore.answer) is None:
+            self._wait(lambda: restore.answer is not None or restore.loadings > 0, timeout_s, what)
+            if restore.loadings:
+                restore.loadings = 0
                 on_progress()
-        answer = self._restore_answer or ""
-        if answer not in ("restored", "nothing"):
-            raise StateError(answer)
-        return self._with_old_ranks() if answer == "restored" else None
+        if isinstance(answer, messages.NotFound):
+            if answer.why:
+                raise StateError(answer.why)
+            return None
+        if restore.snapshot is None or answer.old is None or answer.options is None:
+            return restore.snapshot
+        from lmres.gemini.client.source import old_ranks  # few workers need all that it imports
 
-    def _with_old_ranks(self) -> Restored | None:
-        restored, found = self._restored, self._found
-        if restored is None or found is None or found.old is None or found.options is None:
-            return restored
-        from lmres.gemini.client.old_ranks import old_ranks  # few workers need all that it imports
-
-        source = old_ranks(found.old, Key(found.step, found.origin), found.options, reader=self.rank)
-        return replace(restored, other=self._sources.enter_context(source))
+        source = old_ranks(answer.old, Key(answer.step, answer.origin), answer.options, reader=self.rank)
+        return replace(restore.snapshot, other=restore.sources.enter_context(source))
 
     def _release_restored(self) -> None:
-        """The vault frees the memory of a donor's snapshot, but the system gets it back only with the last mapping."""
-        self._restored = self._found = None
-        self._sources.close()
-
-    def close(self) -> None:
-        """Disconnect. A grant that was not sealed is lost. Memory stays mapped while views of it are in use."""
-        self._end("the connection to the vault was closed")
-        with self._changed:
-            if self._connection is not None:
-                self._connection.shut_down()
-        if self._thread.is_alive():
-            self._thread.join(5.0)
-        self._grant = None
-        self._slots = {}
-        self._release_restored()
-        if self._hashes_file is not None:
-            self._hashes_file.close()
+        """Drop the restored snapshot. The system gets the memory of a donor's back only with the last mapping."""
+        self._restore.snapshot = None
+        self._restore.sources.close()
 
     # -- to the vault
 
@@ -356,24 +361,19 @@ class WorkerVault:
                 raise
 
     def _use_up(self, grant: Grant) -> None:
-        self._writing = None
+        self._buffers.is_written = False
         with self._changed:
             self._check()
-            if self._grant is not grant:
-                raise VaultAway(f"grant {grant.number} of slot {grant.slot} was already used, or its vault has died")
-            self._grant = None
+            if self._buffers.grant is not grant:
+                raise VaultAway(f"grant {grant.number} was already used, or its vault has died")
+            self._buffers.grant = None
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float, what: str) -> None:
-        end_s = time.monotonic() + timeout_s
         with self._changed:
-            while not condition():
-                if self._off:
-                    raise VaultError(self._off)
-                left_s = end_s - time.monotonic()
-                if left_s <= 0:
-                    why = f" ({self._disconnected})" if self._disconnected else ""
-                    raise VaultError(f"{what} did not arrive within {timeout_s:g} s{why}")
-                self._changed.wait(min(left_s, 1.0))
+            self._changed.wait_for(lambda: condition() or self._off, timeout_s)
+            if not condition():
+                why = f" ({self._disconnected})" if self._disconnected else ""
+                raise VaultError(self._off or f"{what} did not arrive within {timeout_s:g} s{why}")
 
     def _end(self, why: str) -> None:
         with self._changed:
@@ -406,15 +406,14 @@ class WorkerVault:
         with self._changed:
             self._connection = connection
         try:
-            fds = [self._hashes_file.fd] if self._hashes_file is not None and self._hashes_file.is_ours else []
-            connection.send(messages.WorkerHello(rank=self.rank, generation=self.generation, run_id=self._run_id), fds)
-            while not self._off and (found := connection.read()) is not None:
+            hashes = self._hashes_file
+            connection.send(self._hello, [hashes.fd] if hashes is not None and hashes.is_ours else [])
+            while not self._off and (found := connection.reader.read()) is not None:
                 message, fds = found
                 try:
                     self._handle(message, fds)
                 finally:
-                    for fd in fds:
-                        os.close(fd)
+                    close_all(fds)
             return "the vault is gone (it closed the connection)"
         finally:
             self._close_connection()
@@ -426,100 +425,74 @@ class WorkerVault:
                 connection.close()
 
     def _disconnect(self, why: str) -> None:
-        """Forget the vault. If it has died, return its memory to the system once this worker no longer writes to it."""
+        """Forget the vault, and return its memory to the system."""
         with self._changed:
             self._disconnected = why
-            self._grant, self._insisted_step = None, -1
-            left, self._slots = self._slots, {}
-            self._changed.notify_all()
-        end_s = time.monotonic() + _LEFT_S
-        while left and not self._off and time.monotonic() < end_s:
-            if self._writing is None and has_ended(self._pid):
-                break
-            self._ending.wait(_FIRST_PAUSE_S)
-        for part in left.values() if self._writing is None else ():
-            give_back(part.view, self._pid)
+            views = self._buffers.forget()
+        self._buffers.give_back(views, self.pid, self._ending)
 
     def _handle(self, message: messages.Message, fds: list[int]) -> None:
+        forced = self._forced
         match message:
             case messages.WorkerWelcome():
-                self._pid = message.pid
-                self._take_step_hashes(fds[0])
-            case messages.SlotMemory():
-                self._map_slot(message, fds)
-            case messages.RoundLimit():
-                self.round_s = max(self.round_s, message.round_s)
-            case messages.GrantSlot():
-                self._grant = Grant(
-                    slot=message.slot,
-                    number=message.number,
-                    shared=self._slots[message.slot, "shared"].view if message.stores_shared else _NO_MEMORY,
-                    own=self._slots[message.slot, "own"].view,
-                    stores_shared=message.stores_shared,
-                    wants_checksum=message.wants_checksum,
-                )
-            case messages.Schedule(steps=steps):
-                self._gate, self.soon = steps.not_before, steps.extra_step
-                self.interval = steps.interval or self.interval  # a new vault sends 0 until it knows
-                self.replay_interval = steps.replay_interval or self.replay_interval
+                self._welcomed(message.pid, fds[0])
             case messages.ClientRefused():
                 self._end(message.why)
+            case messages.BufferMemory():
+                self._buffers.map(message, fds)
+            case messages.GrantBuffer():
+                self._buffers.granted(message)
+            case messages.RoundLimit():
+                self.round_s = max(self.round_s, message.round_s)
+            case messages.Schedule(steps=steps):  # a new vault sends no intervals until it knows them
+                interval = steps.interval or self.agreed.interval
+                replays = steps.replay_interval or self.agreed.replay_interval
+                self.agreed = replace(steps, interval=interval, replay_interval=replays)
+            case messages.ForceAccepted():
+                if forced is not None and forced == _Forced(message.step, _Phase.ASKED):
+                    forced.phase = _Phase.SEALED if message.is_sealed else _Phase.ACCEPTED
             case messages.Flushed():
-                self._flushed_step = message.step
-            case messages.Opened():
-                self._opened = message if message.step == self._insisted_step else self._opened
-            case messages.Loading():
-                with self._changed:
-                    self._loadings += 1
-                    self._changed.notify_all()
-            case messages.Found():
-                self.round_s = max(self.round_s, round_limit_s(message.bytes))
-                self._found = message
-                self._restored = Restored(
-                    step=message.step,
-                    origin=message.origin,
-                    source=message.source,
-                    shared=map_readonly(fds[0], message.shared_length),
-                    own=map_readonly(fds[1], message.own_length),
-                    bytes=message.bytes,
-                    fetch_ms=message.fetch_ms,
-                )
-                self._answer("restored")
-            case messages.NotFound():
-                self._answer(message.why or "nothing")
+                if forced is not None and forced == _Forced(message.step, _Phase.FLUSHING):
+                    forced.phase = _Phase.FLUSHED
+            case messages.Loading() | messages.Found() | messages.NotFound():
+                self._handle_restore(message, fds)
             case _:
                 raise RecordError(f"the vault sent {message!r:.100} to a worker")
 
-    def _map_slot(self, message: messages.SlotMemory, fds: list[int]) -> None:
-        slots = {place: part for place, part in self._slots.items() if place[0] != message.slot}
-        lengths = {"shared": message.shared_bytes, "own": message.own_bytes}
-        for name, fd in zip([name for name in lengths if lengths[name]], fds, strict=True):
-            slots[message.slot, name] = map_part(fd, lengths[name], self._slots.get((message.slot, name)))
-        self._slots = slots
-
-    def _answer(self, answer: str) -> None:
+    def _handle_restore(self, message: messages.Loading | messages.Found | messages.NotFound, fds: list[int]) -> None:
+        if isinstance(message, messages.Found):
+            self.round_s = max(self.round_s, round_limit_s(message.bytes))
+            self._restore.snapshot = Restored(
+                step=message.step,
+                origin=message.origin,
+                source=message.source,
+                shared=map_readonly(fds[0], message.shared_length),
+                own=map_readonly(fds[1], message.own_length),
+                bytes=message.bytes,
+                fetch_ms=message.fetch_ms,
+            )
         with self._changed:
-            self._awaits = False
-            self._restore_answer = answer
+            if isinstance(message, messages.Loading):
+                self._restore.loadings += 1
+            else:
+                self._requests.restore, self._restore.answer = None, message
             self._changed.notify_all()
 
-    def _take_step_hashes(self, fd: int) -> None:
+    def _welcomed(self, pid: int, step_hashes: int) -> None:
         """Map the step hashes, which completes the handshake, and repeat the requests that the vault may not know."""
+        self.pid = pid
         if self._hashes_file is None:
-            self._step_hashes = map_writable(fd, STEP_HASHES_BYTES, touch=False)
-            self._hashes_file = Descriptor(os.dup(fd))
-        elif not self._hashes_file.is_same(fd):
+            self._step_hashes = map_writable(step_hashes, STEP_HASHES_BYTES, touch=False)
+            self._hashes_file = Descriptor(os.dup(step_hashes))
+        elif not self._hashes_file.is_same(step_hashes):
             self._end("the new vault could not take over the step hashes of this rank")
             return
         with self._changed:
-            self._disconnected = ""
+            self._disconnected, self._forced = "", None
             self._changed.notify_all()
-        if self._wanted is not None:
-            self._send_or_skip(self._wanted)
-        if self._paced is not None:
-            self._send_or_skip(self._paced)
-        if self._awaits:
-            self._send_or_skip(messages.Await())
+        for request in (self._requests.sizes, self._requests.pace, self._requests.restore):
+            if request is not None:
+                self._send_or_skip(request)
 
     def _forget(self) -> None:
         """Drop the connection in a forked child, since it belongs to the parent."""
@@ -536,7 +509,7 @@ class NoVault(WorkerVault):
     def __init__(self) -> None:
         super().__init__(Path(), rank=0, generation=0, run_id="")
         self._step_hashes = memoryview(mmap.mmap(-1, STEP_HASHES_BYTES))
-        self._pid = os.getpid()
+        self.pid = os.getpid()
 
     def poll_grant(self, step: int | None = None) -> Grant | None:
         return None
@@ -554,14 +527,14 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 class _VaultConnection:
-    """One connection to the vault. Sending never waits, and one thread reads."""
+    """One connection to the vault. Sending never waits, and one thread uses the ``reader``."""
 
     def __init__(self, path: Path, timeout_s: float) -> None:
         """Connect to the vault at ``path``. Raises OSError if no vault listens there."""
         self._sock = unix.connect(path, timeout_s)
         self._sock.settimeout(None)
         self._file = Descriptor(self._sock.fileno())
-        self._reader = MessageReader(self._sock)
+        self.reader = MessageReader(self._sock)
 
     def send(self, message: messages.Message, fds: Sequence[int] = ()) -> None:
         """Send a message without waiting. Raises VaultAway if the vault does not take it; then close the connection."""
@@ -577,17 +550,13 @@ class _VaultConnection:
             self.shut_down()
             raise VaultAway("the vault does not read its messages: it hangs or was stopped")
 
-    def read(self) -> tuple[messages.Message, list[int]] | None:
-        """Wait for the next message and its descriptors. Return None at the end. Raises RecordError or OSError."""
-        return self._reader.read()
-
     def shut_down(self) -> None:
-        """End the connection, so that the reader stops waiting. Any thread."""
+        """End the connection, so that the reader stops waiting. Thread-safe."""
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         """Free the socket. Call it when no thread reads any more."""
-        self._reader.close()
+        self.reader.close()
         self._sock.detach()
         self._file.close()

@@ -6,6 +6,8 @@ and closes the connection. Unknown fields are ignored, since a newer version may
 
 from __future__ import annotations
 
+import functools
+import operator
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
@@ -31,7 +33,7 @@ class VaultOptions:
     - ``durable_every``: steps between two keys that are written to files, None to write none by steps.
     - ``durable_every_s``: the same in seconds. ``retention``: which of them stay.
     - ``compare``: whether replicas are compared, and whether a key that differs is held back (``certify``).
-    - ``anchors``: whether keys are kept for replay, for which each rank needs two more slots.
+    - ``anchors``: whether keys are kept for replay, for which each rank needs two more buffers.
     - ``secret_file``: other vaults must know what it contains. None: every process may connect.
     - ``ports``: the range for its two ports, (0, 0) for any.
     """
@@ -132,11 +134,11 @@ class Prepare:
         return self.old is None and any((doubt.step, doubt.origin) == self.key for doubt in self.abandoned)
 
 
-class _Message(msgspec.Struct, tag=True):
-    """The name of the class is sent with the fields."""
+class Message(msgspec.Struct, tag=True):
+    """Each direct subclass in this module is a message. The name of the class is sent with the fields."""
 
 
-class ClientRefused(_Message):
+class ClientRefused(Message):
     """The last message of a vault to a client that it does not serve, or no longer."""
 
     why: str
@@ -145,7 +147,7 @@ class ClientRefused(_Message):
 # -- from a worker
 
 
-class WorkerHello(_Message):
+class WorkerHello(Message):
     """Sent with the descriptor of the rank's step hashes, if an earlier vault has sent it."""
 
     rank: Count
@@ -153,7 +155,7 @@ class WorkerHello(_Message):
     run_id: str
 
 
-class Reserve(_Message):
+class Reserve(Message):
     """See ``WorkerVault.reserve``."""
 
     shared_bytes: Count
@@ -162,10 +164,10 @@ class Reserve(_Message):
     replays: bool | None = None
 
 
-class Seal(_Message):
-    """The granted slot is written. See ``WorkerVault.seal``."""
+class Seal(Message):
+    """The granted buffer is written. See ``WorkerVault.seal``."""
 
-    slot: Count
+    buffer: Count
     number: Count
     step: Count
     shared_length: Count
@@ -178,31 +180,31 @@ class Seal(_Message):
     checksum: str = ""
 
 
-class Discard(_Message):
-    """The granted slot was not completely written."""
+class Discard(Message):
+    """The granted buffer was not completely written."""
 
-    slot: Count
+    buffer: Count
     number: Count
 
 
-class Spoilt(_Message):
+class StepNotFinite(Message):
     """This step has no snapshot, because its parameters are not finite."""
 
     step: Count
     layout: str
 
 
-class Withdraw(_Message):
+class Withdraw(Message):
     """The snapshot of this step must not be used."""
 
     step: Count
 
 
-class ReplayReport(_Message):
+class ReplayReport(Message):
     result: Replayed
 
 
-class Pace(_Message):
+class Pace(Message):
     """The current capture interval, the intervals that the worker asks for (0 for none), and the cost of protection."""
 
     interval: Count = 0
@@ -211,37 +213,33 @@ class Pace(_Message):
     overhead: dict[str, float] = {}
 
 
-class Await(_Message):
+class Await(Message):
     """The worker waits for the snapshot to continue from."""
 
 
-class Flush(_Message):
-    """The worker asks for ``Flushed``, since it is paused at this step and has sealed it."""
+class Flush(Message):
+    """The worker asks for ``Flushed``, since it waits at this forced step and has sealed it."""
 
     step: Count
 
 
-class NeedSlot(_Message):
-    """The worker is paused, and waits for a slot to capture its step."""
-
-
-class Insist(_Message):
-    """Every worker waits at this step until it is captured, whatever the gate says. The answer is ``Opened``."""
+class Force(Message):
+    """Every worker waits at this step until it is captured, whatever was agreed. The answer is ``ForceAccepted``."""
 
     step: Count
 
 
-class Missed(_Message):
+class Missed(Message):
     """The worker has missed a capture, and will seal no step before ``step``.
 
-    ``soon``: it has memory again, and asks that all ranks capture this step instead; 0 if it has none yet.
+    ``extra_step``: it has memory again, and asks that all ranks capture this step instead; 0 if it has none yet.
     """
 
     step: Count
-    soon: Count = 0
+    extra_step: Count = 0
 
 
-class Overdue(_Message):
+class Overdue(Message):
     """The worker has made more work since its last capture than a fault is meant to cost."""
 
     steps: Count
@@ -251,62 +249,62 @@ class Overdue(_Message):
 # -- to a worker
 
 
-class WorkerWelcome(_Message):
+class WorkerWelcome(Message):
     """Sent with the descriptor of the rank's step hashes."""
 
     pid: Count
 
 
-class SlotMemory(_Message):
-    """The memory of a slot from now on. Sent with the descriptors of the shared and the own part.
+class BufferMemory(Message):
+    """The memory of a buffer from now on. Sent with the descriptors of the shared and the own part.
 
     A part of 0 bytes has no memory and no descriptor.
     """
 
-    slot: Count
+    buffer: Count
     shared_bytes: Count
     own_bytes: Count
 
 
-class GrantSlot(_Message):
+class GrantBuffer(Message):
     """See ``mapped.Grant``."""
 
-    slot: Count
+    buffer: Count
     number: Count
     stores_shared: bool = True
     wants_checksum: bool = False
 
 
-class RoundLimit(_Message):
+class RoundLimit(Message):
     """See ``limits.round_limit_s``. It does not come with a grant, since a worker needs it while it waits for one."""
 
     round_s: Number
 
 
-class Flushed(_Message):
+class Flushed(Message):
     """The digests of this step are computed, and other vaults hold its copies or have had their time for that."""
 
     step: Count
 
 
-class Opened(_Message):
+class ForceAccepted(Message):
     """The group keeps a snapshot of this step. ``is_sealed``: the vault has that of this rank already."""
 
     step: Count
     is_sealed: bool
 
 
-class Loading(_Message):
+class Loading(Message):
     """The snapshot to continue from is not there yet, but the vault makes progress with it."""
 
 
-class Schedule(_Message):
+class Schedule(Message):
     """The steps that the worker captures from now on."""
 
     steps: AgreedSteps
 
 
-class Found(_Message):
+class Found(Message):
     """The snapshot to continue from, sent with the descriptors of the shared and the own part.
 
     ``old``: it is the donor's. The worker reads the other old ranks itself, with the vault's ``options``.
@@ -323,7 +321,7 @@ class Found(_Message):
     options: VaultOptions | None = None
 
 
-class NotFound(_Message):
+class NotFound(Message):
     """There is no snapshot to continue from. ``why``: empty if the generation starts from step 0."""
 
     why: str = ""
@@ -332,24 +330,24 @@ class NotFound(_Message):
 # -- from the agent: requests, each with an answer
 
 
-class AgentHello(_Message):
+class AgentHello(Message):
     options: VaultOptions
 
 
-class Assign(_Message):
+class Assign(Message):
     assignment: Assignment
 
 
-class Load(_Message):
+class Load(Message):
     prepare: Prepare
 
 
-class FreezeSnapshots(_Message):
+class FreezeSnapshots(Message):
     generation: Count
     lists_all: bool = True
 
 
-class SaveSnapshots(_Message):
+class SaveSnapshots(Message):
     """``sharing``, ``shared_by``: see ``SetAside``. ``is_finished``: mark the files as the end of the training."""
 
     key: Key
@@ -359,11 +357,11 @@ class SaveSnapshots(_Message):
     is_finished: bool = False
 
 
-class GetSnapshots(_Message):
+class GetSnapshots(Message):
     """Asks for the answer to ``FreezeSnapshots`` again, after the event ``listed``. It changes nothing."""
 
 
-class SetAside(_Message):
+class SetAside(Message):
     """Write these snapshots to the first of the ``directories`` that takes them.
 
     ``sharing``: ranks whose shared part is written by another rank. ``shared_by``: their ``inventory.named_writers``.
@@ -381,15 +379,15 @@ class SetAside(_Message):
     shared_by: tuple[Count, ...] = ()
 
 
-class Limit(_Message):
+class Limit(Message):
     fraction: Number
 
 
-class GetStatus(_Message):
+class GetStatus(Message):
     pass
 
 
-class EndVault(_Message):
+class EndVault(Message):
     pass
 
 
@@ -398,7 +396,7 @@ Order: TypeAlias = (
 )
 
 
-class Request(_Message):
+class Request(Message):
     id: Count
     order: Order
 
@@ -406,13 +404,13 @@ class Request(_Message):
 # -- to the agent
 
 
-class AgentWelcome(_Message):
+class AgentWelcome(Message):
     pid: Count
     address: str
     port: Count
 
 
-class Frozen(_Message):
+class Frozen(Message):
     """All snapshots that the vault can give. The other fields: see ``inventory.Holdings``."""
 
     copies: tuple[Copy, ...]
@@ -422,38 +420,38 @@ class Frozen(_Message):
     unreadable: str = ""
 
 
-class Status(_Message):
+class Status(Message):
     fields: dict[str, Any]
 
 
 Result: TypeAlias = Frozen | Status | ClientRefused | None
 
 
-class Answer(_Message):
+class Answer(Message):
     id: Count
     result: Result = None
 
 
-class Event(_Message):
+class Event(Message):
     kind: str
-    fields: dict[str, Any]
+    fields: dict[str, object]
 
 
 # -- from a vault that connects to another one
 
 
-class VaultHello(_Message):
+class VaultHello(Message):
     """``node_id``: empty if a reader connects (``client.source``), which is not a vault."""
 
     run_id: str
     node_id: str
 
 
-class Ping(_Message):
+class Ping(Message):
     pass
 
 
-class Manifest(_Message):
+class Manifest(Message):
     """A snapshot was sealed, or was found not to be finite. Its parts can be fetched from this address.
 
     ``own_bytes``: the size up to which the own part of this rank may grow without new memory.
@@ -466,35 +464,35 @@ class Manifest(_Message):
     own_bytes: Count = 0
 
 
-class Report(_Message):
+class Report(Message):
     generation: Count
     report: VaultReport
 
 
-class WhoHas(_Message):
+class WhoHas(Message):
     digests: list[str]
 
 
 # -- from a vault that another one has connected to
 
 
-class VaultWelcome(_Message):
+class VaultWelcome(Message):
     node_id: str
     parts_port: Count
 
 
-class Pong(_Message):
+class Pong(Message):
     pass
 
 
-class Held(_Message):
+class Held(Message):
     """The announced snapshot is held here now."""
 
     rank: Count
     key: Key
 
 
-class NotHeld(_Message):
+class NotHeld(Message):
     """The announced snapshot is not held here. ``final``: it never will be. ``full``: there is no memory for copies."""
 
     rank: Count
@@ -504,12 +502,12 @@ class NotHeld(_Message):
     full: bool = False
 
 
-class Verdict(_Message):
+class Verdict(Message):
     generation: Count
     verdict: GroupVerdict
 
 
-class Holders(_Message):
+class Holders(Message):
     """For each digest that is known here: the ranks whose snapshots contain the part."""
 
     ranks: dict[str, tuple[int, ...]]
@@ -518,20 +516,20 @@ class Holders(_Message):
 # -- between a reader (``client.source``) and a vault
 
 
-class WhichSnapshots(_Message):
+class WhichSnapshots(Message):
     """Asks for the snapshots in memory: those of one key, or all."""
 
     key: Key | None = None
 
 
-class Snapshots(_Message):
+class Snapshots(Message):
     """``kept``: the keys that all vaults of the group keep in memory, as far as this one knows."""
 
     copies: tuple[Copy, ...]
     kept: tuple[Key, ...] = ()
 
 
-class HoldStep(_Message):
+class HoldStep(Message):
     """Asks the coordinator to keep a step (None: the safe one) in files and ``in_memory``, until this connection ends.
 
     The coordinator ends the connection if no ``Ping`` comes for ``HOLD_S``, and when the hold must give way
@@ -542,7 +540,7 @@ class HoldStep(_Message):
     in_memory: bool = True
 
 
-class StepHeld(_Message):
+class StepHeld(Message):
     """``key``: what stays in memory; None if the group does not keep this step there. ``directory``: for files."""
 
     key: Key | None
@@ -552,51 +550,24 @@ class StepHeld(_Message):
 # -- over a connection of its own (``vault.replication.transfer``)
 
 
-class GetPart(_Message):
+class GetPart(Message):
     run_id: str
     digest: str
     start: Count
     length: Count
 
 
-class PartFollows(_Message):
+class PartFollows(Message):
     """The wanted bytes follow this message. ``part_length``: the length of the whole part."""
 
     part_length: Count
 
 
-class NoPart(_Message):
+class NoPart(Message):
     """This vault does not have the part."""
 
 
-FromWorker: TypeAlias = (
-    WorkerHello
-    | Reserve
-    | Seal
-    | Discard
-    | Spoilt
-    | Withdraw
-    | ReplayReport
-    | Pace
-    | Await
-    | Flush
-    | NeedSlot
-    | Insist
-    | Missed
-    | Overdue
-)
-ToWorker: TypeAlias = (
-    WorkerWelcome | SlotMemory | GrantSlot | Schedule | RoundLimit | Flushed | Opened | Loading | Found | NotFound
-)
-WithAgent: TypeAlias = AgentHello | AgentWelcome | Request | Answer | Event
-WithVault: TypeAlias = (
-    VaultHello | VaultWelcome | Ping | Pong | Manifest | Held | NotHeld | Report | Verdict | WhoHas | Holders
-)
-WithReader: TypeAlias = WhichSnapshots | Snapshots | HoldStep | StepHeld
-Transfer: TypeAlias = GetPart | PartFollows | NoPart
-Message: TypeAlias = ClientRefused | FromWorker | ToWorker | WithAgent | WithVault | WithReader | Transfer
-
-_DECODER: Final = msgspec.msgpack.Decoder(Message)
+_DECODER: Final = msgspec.msgpack.Decoder(functools.reduce(operator.or_, Message.__subclasses__()))
 
 
 def encode(message: Message) -> bytes:

@@ -9,7 +9,7 @@ vaults agree on the longest request. Every interval is a power of two, so its st
 interval.
 
 A rank that has missed a capture does not wait for the next interval. As soon as it has memory, it asks all ranks for a
-step that lies ``LEAD_S`` ahead, so that they hear of it in time (``make_up``).
+step that lies ``LEAD_S`` ahead, so that they hear of it in time (``extra_step``).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from lmres.gemini.protocol.retention import is_lasting
 MAX_LOSS_S = 5.0
 LEAD_S = 0.25
 OVERDUE_S = MAX_LOSS_S + 1.0
-"""So much work without a capture is reported. A capture that is made up for soon stays below it."""
+"""So much work without a capture is reported. An extra step that comes soon stays below it."""
 LEAST_SHARE = 0.05
 """The part of the budget that captures and replays get even if the steps alone use it up."""
 REPLAY_SHARE = 0.25
@@ -40,10 +40,10 @@ FIRST_OF_REPLICA = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Span:
+class CostSpan:
     """The time from one capture to the next, and how much of it protection took.
 
-    ``steps_s``: patches and log marks in all steps. ``capture_s``, ``replay_s``: the program waited. ``beside_s``:
+    ``steps_s``: the patches in all steps. ``capture_s``, ``replay_s``: the program waited. ``beside_s``:
     processor time that other threads and processes took from the program. ``copy_steps``: steps that the program made
     until its device had finished the copy. No other capture can begin meanwhile.
     """
@@ -71,7 +71,7 @@ class CapturePace:
         """The usual time of a step, 0 before the first measurement."""
         self._budget = overhead_budget
         self._keep_every = keep_every
-        self._spans: deque[Span] = deque(maxlen=RECENT)
+        self._spans: deque[CostSpan] = deque(maxlen=RECENT)
         self._replay_s = 0.0
         self._spent_s: dict[str, float] = {}
         self._wall_s = 0.0
@@ -87,12 +87,12 @@ class CapturePace:
         """Return the last step of the interval before this one."""
         return (step - 1) // self.interval * self.interval
 
-    def make_up(self, step: int, step_s: float) -> int | None:
+    def extra_step(self, step: int, step_s: float) -> int | None:
         """Return the step to ask for in place of a missed capture; None if the next regular one is too near."""
         lead = 1 + math.ceil(LEAD_S / max(step_s, 1e-6))
         return step + lead if step + 2 * lead <= self.due_before(step) + self.interval else None
 
-    def passed(self, span: Span) -> None:
+    def passed(self, span: CostSpan) -> None:
         """Add a finished span and update the requested intervals."""
         self._spans.append(span)
         spent = {"steps": span.steps_s, "captures": span.capture_s, "replays": span.replay_s, "beside": span.beside_s}

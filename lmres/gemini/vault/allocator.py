@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any
 
 from lmres.gemini.memory import MemoryRefused, Segment, Wish
 from lmres.gemini.protocol.budget import Lack, MemoryBudget, MemoryNeeds, budget, shortage
@@ -65,6 +64,7 @@ class Allocator:
         self._starved_since_s: float | None = None
         self._ceiling: tuple[int, str] | None = None  # a limit that the system has forced, and why
         self._reported: Lack = ""
+        self._lent: list[Segment] = []
 
     def assign(self, assignment: Assignment, *, new: bool) -> None:
         self._peers, self._is_resized = len(assignment.peers), assignment.is_resized
@@ -80,11 +80,21 @@ class Allocator:
         if measure and not self._running:  # pages that are being allocated would count as held and as available
             self._room = self._services.memory.room
 
+    def lend_buffers(self) -> None:
+        """Offer the free buffers of copies to a restore. A standby has buffers of just the size that it needs."""
+        for segment in self._receiver.hand_over():
+            self._services.memory.spare(segment)
+            self._lent.append(segment)
+        self.needs_changed()
+
     def balance(self, verdict: GroupVerdict, generation: int, *, frozen: bool) -> None:
         """Bring the buffers closer to the budget. No snapshot may be in the middle of a restore.
 
         A ``frozen`` vault still takes copies, but drops no snapshot.
         """
+        if self._lent:  # the restore is over
+            self._services.memory.unspare(self._lent)
+            self._lent = []
         if not self._knows_copies and verdict.safe is not None and verdict.safe.origin == generation:
             self._knows_copies, self._is_settled = True, False
         if self._is_settled:
@@ -120,7 +130,7 @@ class Allocator:
             return ""
         return shortage(self._budget, self._room) if self._ceiling is None else self._ceiling[1]
 
-    def status(self) -> dict[str, Any] | None:
+    def status(self) -> dict[str, object] | None:
         """Return the budget, or None while it rests on a guess."""
         is_guessed = any(rank.likely_need is None for rank in self._ranks.values())
         return None if self._budget is None or is_guessed else {**asdict(self._budget), "reason": self.shortage}

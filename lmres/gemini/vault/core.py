@@ -6,21 +6,22 @@ Everything here runs in the event loop. Rules:
 2. A frozen vault grants no slots. It reports what is sealed, including captures that were still being sealed.
 3. A restored snapshot is sealed in a slot and safe from the start. Snapshots that are not in its history are dropped.
 4. A worker gets its answer when both the restored snapshot and the assignment are known. Either may come first.
-5. A key of another number of ranks stays with its old ranks (``retired``). The local ranks then begin empty.
+5. A key of another number of ranks stays with its old ranks (``host_ranks``). The local ranks then begin empty.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from functools import partial
 
 from lmres.gemini.files import layout
-from lmres.gemini.memory import Segment
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.coordinator import GroupVerdict, VaultReport
-from lmres.gemini.protocol.inventory import Copy, Key, StatePart, donor_of, in_past, newest_steps, to_report
+from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, newest_steps, to_report
 from lmres.gemini.protocol.lag import LagMeter
 from lmres.gemini.protocol.limits import round_limit_s
 from lmres.gemini.protocol.messages import Assignment, Prepare
@@ -30,47 +31,58 @@ from lmres.gemini.vault.abandon import Abandoner
 from lmres.gemini.vault.allocator import Allocator
 from lmres.gemini.vault.fetch import Fetched
 from lmres.gemini.vault.holds import ReaderHolds
+from lmres.gemini.vault.host_ranks import HostRanks
 from lmres.gemini.vault.listing import Listing
 from lmres.gemini.vault.persisting import Persister
+from lmres.gemini.vault.progress import SnapshotProgress
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.announcer import CopyAnnouncer
 from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink, sum_up_keys
 from lmres.gemini.vault.replication.receiver import CopyReceiver
 from lmres.gemini.vault.restoring import Restoration
-from lmres.gemini.vault.retired import RetiredRanks
 from lmres.gemini.vault.saving import Saver
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.loop import Conditions
 
 _FREEZE_WAIT_S = 2.0
-_REPORT_S = 1.0
+
+
+class VaultState(Enum):
+    """The package's README has the transitions."""
+
+    UNASSIGNED = auto()
+    """The vault has no task in the present generation yet. It may restore snapshots, but no worker is served."""
+    ACTIVE = auto()
+    FROZEN = auto()
+    """The vault grants no buffers and reports nothing to the coordinator. It still takes copies."""
+
+
+@dataclass(slots=True)
+class _Lineage:
+    """For each generation that continues from a state: the key that it has restored, and its history."""
+
+    bases: dict[int, Key] = field(default_factory=dict)
+    histories: dict[int, int] = field(default_factory=dict)
+
+    def past_of(self, of: Key) -> Callable[[Key], bool]:
+        """Return a function that says whether a key has led to this one."""
+        return lambda key: in_past(key, of, self.bases)
 
 
 class VaultCore:
-    """The vault's state and logic. Other vaults fetch parts from ``parts_port``."""
+    """Carries out the agent's orders and the workers' requests. Other vaults fetch parts from ``parts_port``."""
 
     def __init__(self, services: Services, *, parts_port: int) -> None:
         self._services = services
-        self.parts_port = parts_port
+        self.state = VaultState.UNASSIGNED
         self.generation = 0
-        self.frozen = True
-        self.ever = False
         self.assignment: Assignment | None = None
-        self._bases: dict[int, Key] = {}
-        self._histories: dict[int, int] = {}  # by generation, if it continues from a state
+        """The newest one. It is of an earlier generation while the vault is unassigned."""
+        self._lineage = _Lineage()
         self._restoration: Restoration | None = None
-        self._lent: list[Segment] = []  # buffers of copies that the restore may reuse
-        self.ranks: dict[int, LocalRank] = {}
-        self._retired = RetiredRanks()
-        self._world_size = 0  # of the group to which ``ranks`` belong
-        self._is_resized = False
+        self._host = HostRanks(partial(LocalRank, services=services, on_sealed=self._on_sealed, on_change=self.changed))
         self._conditions = Conditions(services.loop)
-        self._verified_s = -_REPORT_S
-        self._anchor: Key | None = None
-        self._told_safe: Key | None = None
-        self._reported_safe = False
-        self._opened = -1
-        self.lag = LagMeter()
+        self.progress = SnapshotProgress(services)
         self.receiver = CopyReceiver(
             services, local_parts=self._local_parts, on_need=self._copies_need_memory, on_change=self.changed
         )
@@ -78,7 +90,7 @@ class VaultCore:
         self.announcer = CopyAnnouncer(
             services,
             parts_port=parts_port,
-            sealed_copies=self._own_copies,
+            sealed_copies=self._host.local_copies,
             own_bytes=self._own_bytes,
             on_change=self.changed,
         )
@@ -90,15 +102,24 @@ class VaultCore:
         self.saver = Saver(
             services,
             self.persister.files,
-            copies=self._copies,
+            copies=self.in_memory,
             is_held=lambda rank, key: self.announcer.verdict(rank, key) is True,
             round_s=self._round_s,
             until=self._conditions.until,
             on_change=self.changed,
         )
 
+    @property
+    def ranks(self) -> dict[int, LocalRank]:
+        """The local ranks of this generation, by number."""
+        return self._host.local
+
+    def _stop_captures(self) -> None:
+        if self.state is VaultState.ACTIVE:
+            self.state = VaultState.FROZEN
+
     def _round_s(self) -> float:
-        return round_limit_s(self.allocator.state_bytes, self.lag.safe_after_s)
+        return round_limit_s(self.allocator.state_bytes, self.progress.lag.safe_after_s)
 
     # -- connections from this host (``reception``)
 
@@ -116,7 +137,7 @@ class VaultCore:
 
     def worker_came(self) -> None:
         """Tell a new worker when to capture, and grant it a slot."""
-        self._send_gate()
+        self._send_schedule()
         self.changed()
 
     # -- orders of the agent
@@ -127,9 +148,9 @@ class VaultCore:
         ``lists_all``: also those in the files of other vaults' ranks.
         """
         self._listing.restrict(None if lists_all else frozenset(self.ranks))
-        if not self.frozen:
+        if self.state is VaultState.ACTIVE:
             self._listing.outdate()
-        self.frozen = True
+        self._stop_captures()
         end_s = time.monotonic() + _FREEZE_WAIT_S
 
         def ready() -> bool:
@@ -144,22 +165,18 @@ class VaultCore:
     def snapshots(self) -> messages.Frozen:
         found = self._listing.found
         is_partial = self._listing.ranks is not None
-        copies = to_report(self._copies(), newest_steps(found.copies) if is_partial else found.copies)
+        copies = to_report(self.in_memory(), newest_steps(found.copies) if is_partial else found.copies)
         is_any_complete = any(copy.for_all for copy in copies)
         return messages.Frozen(
             copies=copies,
-            ever=self.ever,
+            ever=self.progress.ever,
             problem="; ".join(found.problems),
             unlisted=found.unlisted,
             unreadable=found.unreadable or ("" if is_any_complete or is_partial else found.damaged),
         )
 
-    def in_memory(self) -> list[Copy]:
-        """Return all sealed snapshots and copies, for a reader."""
-        return self._copies()
-
     def _know_files(self, found: layout.Scanned) -> None:
-        self.ever = self.ever or bool(found.copies)
+        self.progress.ever |= bool(found.copies)
         if not found.unlisted:
             self.changed()
 
@@ -168,22 +185,20 @@ class VaultCore:
         """Return whether a state is being written that must outlive this process."""
         return self.saver.is_setting_aside or self.persister.is_writing_last_finite
 
-    def _own_copies(self) -> list[Copy]:
-        return [copy for rank in self.ranks.values() for copy in rank.copies()]
-
     def _own_bytes(self, rank: int) -> int:
         need = self.ranks[rank].memory.need if rank in self.ranks else None
         return 0 if need is None else need.own
 
-    def _copies(self) -> list[Copy]:
-        return [*self._own_copies(), *self._retired.copies(), *self.receiver.copies()]
+    def in_memory(self) -> list[Copy]:
+        """Return all sealed snapshots and copies."""
+        return [*self._host.local_copies(), *self._host.retired_copies(), *self.receiver.copies()]
 
     def _local_parts(self, key: Key) -> set[StatePart] | None:
         """Return the shared parts of the local ranks at this key, None if one of them has not sealed it.
 
         A vault that was started late lacks the safe key. It takes copies of that key only if memory is plentiful.
         """
-        found = [copy.shared for copy in self._own_copies() if copy.key == key]
+        found = [copy.shared for copy in self._host.local_copies() if copy.key == key]
         is_missed = key == self.coordinator.safe and not any(map(self._is_restoring, self.ranks.values()))
         return set(found) if len(found) == len(self.ranks) or (is_missed and self.allocator.is_plentiful) else None
 
@@ -192,12 +207,14 @@ class VaultCore:
 
         Raises ValueError if a later generation has begun, as does ``assign``.
         """
-        self.frozen = True
-        self._begin(prepare.generation, prepare.world_size or self._world_size, is_resized=prepare.old is not None)
-        self._bases[prepare.generation] = prepare.key
-        known = (copy.root for copy in (*prepare.manifests, *self._copies()) if copy.key == prepare.key)
-        self._histories[prepare.generation] = next(known, prepare.origin)
-        self._abandoner.abandon(prepare.abandoned if 0 in prepare.ranks else (), self._histories[prepare.generation])
+        self._stop_captures()
+        self._begin(prepare.generation, prepare.world_size or self._host.world_size, is_resized=prepare.old is not None)
+        self._lineage.bases[prepare.generation] = prepare.key
+        known = (copy.root for copy in (*prepare.manifests, *self.in_memory()) if copy.key == prepare.key)
+        self._lineage.histories[prepare.generation] = next(known, prepare.origin)
+        self._abandoner.abandon(
+            prepare.abandoned if 0 in prepare.ranks else (), self._lineage.histories[prepare.generation]
+        )
         if self._restoration is not None:
             self._restoration.cancel()
         if not self.ranks.keys() >= set(prepare.ranks):
@@ -217,18 +234,15 @@ class VaultCore:
         """Return the rank into which the snapshot for this number is loaded. An old rank is its own donor."""
         if prepare.old is None:
             return self._rank(number)
-        size = prepare.old.world_size
-        donor = self._retired.take(donor_of(number, size), size, prepare.key) or self._new_rank(donor_of(number, size))
-        self._retired.add(donor, size)
-        return donor
+        return self._host.donor(number, prepare.old.world_size, prepare.key)
 
     def _make_room(self, prepare: Prepare) -> None:
         """Free the buffers that the restore does not need, since ranks come that have no memory here."""
         for number in self.ranks.keys() - set(prepare.ranks):
-            self.ranks[number].drop_except(self._is_past_of(prepare.key))
+            self.ranks[number].drop_except(self._lineage.past_of(prepare.key))
             self.ranks[number].memory.free_empty()
-        self.receiver.drop_except(self._is_past_of(prepare.key))
-        self._lend_buffers()
+        self.receiver.drop_except(self._lineage.past_of(prepare.key))
+        self.allocator.lend_buffers()
 
     def _keep_only(self, key: Key) -> None:
         """Drop all snapshots that are not being restored, and free their memory, since the restore lacks some."""
@@ -239,16 +253,9 @@ class VaultCore:
                 rank.drop_except(lambda other: other == key)
                 if rank not in self._restoration.ranks:
                     rank.memory.free_empty()
-        self._retired.trim(lambda other: other == key, with_memory=self._restoration.ranks)
+        self._host.trim_retired(lambda other: other == key, with_memory=self._restoration.ranks)
         self.receiver.drop_except(lambda other: other == key)
-        self._lend_buffers()
-
-    def _lend_buffers(self) -> None:
-        """Offer the free buffers of copies to the restore. A standby has buffers of just the size that it needs."""
-        for segment in self.receiver.hand_over():
-            self._services.memory.spare(segment)
-            self._lent.append(segment)
-        self.allocator.needs_changed()
+        self.allocator.lend_buffers()
 
     def _reclaim(self, is_overdue: bool) -> None:
         """Free what other ranks have left here in earlier generations, as far as no vault still restores from it.
@@ -258,15 +265,15 @@ class VaultCore:
         held, safe = self._services.memory.held, self.coordinator.safe
         if is_overdue:
             self.persister.give_way()
-        self.receiver.drop_former(() if self._is_resized else self.ranks.keys())
-        self._retired.trim(lambda key: key == safe)
+        self.receiver.drop_former(() if self._host.is_resized else self.ranks.keys())
+        self._host.trim_retired(lambda key: key == safe)
         self.receiver.free_spare()
         if self._services.memory.held >= held and self._restoration is not None:
-            self._retired.close(self._restoration.backups)
+            self._host.close_retired(self._restoration.backups)
         is_restored = self.receiver.has_new_key or any(rank.has_new_key for rank in self.ranks.values())
         if self._services.memory.held >= held and (is_overdue or is_restored):
             self.receiver.drop_former(None)
-            self._retired.close()
+            self._host.close_retired()
             self.receiver.free_spare()
 
     def _restored(self, rank: LocalRank, fetched: Fetched | None, why: str) -> None:
@@ -277,21 +284,9 @@ class VaultCore:
             self._services.emit("problem", {"rank": rank.rank, "reason": why})
         else:
             copy = fetched.copy
-            self.ever = True
-            self._services.emit(
-                "restored",
-                {
-                    "rank": rank.rank,
-                    "step": copy.step,
-                    "origin": copy.origin,
-                    "source": fetched.source,
-                    "bytes": fetched.bytes,
-                    "moved": fetched.moved,
-                    "duration_ms": fetched.fetch_ms,
-                },
-            )
-            rank.drop_except(self._is_past_of(copy.key))
-            if self._is_resized:
+            self.progress.restored(rank.rank, fetched)
+            rank.drop_except(self._lineage.past_of(copy.key))
+            if self._host.is_resized:
                 rank.memory.free_empty()
             else:
                 self.announcer.announce(copy)
@@ -300,16 +295,15 @@ class VaultCore:
         self._conditions.check()
         self.changed()
 
-    def _is_past_of(self, of: Key) -> Callable[[Key], bool]:
-        return lambda key: in_past(key, of, self._bases)
-
     def assign(self, assignment: Assignment) -> None:
         """Begin or update the vault's task in a generation."""
         new = self.assignment is None or self.assignment.generation != assignment.generation
         self._begin(assignment.generation, assignment.world_size, is_resized=assignment.is_resized)
         self.assignment = assignment
         safe = None if assignment.safe is None else Key(*assignment.safe)
-        history = self._histories.get(assignment.generation, assignment.generation if safe is None else safe.origin)
+        history = self._lineage.histories.get(
+            assignment.generation, assignment.generation if safe is None else safe.origin
+        )
         if new:
             self._new_generation(assignment, safe, history)
             if assignment.late:  # the vault before this one wrote files in this generation: they count
@@ -319,18 +313,17 @@ class VaultCore:
         self.allocator.assign(assignment, new=new)
         self.persister.assign(assignment, history)
         self.coordinator.assign(assignment, safe, new=new)
-        self.frozen = False
+        self.state = VaultState.ACTIVE
         self._answer_workers()
         self.changed()
 
     def _new_generation(self, assignment: Assignment, safe: Key | None, history: int) -> None:
-        self.lag, self._opened = LagMeter(), -1
-        keep = (lambda _: False) if safe is None else self._is_past_of(safe)
+        self.progress.lag = LagMeter()
+        keep = (lambda _: False) if safe is None else self._lineage.past_of(safe)
         if safe is not None:
-            self._bases.setdefault(assignment.generation, safe)
-        for number in [number for number in self.ranks if number not in assignment.ranks]:
-            self._retired.add(self.ranks.pop(number), self._world_size)
-        self._retired.trim(keep)
+            self._lineage.bases.setdefault(assignment.generation, safe)
+        self._host.retire(self.ranks.keys() - set(assignment.ranks))
+        self._host.trim_retired(keep)
         for number in assignment.ranks:
             rank = self._rank(number)
             rank.begin(assignment.generation, safe, assignment.topology, history)
@@ -342,13 +335,13 @@ class VaultCore:
         if generation < self.generation:
             raise ValueError(f"generation {generation} is over, generation {self.generation} has begun")
         if generation != self.generation:
-            self.generation = generation
+            self.generation, self.state = generation, VaultState.UNASSIGNED
             for rank in self.ranks.values():
                 if rank.worker is not None:
                     rank.worker.close(f"generation {generation} begins")
-            for number in list(self.ranks) if is_resized or world_size != self._world_size else ():
-                self._retired.add(self.ranks.pop(number), self._world_size)
-        self._world_size, self._is_resized = world_size, is_resized
+            if is_resized or world_size != self._host.world_size:
+                self._host.retire(self.ranks)
+        self._host.world_size, self._host.is_resized = world_size, is_resized
 
     # -- requests of workers
 
@@ -371,7 +364,7 @@ class VaultCore:
     def seal(self, rank: LocalRank, message: messages.Seal) -> None:
         """See ``LocalRank.seal``."""
         rank.seal(message)
-        self.lag.captured(message.step, time.monotonic() - message.blocking_ms / 1000)
+        self.progress.lag.captured(message.step, time.monotonic() - message.blocking_ms / 1000)
 
     def flush(self, rank: LocalRank, step: int, answer: Callable[[], None]) -> None:
         """Call ``answer`` when the rank's digests are computed, and its snapshot of this step has its copies.
@@ -389,18 +382,22 @@ class VaultCore:
 
         self._conditions.until(ready)
 
-    def insist(self, rank: LocalRank, step: int, answer: Callable[[messages.Opened], None]) -> None:
-        """Ask the coordinator to open this step, and call ``answer`` when it has."""
-        rank.insisted, key, worker = step, Key(step, self.generation), rank.worker
+    def force(self, rank: LocalRank, step: int, answer: Callable[[messages.ForceAccepted], None]) -> None:
+        """Ask the coordinator to accept this step, and call ``answer`` when it has."""
+        rank.forced_step, key, worker = step, Key(step, self.generation), rank.worker
         rank.skip_before(step)
 
         def ready() -> bool:
-            if self._opened < step:
+            if self.coordinator.verdict.accepted_step < step:
                 return rank.worker is not worker
-            is_safe = self.coordinator.safe is not None and self.coordinator.safe.step == step  # also a restored one
+            safe = self.coordinator.safe
+            is_safe = safe is not None and safe.step == step  # also a restored one
             is_sealed = is_safe or (rank.table.find(key) is not None and not rank.unwanted(key))
-            answer(messages.Opened(step=step, is_sealed=is_sealed))
-            self._tell_if_insisted()
+            answer(messages.ForceAccepted(step=step, is_sealed=is_sealed))
+            if safe is not None:
+                self.progress.report_forced(safe, self.ranks.values())
+            if not is_sealed and rank.table.granted is None:
+                self._services.loop.call(self.holds.give_way)
             return True
 
         self._conditions.until(ready)
@@ -440,7 +437,7 @@ class VaultCore:
     def changed(self) -> None:
         """Report to the coordinator and grant free slots, after anything was sealed, copied, dropped or became safe."""
         replicas.pair(self.ranks.values())
-        if self.frozen or self.assignment is None:
+        if self.state is not VaultState.ACTIVE:
             self._balance()
             return
         self.coordinator.report(self._report())
@@ -463,12 +460,9 @@ class VaultCore:
         return replace(verdict, persist=(order.key,))
 
     def _balance(self) -> None:
-        is_assigned = self.assignment is not None and self.assignment.generation == self.generation
-        if is_assigned and not self.saver.is_setting_aside and not any(map(self._is_restoring, self.ranks.values())):
-            if self._lent:
-                self._services.memory.unspare(self._lent)
-                self._lent = []
-            self.allocator.balance(self.coordinator.verdict, self.generation, frozen=self.frozen)
+        is_busy = self.saver.is_setting_aside or any(map(self._is_restoring, self.ranks.values()))
+        if self.state is not VaultState.UNASSIGNED and not is_busy:
+            self.allocator.balance(self.coordinator.verdict, self.generation, frozen=self.state is VaultState.FROZEN)
 
     def _is_restoring(self, rank: LocalRank) -> bool:
         return self._restoration is not None and self._restoration.running(rank)
@@ -497,9 +491,9 @@ class VaultCore:
             replay_interval=max((rank.pace.replay_interval for rank in ranks), default=0),
             room=comparing and all(rank.memory.has_room for rank in ranks),
             safe=self.coordinator.safe,
-            forced_step=max((rank.insisted for rank in ranks), default=-1),
-            accepted_step=self._opened,
-            extra_step=max((rank.soon for rank in ranks), default=0),
+            forced_step=max((rank.forced_step for rank in ranks), default=-1),
+            accepted_step=self.coordinator.verdict.accepted_step,
+            extra_step=max((rank.extra_step for rank in ranks), default=0),
             writing=self.persister.report(ranks, complete, self.coordinator.verdict),
             not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
         )
@@ -524,95 +518,50 @@ class VaultCore:
                     keys[key] = is_complete
         return rank.last_step, keys
 
-    def _tell_if_insisted(self) -> None:
-        safe = self.coordinator.safe
-        if safe is not None and safe != self._told_safe and any(r.insisted == safe.step for r in self.ranks.values()):
-            self._told_safe = safe
-            self._services.emit("insisted_safe", {"step": safe.step})
-
-    def _on_verdict(self, verdict: GroupVerdict, gate_moved: bool) -> None:
-        self._mark_verified(verdict)
-        self.ever = self.ever or verdict.safe is not None
-        if verdict.safe is not None and not self._reported_safe and self._holds(verdict.safe):
-            self._reported_safe = True
-            self._services.emit("safe", {"step": verdict.safe.step})
-        self._tell_if_insisted()
-        if verdict.safe is not None and verdict.safe.origin == self.generation:
-            self.lag.became_safe(verdict.safe.step, time.monotonic())
-            self._retired.close()
-        is_opened, self._opened = verdict.accepted_step > self._opened, max(self._opened, verdict.accepted_step)
-        if is_opened and (verdict.safe is None or verdict.safe.step < verdict.accepted_step):
-            for rank in self.ranks.values():
+    def _on_verdict(self, verdict: GroupVerdict, before: GroupVerdict) -> None:
+        ranks, safe = self.ranks.values(), verdict.safe
+        if verdict.verified:
+            self.receiver.verified(verdict.verified)
+            for rank in ranks:
+                rank.verified(verdict.verified)
+        self.progress.follow(verdict, ranks)
+        if safe is not None and safe.origin == self.generation:
+            self.progress.lag.became_safe(safe.step, time.monotonic())
+            self._host.close_retired()
+        has_accepted = verdict.accepted_step > before.accepted_step
+        if has_accepted and (safe is None or safe.step < verdict.accepted_step):
+            for rank in ranks:
                 rank.reopen(verdict.accepted_step)
             self.announcer.announce_anew(Key(verdict.accepted_step, self.generation))
-        if gate_moved:
-            for rank in self.ranks.values():
+        if verdict.steps != before.steps:
+            for rank in ranks:
                 rank.skip_before(verdict.steps.not_before)
-            self._send_gate()
+            self._send_schedule()
         if verdict.delete:
             self.persister.delete(verdict.delete, verdict.in_files)
         self.changed()
-        if is_opened:
+        if has_accepted:
             self._conditions.check()
 
-    def _holds(self, key: Key) -> bool:
-        """Return whether this vault has the key. A vault that was started late lacks the earlier ones."""
-        return all(rank.table.find(key) is not None for rank in self.ranks.values())
-
-    def _mark_verified(self, verdict: GroupVerdict) -> None:
-        if verdict.verified:
-            self.receiver.verified(verdict.verified)
-            for rank in self.ranks.values():
-                rank.verified(verdict.verified)
-        newest, now_s = max(verdict.verified, default=None), time.monotonic()
-        if newest is not None and self._verified_s + _REPORT_S <= now_s:
-            self._verified_s = now_s
-            self._services.emit("verified", {"step": newest.step, "origin": newest.origin, "checks": ["state"]})
-        anchor = verdict.anchor
-        if anchor is not None and anchor != self._anchor:
-            self._anchor = anchor
-            checks = ["state", "replay"] if anchor in verdict.verified else ["replay"]
-            self._services.emit("verified", {"step": anchor.step, "origin": anchor.origin, "checks": checks})
-
-    def _send_gate(self) -> None:
-        gate = messages.Schedule(self.coordinator.verdict.steps)
+    def _send_schedule(self) -> None:
         for rank in self.ranks.values():
             if rank.worker is not None:
-                rank.worker.send(gate)
+                rank.worker.send(messages.Schedule(self.coordinator.verdict.steps))
 
     def _rank(self, number: int) -> LocalRank:
-        """Return this local rank. One that was here before gets its memory back, unless the group has another size."""
-        found = self.ranks.get(number)
-        if found is None and not self._is_resized:
-            found = self._retired.take(number, self._world_size, self._bases.get(self.generation))
-        self.ranks[number] = found = found or self._new_rank(number)
-        return found
-
-    def _new_rank(self, number: int) -> LocalRank:
-        return LocalRank(number, self._services, on_sealed=self._on_sealed, on_change=self.changed)
+        return self._host.get(number, self._lineage.bases.get(self.generation))
 
     def _on_sealed(self, copy: Copy, blocking_ms: float) -> None:
         rank = self.ranks.get(copy.rank)
         if rank is None or rank.table.find(copy.key) is None:
             return  # its rank has been retired meanwhile
-        self._services.emit(
-            "captured",
-            {
-                "rank": copy.rank,
-                "step": copy.step,
-                "origin": copy.origin,
-                "bytes": copy.shared.length + copy.own.length,
-                "blocking_ms": blocking_ms,
-                "trust": copy.trust,
-                "finite": copy.finite,
-            },
-        )
+        self.progress.captured(copy, blocking_ms)
         self.announcer.announce(copy)
         self.receiver.on_new_part()
 
     def leave_group(self) -> None:
         """Stop working in the group, since there is no agent. The snapshots stay available to other vaults."""
-        self.frozen = True
+        self._stop_captures()
         self.coordinator.leave_group()
         self.announcer.leave_group()
 

@@ -5,7 +5,7 @@
 2. Only a key that every vault still must keep can be held in memory: the safe one, or one that is kept for replay.
 3. With two buffers, one more step becomes safe, and later captures are skipped until the hold ends.
 4. A hold ends with its connection, with the generation, and if the reader is silent for ``HOLD_S``.
-5. A hold gives way if paused workers need the buffer, since a drain or a stop would lose steps otherwise.
+5. A hold gives way if a forced step needs the buffer, since a drain or a stop would lose steps otherwise.
 """
 
 from __future__ import annotations

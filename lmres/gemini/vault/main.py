@@ -9,7 +9,7 @@ Rules:
 2. It has its own session and descriptors, and runs no code of the training program.
 3. Only the time in which the event loop really ran counts. So a vault that was stopped does not take others for silent.
 
-    python -m lmres.gemini.vault.main FD PATH OPTIONS    (started by ``vault.Vault.start``)
+    python -m lmres.gemini.vault.main FD PATH OPTIONS    (started by ``client.agent.Vault.start``)
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ import socket
 import sys
 import traceback
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -53,7 +52,7 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     loop = Loop(lambda error: log("".join(traceback.format_exception(error))[-MAX_LOG_LINE:]))
     cores = len(os.sched_getaffinity(0))
 
-    def emit(kind: str, fields: dict[str, Any]) -> None:
+    def emit(kind: str, fields: dict[str, object]) -> None:
         reception.emit(kind, fields)
 
     services = Services(
@@ -81,7 +80,7 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
         log=log,
     )
     core = VaultCore(services, parts_port=parts.port)
-    reception = Reception(services, core, private=private, control=control)
+    reception = Reception(services, core, private=private, control=control, parts_port=parts.port)
 
     def check_agent() -> None:
         away_s = reception.away_s

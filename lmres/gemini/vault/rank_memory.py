@@ -251,8 +251,8 @@ class RankMemory:
         self._number += 1
         self.granted_checksum = self._wants_checksum
         self.worker.send(
-            messages.GrantSlot(
-                slot=index, number=self._number, stores_shared=self.stores_shared, wants_checksum=self._wants_checksum
+            messages.GrantBuffer(
+                buffer=index, number=self._number, stores_shared=self.stores_shared, wants_checksum=self._wants_checksum
             )
         )
 
@@ -264,7 +264,7 @@ class RankMemory:
             slot.sent = segments
             shared, own = (segments[name].capacity if name in segments else 0 for name in PART_NAMES)
             fds = tuple(segments[name].fd for name in PART_NAMES if name in segments)
-            self.worker.send(messages.SlotMemory(slot=index, shared_bytes=shared, own_bytes=own), fds)
+            self.worker.send(messages.BufferMemory(buffer=index, shared_bytes=shared, own_bytes=own), fds)
         return segments.keys() == self._sizes.keys()
 
     def _swap(self, index: int) -> None:
@@ -278,8 +278,8 @@ class RankMemory:
     def granted(self, message: messages.Seal | messages.Discard) -> int:
         """Return the slot that a message ends the grant of. Raises ValueError."""
         index = self.table.granted
-        if index is None or index != message.slot or message.number != self._number:
-            raise ValueError(f"slot {message.slot} was not granted with number {message.number}")
+        if index is None or index != message.buffer or message.number != self._number:
+            raise ValueError(f"slot {message.buffer} was not granted with number {message.number}")
         return index
 
     def clear(self, index: int) -> None:

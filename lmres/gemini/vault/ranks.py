@@ -47,8 +47,8 @@ class LocalRank:
         self.table, self.slots = self.memory.table, self.memory.slots
         self._step_hashes = Segment(STEP_HASHES_BYTES, name="lmres-hashes")
         self._generation = _Generation()
-        self.last_step = self.insisted = -1
-        self.soon = 0
+        self.last_step = self.forced_step = -1
+        self.extra_step = 0
         """See ``messages.Missed``."""
         self.restoring = False
         self.replayed: tuple[Replayed, ...] = ()
@@ -106,7 +106,7 @@ class LocalRank:
     def discard(self, message: messages.Discard) -> None:
         self.table.clear(self.memory.granted(message))
 
-    def report_not_finite(self, message: messages.Spoilt) -> None:
+    def report_not_finite(self, message: messages.StepNotFinite) -> None:
         """Note that a step has no snapshot because its parameters are not finite. Only the first such step matters."""
         if self._not_finite is None:
             entry = StateDigest(layout=message.layout, digest=NOT_FINITE, finite=False)
@@ -279,7 +279,7 @@ class LocalRank:
         """Start a generation. Its steps count from the restored key."""
         self._generation = _Generation(generation, topology, history)
         self.replayed, self._not_finite, self.pace = (), None, messages.Pace()
-        self.insisted, self.soon = -1, 0
+        self.forced_step, self.extra_step = -1, 0
         self.memory.forget_sizes()
         if safe is None:
             self.memory.learn("")

@@ -12,17 +12,17 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
-from typing import Any
 
 from lmres.errors import VaultError
+from lmres.gemini.memory import SegmentPool
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.messages import Message, VaultOptions
-from lmres.gemini.vault.core import VaultCore
+from lmres.gemini.vault.core import VaultCore, VaultState
 from lmres.gemini.vault.services import Services
-from lmres.gemini.vault.status import status_of
 from lmres.gemini.vault.workers import WorkerLink
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import VaultChannel
@@ -43,7 +43,12 @@ def listen(address: str, ports: Ports) -> socket.socket:
 
 
 class Reception:
-    def __init__(self, services: Services, core: VaultCore, *, private: socket.socket, control: socket.socket) -> None:
+    """Accepts connections, and hands their messages to the core. Other vaults learn the ``parts_port`` from it."""
+
+    def __init__(
+        self, services: Services, core: VaultCore, *, private: socket.socket, control: socket.socket, parts_port: int
+    ) -> None:
+        self._parts_port = parts_port
         self._services = services
         self._core = core
         self._private: list[socket.socket] = []
@@ -67,7 +72,7 @@ class Reception:
         listener.setblocking(False)
         self._services.loop.watch(listener, partial(self._accept, listener))
 
-    def emit(self, kind: str, fields: dict[str, Any]) -> None:
+    def emit(self, kind: str, fields: dict[str, object]) -> None:
         """Send an event to the agent, if one is connected."""
         if self._agent is not None:
             self._agent.send(messages.Event(kind, {"generation": self._core.generation, **fields}))
@@ -160,7 +165,7 @@ class Reception:
         else:
             self._vaults[channel] = message.node_id
             channel.on_message = self._handle_vault
-            channel.send(messages.VaultWelcome(node_id=options.node_id, parts_port=self._core.parts_port))
+            channel.send(messages.VaultWelcome(node_id=options.node_id, parts_port=self._parts_port))
 
     def _handle_vault(self, channel: VaultChannel, message: Message) -> None:
         match message:
@@ -290,3 +295,41 @@ class Reception:
             self._agent = None
             self._without_agent_since_s = self._services.loop.attended_s
             self._services.log(f"the agent disconnected ({reason})")
+
+
+def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, object]:
+    """Return what a vault reports of itself, for its agent and for ``lmres status``."""
+    verdict, lag = core.coordinator.verdict, core.progress.lag.worst(time.monotonic())
+    return {
+        "pid": os.getpid(),
+        "generation": core.generation,
+        "frozen": core.state is not VaultState.ACTIVE,
+        "memory_bytes": memory.held,
+        "memory_limit_bytes": memory.room.limit,
+        "allocated_bytes": memory.allocated,
+        "budget": core.allocator.status(),
+        "safe": verdict.safe,
+        "lag": None if lag is None else asdict(lag),
+        "verified": max(verdict.verified, default=None),
+        "anchor": verdict.anchor,
+        "replayed_share": verdict.replayed_share,
+        "not_before": verdict.steps.not_before,
+        "coordinator_connected": core.coordinator.connected,
+        "ranks": {
+            str(number): {
+                "newest": rank.table.newest,
+                "buffers": [rank.table.state(index).value for index in range(len(rank.table))],
+                "stores_shared": rank.memory.stores_shared,
+                "worker": rank.worker is not None,
+                "interval": rank.pace.interval,
+                "overhead": rank.pace.overhead,
+            }
+            for number, rank in sorted(core.ranks.items())
+        },
+        "replicas": core.receiver.status(),
+        "pulled_bytes": core.receiver.pulled_bytes,
+        "bytes_per_s": core.receiver.bytes_per_s,
+        "copies": core.announcer.status(),
+        "is_rescuing": core.is_rescuing,
+        "durable": core.persister.status(),
+    }

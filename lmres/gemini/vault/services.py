@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 from lmres.gemini.memory import PartIndex, SegmentPool
 from lmres.gemini.protocol.messages import VaultOptions
@@ -28,5 +27,5 @@ class Services:
     restoring: Threads
     scanning: Threads
     writing: Threads
-    emit: Callable[[str, dict[str, Any]], None]
+    emit: Callable[[str, dict[str, object]], None]
     log: Callable[[str], None]

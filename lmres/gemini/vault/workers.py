@@ -57,7 +57,7 @@ class WorkerLink:
                     self._core.seal(self.rank, message)
                 case messages.Discard():
                     self.rank.discard(message)
-                case messages.Spoilt():
+                case messages.StepNotFinite():
                     self.rank.report_not_finite(message)
                 case messages.ReplayReport():
                     self.rank.replay(message.result)
@@ -70,15 +70,17 @@ class WorkerLink:
                 case messages.Flush():
                     self._core.flush(self.rank, message.step, lambda: self.send(messages.Flushed(message.step)))
                     return
-                case messages.NeedSlot():
-                    self._core.holds.give_way()
-                case messages.Insist():
-                    self._core.insist(self.rank, message.step, self.send)
+                case messages.Force():
+                    self._core.force(self.rank, message.step, self.send)
                 case messages.Missed():
                     self.rank.skip_before(message.step)
-                    self.rank.soon = max(self.rank.soon, message.soon)
+                    self.rank.extra_step = max(self.rank.extra_step, message.extra_step)
                 case messages.Overdue():
-                    fields = {"rank": self.rank.rank, "steps": message.steps, "work_s": message.work_s}
+                    fields: dict[str, object] = {
+                        "rank": self.rank.rank,
+                        "steps": message.steps,
+                        "work_s": message.work_s,
+                    }
                     self._services.emit("overdue", fields)
                     return
                 case messages.Await():

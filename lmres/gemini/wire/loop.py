@@ -12,11 +12,13 @@ import heapq
 import itertools
 import os
 import selectors
+import socket
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from functools import partial
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -41,14 +43,14 @@ class Loop:
         self.attended_s = 0.0
         """Seconds in which this loop really ran. Time in which the process was stopped does not count."""
 
-    def watch(self, fd: Any, call: Callable[[int], None], events: int = selectors.EVENT_READ) -> None:
+    def watch(self, fd: int | socket.socket, call: Callable[[int], None], events: int = selectors.EVENT_READ) -> None:
         """Call ``call`` with the events of this descriptor. It replaces an earlier callback."""
         try:
             self._selector.modify(fd, events, call)
         except KeyError:
             self._selector.register(fd, events, call)
 
-    def unwatch(self, fd: Any) -> None:
+    def unwatch(self, fd: int | socket.socket) -> None:
         with contextlib.suppress(KeyError, ValueError):
             self._selector.unregister(fd)
 
@@ -69,7 +71,7 @@ class Loop:
         last_s = time.monotonic()
         while self._running:
             for key, events in self._selector.select(self._wait_s()):
-                self._run(lambda key=key, events=events: key.data(events))  # type: ignore[misc]
+                self._run(partial(key.data, events))
             now_s = time.monotonic()
             self.attended_s += min(now_s - last_s, 2 * _MAX_WAIT_S)
             last_s = now_s
@@ -85,7 +87,7 @@ class Loop:
             return _MAX_WAIT_S
         return min(_MAX_WAIT_S, max(0.0, self._timers[0][0] - time.monotonic()))
 
-    def _run(self, call: Callable[[], Any]) -> None:
+    def _run(self, call: Callable[[], object]) -> None:
         try:
             call()
         except Exception as error:

@@ -184,7 +184,7 @@ class ControlLoop:
         self._reporter.vault_event(kind, fields)
         if kind == "corruption":
             self._detectors.report_corruption(fields)
-        elif kind == "insisted_safe":
+        elif kind == "forced_safe":
             self.workers.faults.note_safe(fields["step"])
 
     # -- torch's main thread ------------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from lmres.rendezvous.workers.process import WorkerProcess
 
 
 class PauseCoordinator:
-    """Owned by ``WorkerGroup``, which shares its lock."""
+    """Passes a pause on to the workers, and sums up their answers. ``WorkerGroup`` owns it and shares its lock."""
 
     def __init__(self, context: AgentContext, *, lock: threading.Lock, monitor: WorkerMonitor) -> None:
         self._context = context

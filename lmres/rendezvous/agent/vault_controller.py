@@ -344,16 +344,16 @@ class VaultController:
             self._context.poke()
 
     def _with_copies(self, holdings: Holdings, vault: Vault, copies: tuple[Copy, ...]) -> Holdings:
-        self._had_state = self._had_state or vault.ever
+        self._had_state = self._had_state or vault.listed.ever
         return replace(
             holdings,
             address=vault.address,
             port=vault.port,
             copies=copies,
-            problem=vault.problem,
+            problem=vault.listed.problem,
             ever=self._had_state,
-            unlisted=vault.unlisted,
-            unreadable=vault.unreadable,
+            unlisted=vault.listed.unlisted,
+            unreadable=vault.listed.unreadable,
         )
 
     def _set_aside(self, vault_plan: VaultPlan) -> None:

@@ -50,58 +50,58 @@ def allowed_ms(generation_ms: int, steps: int, kept: Iterable[VaultSummary] = ()
     )
 
 
-def target(view: View, head: Plan) -> int:
+def target(view: View, plan: Plan) -> int:
     """Return the step at whose boundary all workers pause, or the next boundary until all agents have published
     their limit."""
-    reports = [_report_of(view, head, n) for n in _training(view, head)]
+    reports = [_report_of(view, plan, n) for n in _training(view, plan)]
     reaches = [p.reach for p in reports if p is not None]
     return max(reaches) if reaches and len(reaches) == len(reports) else NEXT_BOUNDARY
 
 
-def is_possible(view: View, head: Plan) -> bool:
+def is_possible(view: View, plan: Plan) -> bool:
     """Return whether the group has workers and no agent has reported that its workers can not pause."""
-    return view.formed(head.generation) is not None and not problem(view, head)
+    return view.formed(plan.generation) is not None and not problem(view, plan)
 
 
-def problem(view: View, head: Plan) -> str:
+def problem(view: View, plan: Plan) -> str:
     """Return why the workers of some node can not pause, or ""."""
-    reports = (_report_of(view, head, n) for n in _training(view, head))
+    reports = (_report_of(view, plan, n) for n in _training(view, plan))
     return next((p.problem for p in reports if p is not None and p.problem), "")
 
 
-def reach(view: View, head: Plan) -> int:
+def reach(view: View, plan: Plan) -> int:
     """Return the highest limit that an agent has published, 0 if none has."""
-    return max((p.reach for _, p in view.under(Paused, head.generation)), default=0)
+    return max((p.reach for _, p in view.under(Paused, plan.generation)), default=0)
 
 
-def moving(view: View, head: Plan) -> tuple[str, ...]:
+def moving(view: View, plan: Plan) -> tuple[str, ...]:
     """Return the active nodes whose workers are not all paused at the target yet."""
-    step = target(view, head)
+    step = target(view, plan)
     names = []
-    for node_id in _training(view, head):
-        report = _report_of(view, head, node_id)
+    for node_id in _training(view, plan):
+        report = _report_of(view, plan, node_id)
         if report is None or report.step != step:
             names.append(node_id)
     return tuple(names)
 
 
-def _training(view: View, head: Plan) -> tuple[str, ...]:
+def _training(view: View, plan: Plan) -> tuple[str, ...]:
     """Return the live nodes whose workers have not finished. Of replicas only those that train count."""
-    if head.parts:
+    if plan.parts:
         groups = set(training(view))
-        return tuple(n.node_id for n in head.active if group_of(view, n.node_id) in groups)
-    done = view.by_node(Done, head.generation)
+        return tuple(n.node_id for n in plan.active if group_of(view, n.node_id) in groups)
+    done = view.by_node(Done, plan.generation)
     return tuple(
         n.node_id
-        for n in head.active
+        for n in plan.active
         if view.is_live(n.node_id, n.incarnation)
         and not (n.node_id in done and done[n.node_id].incarnation == n.incarnation)
     )
 
 
-def _report_of(view: View, head: Plan, node_id: str) -> Paused | None:
+def _report_of(view: View, plan: Plan, node_id: str) -> Paused | None:
     group = group_of(view, node_id)
-    generation = head.generation if group is None else head.generations[group]
+    generation = plan.generation if group is None else plan.generations[group]
     report, member = view.get(Paused, generation, node_id), view.member(node_id)
     if report is None or member is None or report.incarnation != member.incarnation:
         return None

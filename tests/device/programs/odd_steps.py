@@ -8,7 +8,7 @@ import torch
 from protected_steps import NOTES, WIDTH, protect
 from torch import nn
 
-from lmres.adapters.snapshots import checkpointer
+from lmres.adapters.snapshots import checkpointer, writer
 
 
 def train(attachment, sizes):
@@ -22,7 +22,7 @@ def train(attachment, sizes):
         optimizer.step()
         optimizer.zero_grad()
         torch.cuda.synchronize()
-        attachment.checkpointer._copier._wait_for_threads()
+        attachment.checkpointer._writer.copier._wait_for_threads()
     return model
 
 
@@ -32,7 +32,7 @@ def fail_during_a_capture(attachment):
 
     def sizes():
         yield from [4] * 6
-        with torch.cuda.stream(attachment.checkpointer._copier._stream(torch.device("cuda", 0))):
+        with torch.cuda.stream(attachment.checkpointer._writer.copier._stream(torch.device("cuda", 0))):
             gates.append(fakecuda.hang())
         yield 0
 
@@ -62,7 +62,7 @@ def a_failed_program_does_not_wait_for_a_device_that_hangs():
 def growing_batches_leave_the_shared_part_as_it_is():
     attachment = protect()
     train(attachment, [4**power for power in range(3, 7) for _ in range(3)] + [12_000] * 3)
-    assert attachment.checkpointer._reservations > checkpointer.GROWS_AFTER
+    assert attachment.checkpointer._writer._reservation.requests > writer.GROWS_AFTER
     assert len(NOTES.memories[0]) < 1.1 * WIDTH * WIDTH * 4
 
 

@@ -24,29 +24,30 @@ from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.tensors import BUNDLED_FROM, Described
+from lmres.gemini.protocol.coordinator import AgreedSteps
 from lmres.link.settings import ResumeSettings
 
-WIDTH, SLOTS, STEPS, SETTLED, BOUND_S = 192, 4, 17, 6, 30
+WIDTH, BUFFERS, STEPS, SETTLED, BOUND_S = 192, 4, 17, 6, 30
 AHEAD = range(8, 15)
 """The device does none of these steps until the host has queued them all."""
 
 
 class Vault:
-    """Grants its slots in turn, as a vault does, and remembers the sealed steps."""
+    """Grants its buffers in turn, as a vault does, and remembers the sealed steps."""
 
     log = memoryview(mmap.mmap(-1, 1 << 20))
     pid = os.getppid()
     round_s = 0.0
-    soon = 0
+    agreed = AgreedSteps()
     memories = property(lambda _: tuple(NOTES.memories))
 
     def reserve(self, *, shared_bytes, own_bytes, layout):
-        NOTES.memories = [memoryview(mmap.mmap(-1, size)) for size in (shared_bytes, own_bytes) * SLOTS]
+        NOTES.memories = [memoryview(mmap.mmap(-1, size)) for size in (shared_bytes, own_bytes) * BUFFERS]
 
     def poll_grant(self, step=None):
         if not NOTES.memories:
             return None
-        shared, own = NOTES.memories[len(NOTES.sealed) % SLOTS * 2 :][:2]
+        shared, own = NOTES.memories[len(NOTES.sealed) % BUFFERS * 2 :][:2]
         return SimpleNamespace(shared=shared, own=own, stores_shared=True, wants_checksum=True)
 
     def seal(self, grant, *, step, own_length, shared_length, **_):
@@ -138,7 +139,7 @@ def main(kind, habit):
     dist.init_process_group("nccl")
     plain = train(kind, habit, lambda: None)
     gc.collect()
-    copier = protect().checkpointer._copier
+    copier = protect().checkpointer._writer.copier
     protected = train(kind, habit, copier._wait_for_threads)
     notes = {"sealed": NOTES.sealed, "problems": NOTES.problems, "has_gradients": NOTES.has_gradients}
     print(

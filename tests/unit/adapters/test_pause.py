@@ -118,18 +118,14 @@ def test_saving_is_tried_again() -> None:
     assert agent.told == [(7, 0, "")]
 
 
-@pytest.mark.parametrize(
-    ("why", "told"),
-    [(CanNotSave(not_before=11), (7, 11, "")), (CanNotSave(problem="not finite"), (7, 0, "not finite"))],
-)
-def test_a_step_that_cannot_be_saved_is_reported_once(why: CanNotSave, told: tuple[int, int, str]) -> None:
+def test_a_step_that_cannot_be_saved_is_reported_once() -> None:
     agent = Agent((0, 7), (1, 0))
 
     def save() -> bool:
-        raise why
+        raise CanNotSave("not finite")
 
     agent.boundary(7, save)
-    assert agent.told == [told]
+    assert agent.told == [(7, 0, "not finite")]
 
 
 def test_a_request_for_a_past_step_is_reported_without_a_pause() -> None:

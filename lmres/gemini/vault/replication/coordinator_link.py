@@ -33,10 +33,10 @@ _COLLECT_S = 0.02
 class CoordinatorLink:
     """The coordinator of the group if it is in this vault, or else the connection to it.
 
-    ``on_verdict`` gets each new verdict, and whether its ``steps`` have changed.
+    ``on_verdict`` gets each new verdict, and the one before.
     """
 
-    def __init__(self, services: Services, *, on_verdict: Callable[[GroupVerdict, bool], None]) -> None:
+    def __init__(self, services: Services, *, on_verdict: Callable[[GroupVerdict, GroupVerdict], None]) -> None:
         self._services = services
         self._on_verdict = on_verdict
         self.verdict = GroupVerdict()
@@ -206,7 +206,7 @@ class CoordinatorLink:
             self._services.emit("covered", msgspec.to_builtins(covered))
 
     def _report_files(self, files: FileOrders) -> None:
-        """Tell this vault's agent, for the complete group, that writes fail or work again."""
+        """Tell this vault's agent, for the whole group, that writes fail or work again."""
         for item in files.take_news():
             newest = "no step is" if item.in_files is None else f"step {item.in_files.step} is"
             if item.problem:
@@ -241,13 +241,15 @@ class CoordinatorLink:
     def _apply(self, verdict: GroupVerdict) -> None:
         if verdict.number <= self.verdict.number:
             return
-        moved = verdict.steps != self.verdict.steps
+        before = self.verdict
+        if verdict.accepted_step < before.accepted_step:  # a new coordinator has not heard of that step yet
+            verdict = replace(verdict, accepted_step=before.accepted_step)
         if verdict.persist and verdict.persist != self.verdict.persist:
             self._ordered_s = time.monotonic()
         self.verdict = verdict
         if verdict.anchor is not None:
             self._anchors = {*sorted(self._anchors)[-_MAX_ANCHORS:], verdict.anchor}
-        self._on_verdict(verdict, moved)
+        self._on_verdict(verdict, before)
 
 
 def sum_up_keys(by_rank: Sequence[tuple[int, dict[Key, bool]]]) -> tuple[frozenset[Key], frozenset[Key], int]:

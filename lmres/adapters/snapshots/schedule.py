@@ -1,0 +1,154 @@
+"""Decide at which steps this rank takes a snapshot. ``urgency`` and ``is_forced`` have the reasons.
+
+A snapshot is of use only if all ranks take it. So every reason must name the same step on all ranks.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from enum import Enum, auto
+
+from lmres.adapters.proof import ranks
+from lmres.adapters.snapshots.meter import Meter, patches_s
+from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.protocol.coordinator import AgreedSteps
+from lmres.gemini.protocol.pace import OVERDUE_S, CapturePace
+from lmres.link.settings import ResumeSettings
+
+
+class Urgency(Enum):
+    """How much a snapshot of a step is worth."""
+
+    NONE = auto()
+    WANTED = auto()
+    """It is taken if a buffer is free. Training does not wait."""
+    FORCED = auto()
+    """Training waits until the vault has it, at most as long as a pause."""
+
+
+class SnapshotSchedule:
+    """Knows why a step gets a snapshot, measures what snapshots cost, and asks for an interval that the budget allows.
+
+    ``on_intervals`` gets the steps between two snapshots and between two replays, when the group has agreed on them.
+    """
+
+    def __init__(
+        self, settings: ResumeSettings, vault: WorkerVault, *, on_intervals: Callable[[int, int], None]
+    ) -> None:
+        self.pace = CapturePace(settings.interval_steps, settings.overhead_budget, settings.keep_every)
+        self.meter = Meter(vault, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+        self.saves = ranks.Saves()
+        self._settings, self._vault, self._on_intervals = settings, vault, on_intervals
+        self._agreed: AgreedSteps | None = None
+        self._is_requested = False
+        self._may_force = True  # not after a wait in vain, until a snapshot is sealed again
+        self._steps = 0  # since the last capture began
+        self._is_measuring = False  # the time before the first capture says nothing about a step
+        self._last_step = 0  # the last one whose capture began, or was left out on purpose
+        self._reported_miss = self._replaced_miss = 0
+        self._has_reported_overdue = False
+
+    def urgency(self, step: int) -> Urgency:
+        """Return whether the boundary after this step gets a snapshot. This runs twice in every step."""
+        agreed = self._vault.agreed
+        if agreed is not self._agreed:
+            self._follow(agreed)
+        if self.is_forced(step):
+            return Urgency.FORCED if self._may_force else Urgency.WANTED
+        if self.pace.is_due(step) or self._is_requested:
+            return Urgency.WANTED
+        if step == self.saves.step:  # rank 0 has written the program's own checkpoint
+            return Urgency.WANTED
+        if step == agreed.extra_step:  # some rank has missed a snapshot
+            return Urgency.WANTED
+        return Urgency.NONE
+
+    def is_forced(self, step: int) -> bool:
+        """Return whether exactly this step must have a snapshot."""
+        return self.pace.is_kept(step)  # a multiple of ``keep_every``
+
+    def request(self) -> None:
+        """Want a snapshot at the next boundary that can have one."""
+        self._is_requested = True
+
+    def _follow(self, agreed: AgreedSteps) -> None:
+        self._agreed = agreed
+        if self.pace.is_measured:
+            self.pace.interval = agreed.interval or self._settings.first_interval_steps
+            self._on_intervals(self.pace.interval, agreed.replay_interval)
+
+    # -- what has become of a step
+
+    def stepped(self) -> None:
+        self._steps += 1
+        if self._steps == 1 and not self._is_measuring:  # the set-up and the resume say nothing about a step
+            self.meter.cut(steps=1, steps_s=0.0)
+
+    def tried(self) -> None:
+        """Note that a wanted snapshot is tried now, which fulfils a request."""
+        self._is_requested = False
+
+    def left_out(self, step: int) -> None:
+        """Note that all ranks leave this step out, so that it does not count as missed."""
+        self._last_step = step
+
+    def waited_in_vain(self) -> None:
+        """Note that a forced snapshot has failed. Training does not wait for the next one."""
+        self._may_force = False
+
+    def began(self, step: int, modules: int) -> None:
+        """Note that a capture begins, and measure what protection has cost since the last one."""
+        span = self.meter.cut(steps=max(1, self._steps), steps_s=patches_s(steps=self._steps, modules=modules))
+        if self._is_measuring:
+            self.pace.passed(span)
+            self.send_pace()
+        self._is_measuring, self._steps, self._last_step = True, 0, step
+
+    def sealed(self, *, blocking_s: float, beside_s: float) -> None:
+        """Note that the vault has a snapshot, for which the program has waited and a thread has worked so long."""
+        self._may_force = True
+        self.meter.capture_s += blocking_s
+        self.meter.copy_s += beside_s
+
+    # -- requests to the group
+
+    def is_late(self) -> bool:
+        """Return whether steps have become too slow for the interval. Then call ``send_pace``."""
+        return self.pace.is_late(steps=self._steps, since_s=self.meter.since_s)
+
+    def send_pace(self) -> None:
+        pace = self.pace
+        wanted, replays = (pace.wanted, pace.replays_wanted) if pace.is_measured else (0, 0)
+        self._vault.pace(interval=pace.interval, wanted=wanted, replay_interval=replays, overhead=pace.overhead)
+
+    def missed_before(self, step: int, started_at: int) -> int:
+        """Return the last step before this one that all ranks were to capture, if this rank has not; else 0."""
+        extra_step = self._vault.agreed.extra_step
+        due = max(self.pace.due_before(step), extra_step if extra_step < step else 0)
+        return due if due > max(self._last_step, started_at) else 0
+
+    def report_missed(self, missed: int, step: int, *, is_put_off: bool) -> None:
+        """Have the other ranks drop a missed step, and ask for an extra step as soon as a buffer is free.
+
+        Args:
+            missed: What ``missed_before`` has returned.
+            step: The step of the present boundary.
+            is_put_off: The program's state is unfit for a snapshot, which the user learns in another way.
+        """
+        pace, vault = self.pace, self._vault
+        step_s = pace.step_s or self.meter.since_s / max(1, self._steps)
+        work_s = (self._steps - 1) * step_s  # this boundary may still capture
+        is_overdue = pace.is_measured and self._last_step > 0 and work_s > OVERDUE_S
+        if is_overdue and not (self._has_reported_overdue or is_put_off):
+            self._has_reported_overdue = True
+            vault.overdue(steps=self._steps - 1, work_s=work_s)
+        extra_step = pace.extra_step(step, step_s)
+        if extra_step is None or missed == self._replaced_miss:
+            return
+        if vault.has_grant():
+            self._replaced_miss = missed
+            vault.missed(step, extra_step=extra_step)
+        elif missed != self._reported_miss:
+            self._reported_miss = missed
+            vault.missed(step)

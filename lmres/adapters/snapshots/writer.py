@@ -1,0 +1,293 @@
+"""Copy the program's state into the vault's buffers.
+
+The host never waits for a device in a step. A capture is sealed at the first boundary or optimizer step at which the
+device has finished it, and no other capture begins until then. What a snapshot would have to read from a device is
+guessed, and a capture with a wrong guess is discarded.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from lmres.adapters.capture.arriving import Guess
+from lmres.adapters.capture.copy import Copier, PendingCopy
+from lmres.adapters.capture.layout import Layout, equals, plan_layout
+from lmres.adapters.capture.state import CollectedState
+from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.proof.step_hashes import STEPS, StepHashes
+from lmres.adapters.replay import machine
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.schedule import SnapshotSchedule
+from lmres.adapters.spi.registry import PLAIN, framework_of, remarks
+from lmres.gemini.client.mapped import Grant
+from lmres.gemini.client.worker import WorkerVault
+
+RESERVE_ROOM = 1.25
+RESERVE_EXTRA_BYTES = 256 * 1024
+MAX_SEALED = 16
+"""Sealed steps that a later backward may still show to be not restorable."""
+GROWS_AFTER = 3
+"""After so many requests for more memory, a part of the state is assumed to grow with each step."""
+GROWTH_S = 1.0
+"""How long a capture waits for more memory when the state has outgrown what it has."""
+POLL_S = 0.005
+Collect = Callable[[list[Guess]], CollectedState | None]
+"""Returns the program's state, or None if it must not be captured now. It adds its guesses to the list."""
+
+
+class WriterState(Enum):
+    """The package's README has the transitions."""
+
+    UNSIZED = auto()
+    """No memory is requested yet."""
+    IDLE = auto()
+    COPYING = auto()
+    """A thread or a device writes into a buffer."""
+
+
+@dataclass(slots=True, kw_only=True)
+class _Capture:
+    """The data of ``WriterState.COPYING``.
+
+    ``equals``: see ``layout`` in ``WorkerVault.seal``. ``blocked_s``: how long the program waited before the copy
+    began. ``is_withdrawn``: the step has turned out not to be restorable.
+    """
+
+    grant: Grant
+    step: int
+    layout: Layout
+    equals: str
+    copy: PendingCopy
+    blocked_s: float
+    guesses: Sequence[Guess]
+    is_withdrawn: bool = False
+
+
+@dataclass(slots=True)
+class _Reservation:
+    """The size of a buffer as last requested, and how often that was."""
+
+    shared_bytes: int = 0
+    own_bytes: int = 0
+    requests: int = 0
+    shared_growths: int = 0
+
+    def fits(self, layout: Layout) -> bool:
+        return self.requests > 0 and layout.shared_bytes <= self.shared_bytes and layout.own_bytes <= self.own_bytes
+
+    def grow(self, shared_bytes: int, own_bytes: int, varying_bytes: int) -> None:
+        """Take these sizes with some room, or twice the size if the state keeps growing (LBFGS collects a history).
+
+        ``varying_bytes`` of the own part get more room, since new memory would have to be pinned again.
+        """
+        if not self.requests or shared_bytes > self.shared_bytes:  # it is the larger part by far, as a rule
+            self.shared_growths += 1
+            shared_bytes *= 2 if self.shared_growths > GROWS_AFTER else 1
+        self.requests += 1
+        room = 2 if self.requests > GROWS_AFTER else RESERVE_ROOM
+        self.shared_bytes, self.own_bytes = shared_bytes, int(own_bytes * room) + varying_bytes + RESERVE_EXTRA_BYTES
+
+
+class SnapshotWriter:
+    """Requests buffers of the state's size, copies one state at a time into them, and seals it.
+
+    Methods that reach the vault raise VaultError. After any error, call ``abandon``.
+    """
+
+    def __init__(
+        self,
+        engine: ProgramEngine,
+        vault: WorkerVault,
+        report: Reporter,
+        schedule: SnapshotSchedule,
+        hashes: StepHashes,
+        *,
+        topology: str,
+    ) -> None:
+        self.copier = Copier()
+        self.nonfinite_step = -1
+        """The last step that has no snapshot because its parameters are not finite."""
+        self._engine, self._vault, self._report = engine, vault, report
+        self._schedule, self._hashes, self._topology = schedule, hashes, topology
+        self._reservation = _Reservation()
+        self._capture: _Capture | None = None
+        self._sealed: deque[int] = deque(maxlen=MAX_SEALED)
+        self._remarks = ""
+
+    @property
+    def state(self) -> WriterState:
+        if self._capture is not None:
+            return WriterState.COPYING
+        return WriterState.IDLE if self._reservation.requests else WriterState.UNSIZED
+
+    @property
+    def saved_step(self) -> int:
+        """The newest step that this process has handed to the vault, -1 before the first."""
+        return self._sealed[-1] if self._sealed else -1
+
+    # -- memory
+
+    def reserve(self, shared_bytes: int, own_bytes: int, layout: str, *, varying_bytes: int = 0) -> None:
+        """Request buffers for a state of these sizes. ``layout``: see ``WorkerVault.reserve``."""
+        wanted = self._reservation
+        wanted.grow(shared_bytes, own_bytes, varying_bytes)
+        self._vault.reserve(shared_bytes=wanted.shared_bytes, own_bytes=wanted.own_bytes, layout=layout)
+
+    def make_room(self, state: CollectedState, layout: Layout) -> None:
+        """Request larger buffers if this state does not fit."""
+        if not self._reservation.fits(layout):
+            self.copier.prepare_for(state)
+            kind = equals(state, machine.kind())
+            self.reserve(layout.shared_bytes, layout.own_bytes, kind, varying_bytes=_varying_bytes(state))
+
+    def has_stale_memory(self) -> bool:
+        """Return whether the copier holds memory that the vault has freed. Then call ``drop_stale_memory``."""
+        return not self.copier.keeps(self._vault.memories)
+
+    def drop_stale_memory(self) -> None:
+        self.copier.keep(self._vault.memories)
+
+    # -- a capture begins
+
+    def capture(self, step: int, collect: Collect) -> None:
+        """Begin to capture this step if a buffer is free and large enough. If it is too small, request memory."""
+        if self._begin(step, collect) and self.copier.blocking:  # the program changes parameters before its optimizer
+            self.seal_if_done()
+
+    def poll_forced(self, step: int, collect: Collect, *, waits_for_copies: bool) -> bool:
+        """Capture exactly this step. Call it until it returns True: see ``WorkerVault.poll_forced``."""
+        self.seal()
+        return self._vault.poll_forced(
+            step, lambda: self._begin(step, collect) and self.seal(), waits_for_copies=waits_for_copies
+        )
+
+    def _begin(self, step: int, collect: Collect) -> bool:
+        """Return whether the copy has begun."""
+        began_s = time.perf_counter()
+        grant = self._vault.poll_grant(step)
+        if grant is None and self.state is not WriterState.UNSIZED:
+            return False
+        guesses: list[Guess] = []
+        state = collect(guesses)
+        if state is None:
+            if grant is not None:
+                self._vault.discard(grant)
+            return False
+        layout = plan_layout(state)
+        if not self._reservation.fits(layout):
+            if grant is not None:
+                self._vault.discard(grant)
+            self.make_room(state, layout)
+            grant = self._await_grant(step) if grant is not None else None
+        if grant is None or not self.copier.prepare_for(state, grant.shared, grant.own):
+            return False
+        roots = self._engine.objects.roots
+        if not self._sealed:
+            self._remarks = remarks(roots)
+        self._schedule.began(step, modules=sum(1 for root in roots for _ in root.modules()))
+        blocked_s = time.perf_counter() - began_s
+        self._hashes.until = step + STEPS
+        self._capture = _Capture(
+            grant=grant,
+            step=step,
+            layout=layout,
+            equals=equals(state, machine.kind()),
+            copy=self.copier.start(
+                state,
+                layout,
+                shared=grant.shared,
+                own=grant.own,
+                stores_shared=grant.stores_shared,
+                wants_checksum=grant.wants_checksum,
+            ),
+            blocked_s=blocked_s,
+            guesses=guesses,
+        )
+        return True
+
+    def _await_grant(self, step: int) -> Grant | None:
+        """Return the larger buffer if it comes soon. Else an extra step replaces this one."""
+        vault, end_s = self._vault, time.monotonic() + GROWTH_S
+        while (grant := vault.poll_grant(step)) is None and vault.agreed.not_before <= step:
+            if time.monotonic() >= end_s:
+                break
+            time.sleep(POLL_S)
+        return grant
+
+    # -- a capture ends
+
+    def seal_if_done(self, at_step: int | None = None) -> None:
+        """Return when the parameters may change. Seal the capture, unless a device still works on it.
+
+        ``at_step``: the step of the boundary, if this is called at one.
+        """
+        capture = self._capture
+        assert capture is not None
+        if at_step is not None:
+            self._schedule.meter.copy_steps = at_step - capture.step
+        capture.copy.before_step()
+        if capture.copy.done and all(guess.is_there for guess in capture.guesses):
+            self.seal()
+
+    def seal(self) -> bool:
+        """Finish the present capture, if there is one. Return whether the vault has got it.
+
+        It is discarded if it is torn, not finite, withdrawn or wrongly guessed.
+        """
+        capture, self._capture = self._capture, None
+        if capture is None:
+            return False
+        copied = capture.copy.finish()
+        if not settle_all(capture.guesses) or capture.is_withdrawn or copied.torn or not copied.finite:
+            self._vault.discard(capture.grant)
+            if not copied.finite and not capture.is_withdrawn:
+                self.nonfinite_step = capture.step
+                self._vault.not_finite(capture.step, layout=capture.equals)
+                self._report.nonfinite(capture.step)
+            return False
+        blocking_ms = capture.blocked_s * 1000 + copied.blocking_ms
+        self._vault.seal(
+            capture.grant,
+            step=capture.step,
+            shared_length=capture.layout.shared_bytes,
+            own_length=capture.layout.own_bytes,
+            finite=copied.finite,
+            all_finite=copied.all_finite,
+            layout=capture.equals,
+            topology=self._topology,
+            blocking_ms=blocking_ms,
+            checksum=copied.checksum,
+        )
+        if not self._sealed:
+            framework = next((f for f in map(framework_of, self._engine.objects.roots) if f is not PLAIN), PLAIN)
+            self._report.armed(framework.name, ["model", "optimizer", "rng", "loader", "program"], self._remarks)
+        self._sealed.append(capture.step)
+        self._schedule.sealed(blocking_s=blocking_ms / 1000, beside_s=copied.beside_s)
+        self._report.captured(capture.step, capture.layout.total_bytes, blocking_ms)
+        return True
+
+    def withdraw(self, steps: Sequence[int]) -> None:
+        """Make sure that no snapshot of these steps is restored, whether it is sealed already or not."""
+        if self._capture is not None and self._capture.step in steps:
+            self._capture.is_withdrawn = True
+        for step in set(steps).intersection(self._sealed):
+            self._vault.withdraw(step)
+
+    def abandon(self) -> None:
+        """Forget the present capture."""
+        self._capture = None
+
+
+def settle_all(guesses: Sequence[Guess]) -> bool:
+    """Settle each guess, also after a wrong one. Return whether all were right."""
+    return sum(not guess.settle() for guess in guesses) == 0
+
+
+def _varying_bytes(state: CollectedState) -> int:
+    """Return the size of the batch and of the program's variables on a device, whose shapes may vary."""
+    names = {item for _, item in state.meta["extra_tensors"]}
+    return sum(item.tensor.nbytes for item in state.own if (item.tensor.is_cuda or item.parts) and item.name in names)

@@ -1,0 +1,75 @@
+"""The ranks whose snapshots this vault keeps: the local ones of this generation, and retired ones.
+
+*Retired* are ranks that have moved to another host, and all ranks of a group of another size, also the donors that were
+loaded for the local ranks. Their snapshots are served and reported like any other, until a newer key is safe. A number
+alone does not name such a rank: rank 1 of four has another state than rank 1 of three.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable
+
+from lmres.gemini.protocol.inventory import Copy, Key, donor_of
+from lmres.gemini.vault.ranks import LocalRank
+
+
+class HostRanks:
+    """The local and the retired ranks, in the event loop. ``create``: returns a new rank with this number.
+
+    A retired rank into which a thread is loading a snapshot is left alone.
+    """
+
+    def __init__(self, create: Callable[[int], LocalRank]) -> None:
+        self.local: dict[int, LocalRank] = {}
+        self.world_size = 0
+        """Of the group to which the local ranks belong."""
+        self.is_resized = False
+        """Whether this generation restores a key of another number of ranks."""
+        self._create = create
+        self._retired: dict[LocalRank, int] = {}  # with the size of its group
+
+    def get(self, number: int, restored: Key | None) -> LocalRank:
+        """Return this local rank. One that was here before gets its memory back, unless the group has another size."""
+        found = self.local.get(number)
+        if found is None and not self.is_resized:
+            found = self._take_retired(number, self.world_size, restored)
+        self.local[number] = found = found or self._create(number)
+        return found
+
+    def donor(self, number: int, old_size: int, restored: Key) -> LocalRank:
+        """Return the retired rank into which this rank's snapshot is loaded. An old rank is its own donor."""
+        old_number = donor_of(number, old_size)
+        donor = self._take_retired(old_number, old_size, restored) or self._create(old_number)
+        self._retired[donor] = old_size
+        return donor
+
+    def retire(self, numbers: Iterable[int]) -> None:
+        for number in sorted(numbers):
+            self._retired[self.local.pop(number)] = self.world_size
+
+    def local_copies(self) -> list[Copy]:
+        return [copy for rank in self.local.values() for copy in rank.copies()]
+
+    def retired_copies(self) -> list[Copy]:
+        return [copy for rank in self._retired for copy in rank.copies()]
+
+    def trim_retired(self, keep: Callable[[Key], bool], *, with_memory: Container[LocalRank] = ()) -> None:
+        """Drop the snapshots that are not to be kept, and free the empty buffers, except those ``with_memory``."""
+        for rank in self._retired:
+            if not rank.restoring:
+                rank.drop_except(keep)
+                if rank not in with_memory:
+                    rank.memory.free_empty()
+
+    def close_retired(self, only: Container[LocalRank] | None = None) -> None:
+        for rank in [rank for rank in self._retired if not rank.restoring and (only is None or rank in only)]:
+            del self._retired[rank]
+            rank.close()
+
+    def _take_retired(self, number: int, world_size: int, key: Key | None) -> LocalRank | None:
+        """Remove and return this rank of a group of this size. Of several, one that has the key comes first."""
+        found = [rank for rank, size in self._retired.items() if (rank.rank, size) == (number, world_size)]
+        best = max(found, key=lambda rank: key is not None and rank.table.find(key) is not None, default=None)
+        if best is not None:
+            del self._retired[best]
+        return best

@@ -1,0 +1,66 @@
+"""Tell the agent which snapshots are captured, restored, safe or verified. ``client.agent`` lists the events."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+
+from lmres.gemini.protocol.coordinator import GroupVerdict
+from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.lag import LagMeter
+from lmres.gemini.vault.fetch import Fetched
+from lmres.gemini.vault.ranks import LocalRank
+from lmres.gemini.vault.services import Services
+
+_VERIFIED_S = 1.0
+
+
+class SnapshotProgress:
+    """Sends each event about snapshots once, and measures how far the safe step is behind the training."""
+
+    def __init__(self, services: Services) -> None:
+        self.ever = False
+        """Whether a key was ever safe, restored or found in files here (``inventory.Holdings``)."""
+        self.lag = LagMeter()
+        self._emit = services.emit
+        self._has_reported_safe = False
+        self._verified_s = -_VERIFIED_S
+        self._anchor: Key | None = None
+        self._forced_safe: Key | None = None
+
+    def captured(self, copy: Copy, blocking_ms: float) -> None:
+        size = copy.shared.length + copy.own.length
+        fields = {"bytes": size, "blocking_ms": blocking_ms, "trust": copy.trust, "finite": copy.finite}
+        self._emit("captured", {"rank": copy.rank, "step": copy.step, "origin": copy.origin, **fields})
+
+    def restored(self, rank: int, fetched: Fetched) -> None:
+        self.ever = True
+        step, origin = fetched.copy.key
+        fields = {"bytes": fetched.bytes, "moved": fetched.moved, "duration_ms": fetched.fetch_ms}
+        self._emit("restored", {"rank": rank, "step": step, "origin": origin, "source": fetched.source, **fields})
+
+    def follow(self, verdict: GroupVerdict, ranks: Collection[LocalRank]) -> None:
+        """Report what is new in this verdict."""
+        newest, now_s = max(verdict.verified, default=None), time.monotonic()
+        if newest is not None and self._verified_s + _VERIFIED_S <= now_s:
+            self._verified_s = now_s
+            self._emit("verified", {"step": newest.step, "origin": newest.origin, "checks": ["state"]})
+        anchor, safe = verdict.anchor, verdict.safe
+        if anchor is not None and anchor != self._anchor:
+            self._anchor = anchor
+            checks = ["state", "replay"] if anchor in verdict.verified else ["replay"]
+            self._emit("verified", {"step": anchor.step, "origin": anchor.origin, "checks": checks})
+        if safe is None:
+            return
+        self.ever = True
+        # A vault that was started late lacks the earlier keys.
+        if not self._has_reported_safe and all(rank.table.find(safe) is not None for rank in ranks):
+            self._has_reported_safe = True
+            self._emit("safe", {"step": safe.step})
+        self.report_forced(safe, ranks)
+
+    def report_forced(self, safe: Key, ranks: Collection[LocalRank]) -> None:
+        """Report the safe key if a worker has forced its step."""
+        if safe != self._forced_safe and any(rank.forced_step == safe.step for rank in ranks):
+            self._forced_safe = safe
+            self._emit("forced_safe", {"step": safe.step})

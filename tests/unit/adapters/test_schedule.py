@@ -1,0 +1,55 @@
+"""The reasons for a snapshot, each by the steps that it names."""
+
+from dataclasses import replace
+
+from lmres.adapters.snapshots.schedule import SnapshotSchedule, Urgency
+from lmres.gemini.client.worker import NoVault
+from lmres.gemini.protocol.coordinator import AgreedSteps
+from lmres.link.settings import ResumeSettings
+
+RARE = ResumeSettings(
+    vault="",
+    run_id="",
+    generation=1,
+    resume="auto",
+    resume_step=0,
+    interval_steps=1000,
+    overhead_budget=0.01,
+    topology="",
+)
+
+
+def schedule_of(agreed: AgreedSteps | None = None, **settings: int) -> SnapshotSchedule:
+    vault = NoVault()
+    vault.agreed = agreed or vault.agreed
+    return SnapshotSchedule(replace(RARE, **settings), vault, on_intervals=lambda *_: None)
+
+
+def steps(schedule: SnapshotSchedule, urgency: Urgency = Urgency.WANTED) -> list[int]:
+    return [step for step in range(1, 11) if schedule.urgency(step) is urgency]
+
+
+def test_the_interval_is_the_policys_or_else_the_groups() -> None:
+    assert steps(schedule_of(AgreedSteps(interval=4), interval_steps=3)) == [3, 6, 9]
+    assert steps(schedule_of(AgreedSteps(interval=4), interval_steps=0)) == [4, 8]
+
+
+def test_an_extra_step_replaces_a_missed_one() -> None:
+    assert steps(schedule_of(AgreedSteps(extra_step=7))) == [7]
+
+
+def test_a_request_lasts_until_it_is_tried() -> None:
+    schedule = schedule_of()
+    schedule.request()
+    assert schedule.urgency(5) is schedule.urgency(6) is Urgency.WANTED
+    schedule.tried()
+    assert steps(schedule) == []
+
+
+def test_kept_steps_are_forced_but_not_again_after_a_wait_in_vain() -> None:
+    schedule = schedule_of(keep_every=5)
+    assert steps(schedule, Urgency.FORCED) == [5, 10]
+    schedule.waited_in_vain()
+    assert steps(schedule) == [5, 10]
+    schedule.sealed(blocking_s=0.0, beside_s=0.0)
+    assert steps(schedule, Urgency.FORCED) == [5, 10]
