@@ -6,9 +6,9 @@ from collections.abc import Callable
 import pytest
 
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.messages import Message
+from lmres.gemini.protocol.messages import VaultMessage
 from lmres.gemini.wire.channel import VaultChannel, pack
-from lmres.gemini.wire.loop import Loop
+from lmres.gemini.wire.loop import EventLoop
 
 SENT = [messages.Withdraw(step) for step in range(3)]
 
@@ -16,14 +16,14 @@ SENT = [messages.Withdraw(step) for step in range(3)]
 def send(channel: VaultChannel) -> None:
     """Send more messages to a process that has ended."""
     for _ in range(2):
-        channel.send(messages.NotFound())
+        channel.send(messages.SnapshotNotFound())
 
 
 @pytest.mark.parametrize("act", [send, lambda channel: channel.read_and_close("its process ended")])
 def test_the_last_messages_of_a_process_count(act: Callable[[VaultChannel], None]) -> None:
     problems: list[BaseException] = []
-    heard: list[Message | str] = []
-    loop = Loop(problems.append)
+    heard: list[VaultMessage | str] = []
+    loop = EventLoop(problems.append)
 
     def close(channel: VaultChannel, reason: str) -> None:
         heard.append("closed")

@@ -13,7 +13,7 @@ import pytest
 from lmres.errors import VaultAway
 from lmres.gemini.client.mapped import Restored
 from lmres.gemini.protocol.inventory import PART_NAMES
-from lmres.gemini.protocol.messages import GrantSlot, Prepare, SlotMemory, WorkerWelcome
+from lmres.gemini.protocol.messages import BufferMemory, GrantBuffer, Prepare, WorkerWelcome
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import pack
 from tests.contract.vault_kit import (
@@ -104,7 +104,7 @@ def test_the_group_is_protected_again(group: Group, victims: tuple[int, ...]) ->
     assert held == {(0, 0), (0, 1), (1, 1), (1, 2)}
 
 
-def test_a_new_hub_keeps_the_safe_key(group: Group) -> None:
+def test_a_new_coordinator_keeps_the_safe_key(group: Group) -> None:
     """Rank 0 has lost its snapshots. The copies on other vaults stay until a newer key is safe."""
     group.assign(1)
     workers = group.workers(1)
@@ -160,8 +160,8 @@ def test_a_vault_killed_while_a_worker_waits_for_its_state(group: Group) -> None
     [
         b"",
         b"\xff\x00nonsense\n",
-        pack(GrantSlot(slot=99, number=1)),
-        pack(SlotMemory(slot=0, shared_bytes=9, own_bytes=9)),
+        pack(GrantBuffer(buffer=99, number=1)),
+        pack(BufferMemory(buffer=0, shared_bytes=9, own_bytes=9)),
         pack(WorkerWelcome(pid=1), 1),
     ],
 )

@@ -60,7 +60,7 @@ class VaultVisit:
             raise VaultAway(f"{self._name} does not accept the connection ({error})") from error
         self.parts_port = welcome.parts_port
 
-    def ask(self, message: messages.Message, expected: type[_Answer]) -> _Answer:
+    def ask(self, message: messages.VaultMessage, expected: type[_Answer]) -> _Answer:
         try:
             self._sock.sendall(pack(message))
             answer = read_message(self._sock.recv, messages.MAX_MESSAGE_BYTES)

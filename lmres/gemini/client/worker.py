@@ -75,7 +75,7 @@ class _Requests:
 class _Restore:
     """What the vault has said of the snapshot to continue from. ``loadings``: its reports of progress."""
 
-    answer: messages.Found | messages.NotFound | None = None
+    answer: messages.SnapshotFound | messages.SnapshotNotFound | None = None
     snapshot: Restored | None = None
     loadings: int = 0
     sources: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
@@ -320,7 +320,7 @@ class WorkerVault:
             if restore.loadings:
                 restore.loadings = 0
                 on_progress()
-        if isinstance(answer, messages.NotFound):
+        if isinstance(answer, messages.SnapshotNotFound):
             if answer.why:
                 raise StateError(answer.why)
             return None
@@ -344,12 +344,12 @@ class WorkerVault:
         if self._disconnected:
             raise VaultAway(self._disconnected)
 
-    def _send_or_skip(self, message: messages.Message) -> None:
+    def _send_or_skip(self, message: messages.VaultMessage) -> None:
         """Send a message, or drop it without a vault. The next vault gets the message again or does not need it."""
         with contextlib.suppress(VaultAway):
             self._send(message)
 
-    def _send(self, message: messages.Message) -> None:
+    def _send(self, message: messages.VaultMessage) -> None:
         with self._changed:
             self._check()
             if self._connection is None:  # the thread has closed it, and has not said why yet
@@ -431,7 +431,7 @@ class WorkerVault:
             views = self._buffers.forget()
         self._buffers.give_back(views, self.pid, self._ending)
 
-    def _handle(self, message: messages.Message, fds: list[int]) -> None:
+    def _handle(self, message: messages.VaultMessage, fds: list[int]) -> None:
         forced = self._forced
         match message:
             case messages.WorkerWelcome():
@@ -454,13 +454,15 @@ class WorkerVault:
             case messages.Flushed():
                 if forced is not None and forced == _Forced(message.step, _Phase.FLUSHING):
                     forced.phase = _Phase.FLUSHED
-            case messages.Loading() | messages.Found() | messages.NotFound():
+            case messages.Loading() | messages.SnapshotFound() | messages.SnapshotNotFound():
                 self._handle_restore(message, fds)
             case _:
                 raise RecordError(f"the vault sent {message!r:.100} to a worker")
 
-    def _handle_restore(self, message: messages.Loading | messages.Found | messages.NotFound, fds: list[int]) -> None:
-        if isinstance(message, messages.Found):
+    def _handle_restore(
+        self, message: messages.Loading | messages.SnapshotFound | messages.SnapshotNotFound, fds: list[int]
+    ) -> None:
+        if isinstance(message, messages.SnapshotFound):
             self.round_s = max(self.round_s, round_limit_s(message.bytes))
             self._restore.snapshot = Restored(
                 step=message.step,
@@ -536,7 +538,7 @@ class _VaultConnection:
         self._file = Descriptor(self._sock.fileno())
         self.reader = MessageReader(self._sock)
 
-    def send(self, message: messages.Message, fds: Sequence[int] = ()) -> None:
+    def send(self, message: messages.VaultMessage, fds: Sequence[int] = ()) -> None:
         """Send a message without waiting. Raises VaultAway if the vault does not take it; then close the connection."""
         data = pack(message, len(fds))
         flags = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL

@@ -21,8 +21,8 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
+from lmres.gemini.protocol.buffer_table import BUFFERS_PER_RANK, BUFFERS_WITH_ANCHORS
 from lmres.gemini.protocol.limits import MemoryRoom, size_text
-from lmres.gemini.protocol.slot import SLOTS_PER_RANK, SLOTS_WITH_ANCHORS
 
 Lack: TypeAlias = Literal["", "state", "copies", "replay"]
 SEPARATE_BYTES: Final = 64 << 20
@@ -93,7 +93,7 @@ def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
     state, copies = distinct_bytes(needs.ranks), sum(needs.copies)
     separate = max(state, sum(rank.shared + rank.own for rank in needs.ranks))
     expected = needs.peers * state if needs.expected_copies is None else needs.expected_copies
-    most = SLOTS_WITH_ANCHORS if needs.replay else SLOTS_PER_RANK
+    most = BUFFERS_WITH_ANCHORS if needs.replay else BUFFERS_PER_RANK
 
     def given(buffers: int, hosts: int, lacks: Lack = "", needed: int = 0, *, once: bool = True) -> MemoryBudget:
         return MemoryBudget(
@@ -108,15 +108,15 @@ def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
         )
 
     hosts = len(needs.copies)
-    if SLOTS_PER_RANK * state > limit:
-        return given(0, 0, "state", SLOTS_PER_RANK * state)
-    if SLOTS_PER_RANK * (state + copies) > limit:
-        held = max(count for count in range(hosts) if SLOTS_PER_RANK * (state + sum(needs.copies[:count])) <= limit)
-        return given(SLOTS_PER_RANK, held, "copies", SLOTS_PER_RANK * (state + copies))
+    if BUFFERS_PER_RANK * state > limit:
+        return given(0, 0, "state", BUFFERS_PER_RANK * state)
+    if BUFFERS_PER_RANK * (state + copies) > limit:
+        held = max(count for count in range(hosts) if BUFFERS_PER_RANK * (state + sum(needs.copies[:count])) <= limit)
+        return given(BUFFERS_PER_RANK, held, "copies", BUFFERS_PER_RANK * (state + copies))
     if most * (state + copies) > limit:
-        return given(SLOTS_PER_RANK, hosts, "replay", most * (state + copies))
+        return given(BUFFERS_PER_RANK, hosts, "replay", most * (state + copies))
     if most * (state + expected) > limit:
-        return given(SLOTS_PER_RANK, hosts)
+        return given(BUFFERS_PER_RANK, hosts)
     is_tight = most * (separate + max(copies, expected, needs.peers * separate)) > limit
     return given(most, hosts, once=is_tight or most * (separate - state) > SEPARATE_BYTES)
 
@@ -128,7 +128,7 @@ def memory_factor(*, shards: int, replicas: int, replay: bool, files: bool) -> i
     this host lacks. ``replicas``: as in the policy. ``files``: a write to files lasts beyond the next capture, so
     its snapshot is copied once more.
     """
-    return (SLOTS_WITH_ANCHORS if replay else SLOTS_PER_RANK) * min(replicas, shards) + files
+    return (BUFFERS_WITH_ANCHORS if replay else BUFFERS_PER_RANK) * min(replicas, shards) + files
 
 
 def shortage(found: MemoryBudget, room: MemoryRoom) -> str:

@@ -134,11 +134,11 @@ class Prepare:
         return self.old is None and any((doubt.step, doubt.origin) == self.key for doubt in self.abandoned)
 
 
-class Message(msgspec.Struct, tag=True):
+class VaultMessage(msgspec.Struct, tag=True):
     """Each direct subclass in this module is a message. The name of the class is sent with the fields."""
 
 
-class ClientRefused(Message):
+class ClientRefused(VaultMessage):
     """The last message of a vault to a client that it does not serve, or no longer."""
 
     why: str
@@ -147,7 +147,7 @@ class ClientRefused(Message):
 # -- from a worker
 
 
-class WorkerHello(Message):
+class WorkerHello(VaultMessage):
     """Sent with the descriptor of the rank's step hashes, if an earlier vault has sent it."""
 
     rank: Count
@@ -155,7 +155,7 @@ class WorkerHello(Message):
     run_id: str
 
 
-class Reserve(Message):
+class Reserve(VaultMessage):
     """See ``WorkerVault.reserve``."""
 
     shared_bytes: Count
@@ -164,7 +164,7 @@ class Reserve(Message):
     replays: bool | None = None
 
 
-class Seal(Message):
+class Seal(VaultMessage):
     """The granted buffer is written. See ``WorkerVault.seal``."""
 
     buffer: Count
@@ -180,31 +180,31 @@ class Seal(Message):
     checksum: str = ""
 
 
-class Discard(Message):
+class Discard(VaultMessage):
     """The granted buffer was not completely written."""
 
     buffer: Count
     number: Count
 
 
-class StepNotFinite(Message):
+class StepNotFinite(VaultMessage):
     """This step has no snapshot, because its parameters are not finite."""
 
     step: Count
     layout: str
 
 
-class Withdraw(Message):
+class Withdraw(VaultMessage):
     """The snapshot of this step must not be used."""
 
     step: Count
 
 
-class ReplayReport(Message):
+class ReplayReport(VaultMessage):
     result: Replayed
 
 
-class Pace(Message):
+class Pace(VaultMessage):
     """The current capture interval, the intervals that the worker asks for (0 for none), and the cost of protection."""
 
     interval: Count = 0
@@ -213,23 +213,23 @@ class Pace(Message):
     overhead: dict[str, float] = {}
 
 
-class Await(Message):
+class Await(VaultMessage):
     """The worker waits for the snapshot to continue from."""
 
 
-class Flush(Message):
+class Flush(VaultMessage):
     """The worker asks for ``Flushed``, since it waits at this forced step and has sealed it."""
 
     step: Count
 
 
-class Force(Message):
+class Force(VaultMessage):
     """Every worker waits at this step until it is captured, whatever was agreed. The answer is ``ForceAccepted``."""
 
     step: Count
 
 
-class Missed(Message):
+class Missed(VaultMessage):
     """The worker has missed a capture, and will seal no step before ``step``.
 
     ``extra_step``: it has memory again, and asks that all ranks capture this step instead; 0 if it has none yet.
@@ -239,7 +239,7 @@ class Missed(Message):
     extra_step: Count = 0
 
 
-class Overdue(Message):
+class Overdue(VaultMessage):
     """The worker has made more work since its last capture than a fault is meant to cost."""
 
     steps: Count
@@ -249,13 +249,13 @@ class Overdue(Message):
 # -- to a worker
 
 
-class WorkerWelcome(Message):
+class WorkerWelcome(VaultMessage):
     """Sent with the descriptor of the rank's step hashes."""
 
     pid: Count
 
 
-class BufferMemory(Message):
+class BufferMemory(VaultMessage):
     """The memory of a buffer from now on. Sent with the descriptors of the shared and the own part.
 
     A part of 0 bytes has no memory and no descriptor.
@@ -266,7 +266,7 @@ class BufferMemory(Message):
     own_bytes: Count
 
 
-class GrantBuffer(Message):
+class GrantBuffer(VaultMessage):
     """See ``mapped.Grant``."""
 
     buffer: Count
@@ -275,36 +275,36 @@ class GrantBuffer(Message):
     wants_checksum: bool = False
 
 
-class RoundLimit(Message):
+class RoundLimit(VaultMessage):
     """See ``limits.round_limit_s``. It does not come with a grant, since a worker needs it while it waits for one."""
 
     round_s: Number
 
 
-class Flushed(Message):
+class Flushed(VaultMessage):
     """The digests of this step are computed, and other vaults hold its copies or have had their time for that."""
 
     step: Count
 
 
-class ForceAccepted(Message):
+class ForceAccepted(VaultMessage):
     """The group keeps a snapshot of this step. ``is_sealed``: the vault has that of this rank already."""
 
     step: Count
     is_sealed: bool
 
 
-class Loading(Message):
+class Loading(VaultMessage):
     """The snapshot to continue from is not there yet, but the vault makes progress with it."""
 
 
-class Schedule(Message):
+class Schedule(VaultMessage):
     """The steps that the worker captures from now on."""
 
     steps: AgreedSteps
 
 
-class Found(Message):
+class SnapshotFound(VaultMessage):
     """The snapshot to continue from, sent with the descriptors of the shared and the own part.
 
     ``old``: it is the donor's. The worker reads the other old ranks itself, with the vault's ``options``.
@@ -321,7 +321,7 @@ class Found(Message):
     options: VaultOptions | None = None
 
 
-class NotFound(Message):
+class SnapshotNotFound(VaultMessage):
     """There is no snapshot to continue from. ``why``: empty if the generation starts from step 0."""
 
     why: str = ""
@@ -330,24 +330,24 @@ class NotFound(Message):
 # -- from the agent: requests, each with an answer
 
 
-class AgentHello(Message):
+class AgentHello(VaultMessage):
     options: VaultOptions
 
 
-class Assign(Message):
+class Assign(VaultMessage):
     assignment: Assignment
 
 
-class Load(Message):
+class Load(VaultMessage):
     prepare: Prepare
 
 
-class FreezeSnapshots(Message):
+class FreezeSnapshots(VaultMessage):
     generation: Count
     lists_all: bool = True
 
 
-class SaveSnapshots(Message):
+class SaveSnapshots(VaultMessage):
     """``sharing``, ``shared_by``: see ``SetAside``. ``is_finished``: mark the files as the end of the training."""
 
     key: Key
@@ -357,11 +357,11 @@ class SaveSnapshots(Message):
     is_finished: bool = False
 
 
-class GetSnapshots(Message):
+class GetSnapshots(VaultMessage):
     """Asks for the answer to ``FreezeSnapshots`` again, after the event ``listed``. It changes nothing."""
 
 
-class SetAside(Message):
+class SetAside(VaultMessage):
     """Write these snapshots to the first of the ``directories`` that takes them.
 
     ``sharing``: ranks whose shared part is written by another rank. ``shared_by``: their ``inventory.named_writers``.
@@ -379,15 +379,15 @@ class SetAside(Message):
     shared_by: tuple[Count, ...] = ()
 
 
-class Limit(Message):
+class Limit(VaultMessage):
     fraction: Number
 
 
-class GetStatus(Message):
+class GetStatus(VaultMessage):
     pass
 
 
-class EndVault(Message):
+class EndVault(VaultMessage):
     pass
 
 
@@ -396,7 +396,7 @@ Order: TypeAlias = (
 )
 
 
-class Request(Message):
+class Request(VaultMessage):
     id: Count
     order: Order
 
@@ -404,13 +404,13 @@ class Request(Message):
 # -- to the agent
 
 
-class AgentWelcome(Message):
+class AgentWelcome(VaultMessage):
     pid: Count
     address: str
     port: Count
 
 
-class Frozen(Message):
+class Frozen(VaultMessage):
     """All snapshots that the vault can give. The other fields: see ``inventory.Holdings``."""
 
     copies: tuple[Copy, ...]
@@ -420,19 +420,19 @@ class Frozen(Message):
     unreadable: str = ""
 
 
-class Status(Message):
+class Status(VaultMessage):
     fields: dict[str, Any]
 
 
 Result: TypeAlias = Frozen | Status | ClientRefused | None
 
 
-class Answer(Message):
+class Answer(VaultMessage):
     id: Count
     result: Result = None
 
 
-class Event(Message):
+class Event(VaultMessage):
     kind: str
     fields: dict[str, object]
 
@@ -440,18 +440,18 @@ class Event(Message):
 # -- from a vault that connects to another one
 
 
-class VaultHello(Message):
+class VaultHello(VaultMessage):
     """``node_id``: empty if a reader connects (``client.source``), which is not a vault."""
 
     run_id: str
     node_id: str
 
 
-class Ping(Message):
+class Ping(VaultMessage):
     pass
 
 
-class Manifest(Message):
+class Manifest(VaultMessage):
     """A snapshot was sealed, or was found not to be finite. Its parts can be fetched from this address.
 
     ``own_bytes``: the size up to which the own part of this rank may grow without new memory.
@@ -464,35 +464,35 @@ class Manifest(Message):
     own_bytes: Count = 0
 
 
-class Report(Message):
+class Report(VaultMessage):
     generation: Count
     report: VaultReport
 
 
-class WhoHas(Message):
+class WhoHas(VaultMessage):
     digests: list[str]
 
 
 # -- from a vault that another one has connected to
 
 
-class VaultWelcome(Message):
+class VaultWelcome(VaultMessage):
     node_id: str
     parts_port: Count
 
 
-class Pong(Message):
+class Pong(VaultMessage):
     pass
 
 
-class Held(Message):
+class CopyHeld(VaultMessage):
     """The announced snapshot is held here now."""
 
     rank: Count
     key: Key
 
 
-class NotHeld(Message):
+class CopyNotHeld(VaultMessage):
     """The announced snapshot is not held here. ``final``: it never will be. ``full``: there is no memory for copies."""
 
     rank: Count
@@ -502,12 +502,12 @@ class NotHeld(Message):
     full: bool = False
 
 
-class Verdict(Message):
+class Verdict(VaultMessage):
     generation: Count
     verdict: GroupVerdict
 
 
-class Holders(Message):
+class Holders(VaultMessage):
     """For each digest that is known here: the ranks whose snapshots contain the part."""
 
     ranks: dict[str, tuple[int, ...]]
@@ -516,20 +516,20 @@ class Holders(Message):
 # -- between a reader (``client.source``) and a vault
 
 
-class WhichSnapshots(Message):
+class WhichSnapshots(VaultMessage):
     """Asks for the snapshots in memory: those of one key, or all."""
 
     key: Key | None = None
 
 
-class Snapshots(Message):
+class Snapshots(VaultMessage):
     """``kept``: the keys that all vaults of the group keep in memory, as far as this one knows."""
 
     copies: tuple[Copy, ...]
     kept: tuple[Key, ...] = ()
 
 
-class HoldStep(Message):
+class HoldStep(VaultMessage):
     """Asks the coordinator to keep a step (None: the safe one) in files and ``in_memory``, until this connection ends.
 
     The coordinator ends the connection if no ``Ping`` comes for ``HOLD_S``, and when the hold must give way
@@ -540,7 +540,7 @@ class HoldStep(Message):
     in_memory: bool = True
 
 
-class StepHeld(Message):
+class StepHeld(VaultMessage):
     """``key``: what stays in memory; None if the group does not keep this step there. ``directory``: for files."""
 
     key: Key | None
@@ -550,34 +550,34 @@ class StepHeld(Message):
 # -- over a connection of its own (``vault.replication.transfer``)
 
 
-class GetPart(Message):
+class GetPart(VaultMessage):
     run_id: str
     digest: str
     start: Count
     length: Count
 
 
-class PartFollows(Message):
+class PartFollows(VaultMessage):
     """The wanted bytes follow this message. ``part_length``: the length of the whole part."""
 
     part_length: Count
 
 
-class NoPart(Message):
+class NoPart(VaultMessage):
     """This vault does not have the part."""
 
 
-_DECODER: Final = msgspec.msgpack.Decoder(functools.reduce(operator.or_, Message.__subclasses__()))
+_DECODER: Final = msgspec.msgpack.Decoder(functools.reduce(operator.or_, VaultMessage.__subclasses__()))
 
 
-def encode(message: Message) -> bytes:
+def encode(message: VaultMessage) -> bytes:
     return msgspec.msgpack.encode(message)
 
 
-def decode(data: bytes | bytearray | memoryview) -> Message:
+def decode(data: bytes | bytearray | memoryview) -> VaultMessage:
     """Return the checked message. Raises RecordError if the bytes are not one complete message."""
     try:
-        message: Message = _DECODER.decode(data)
+        message: VaultMessage = _DECODER.decode(data)
     except (msgspec.DecodeError, ValueError, OverflowError, RecursionError) as error:
         raise RecordError(f"{bytes(data[:40])!r} is not a valid message: {error!s:.300}") from error
     return message

@@ -3,8 +3,8 @@
 Everything here runs in the event loop. Rules:
 
 1. The agent sets the generation and the key it starts from. Workers of other generations are refused.
-2. A frozen vault grants no slots. It reports what is sealed, including captures that were still being sealed.
-3. A restored snapshot is sealed in a slot and safe from the start. Snapshots that are not in its history are dropped.
+2. A frozen vault grants no buffers. It reports what is sealed, including captures that were still being sealed.
+3. A restored snapshot is sealed in a buffer and safe from the start. Snapshots that are not in its history are dropped.
 4. A worker gets its answer when both the restored snapshot and the assignment are known. Either may come first.
 5. A key of another number of ranks stays with its old ranks (``host_ranks``). The local ranks then begin empty.
 """
@@ -19,13 +19,13 @@ from functools import partial
 
 from lmres.gemini.files import layout
 from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.buffer_table import BufferState
 from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.coordinator import GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, newest_steps, to_report
 from lmres.gemini.protocol.lag import LagMeter
 from lmres.gemini.protocol.limits import round_limit_s
 from lmres.gemini.protocol.messages import Assignment, Prepare
-from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.vault import replicas
 from lmres.gemini.vault.abandon import Abandoner
 from lmres.gemini.vault.allocator import Allocator
@@ -136,7 +136,7 @@ class VaultCore:
         return rank
 
     def worker_came(self) -> None:
-        """Tell a new worker when to capture, and grant it a slot."""
+        """Tell a new worker when to capture, and grant it a buffer."""
         self._send_schedule()
         self.changed()
 
@@ -421,7 +421,7 @@ class VaultCore:
         elif assignment.safe is not None:
             return  # the request to prepare it is on its way
         else:
-            answer = (messages.NotFound(), ())
+            answer = (messages.SnapshotNotFound(), ())
         worker.awaits = False
         worker.send(*answer)
 
@@ -435,7 +435,7 @@ class VaultCore:
     # -- changes
 
     def changed(self) -> None:
-        """Report to the coordinator and grant free slots, after anything was sealed, copied, dropped or became safe."""
+        """Report to the coordinator and grant free buffers, after any change of snapshots, copies or the verdict."""
         replicas.pair(self.ranks.values())
         if self.state is not VaultState.ACTIVE:
             self._balance()
@@ -512,7 +512,7 @@ class VaultCore:
             open_yet = key is not None and (self.coordinator.safe is None or key >= self.coordinator.safe)
             if key is not None and open_yet and key.origin == self.generation and not rank.unwanted(key):
                 verdict = self.announcer.verdict(rank.rank, key)
-                is_complete = bool(verdict) and rank.table.state(index) is SlotState.SEALED
+                is_complete = bool(verdict) and rank.table.state(index) is BufferState.SEALED
                 # An aborted key gets no more copies. If it stayed unsettled, no later key would be aborted.
                 if is_complete or not (verdict is None or self.coordinator.verdict.is_aborted(key)):
                     keys[key] = is_complete

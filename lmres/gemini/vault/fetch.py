@@ -137,7 +137,7 @@ class Fetch:
         self._on_progress = sources.note_progress
         self._manifests = [copy for copy in sources.manifests if copy.rank == rank.rank]
         self.index = rank.begin_restore(sources.key, self._manifests)
-        self._buffer = rank.slots[self.index]
+        self._buffer = rank.buffers[self.index]
         self._lock = threading.Lock()
         self._puller: Puller | None = None
         self._cancelled = False

@@ -31,7 +31,7 @@ from lmres.gemini.vault.reception import Reception, listen
 from lmres.gemini.vault.replication.transfer import PartServer
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire import unix
-from lmres.gemini.wire.loop import Loop, Threads
+from lmres.gemini.wire.loop import EventLoop, Threads
 from lmres.system.auth import read_secret
 from lmres.system.daemon import MAX_LOG_LINE, begin, log
 
@@ -49,7 +49,7 @@ _WANTED_FILES = 16384
 def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     """Run until the vault is no longer needed. ``path``: the socket's file, which is removed at the end."""
     file = _identity(path)
-    loop = Loop(lambda error: log("".join(traceback.format_exception(error))[-MAX_LOG_LINE:]))
+    loop = EventLoop(lambda error: log("".join(traceback.format_exception(error))[-MAX_LOG_LINE:]))
     cores = len(os.sched_getaffinity(0))
 
     def emit(kind: str, fields: dict[str, object]) -> None:

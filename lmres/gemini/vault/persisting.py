@@ -200,9 +200,9 @@ class Persister:
         copies: dict[_Buffer, Copy] = {}
         with_shared = {}
         for rank, index in _sealed(ranks, key):
-            if (copy := rank.slots[index].copy) is not None:
+            if (copy := rank.buffers[index].copy) is not None:
                 copies[rank, index] = copy
-                if "shared" in rank.slots[index].segments:
+                if "shared" in rank.buffers[index].segments:
                     with_shared[copy.shared] = rank, index
         is_complete = len(copies) == len(ranks) > 0 and all(copy.shared in with_shared for copy in copies.values())
         if options.durable_directory is None or not is_complete:
@@ -312,7 +312,7 @@ class _Source:
         self._pinned = list(buffers.values())
         for rank, index in self._pinned:
             rank.table.pin(index)
-        self._segments = {name: rank.slots[index].segments[name] for name, (rank, index) in buffers.items()}
+        self._segments = {name: rank.buffers[index].segments[name] for name, (rank, index) in buffers.items()}
         self._spare: dict[str, Segment] = {}
         self._open: list[Segment] = []
         self._after_copy = self._read_spare

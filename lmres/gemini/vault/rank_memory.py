@@ -1,10 +1,10 @@
-"""The memory of a local rank's slots, and which of them its worker may fill.
+"""The memory of a local rank's buffers, and which of them its worker may fill.
 
-``slot`` holds the rules for the states of a slot, and this module carries them out. Before a slot is granted to the
-worker, its old parts are removed from the index. A worker that lost its connection may still write to its slot, so that
-memory is not reused before the process has ended.
+``buffer_table`` holds the rules for the states of a buffer, and this module carries them out. Before a buffer is
+granted to the worker, its old parts are removed from the index. A worker that lost its connection may still write to
+its buffer, so that memory is not reused before the process has ended.
 
-The ``allocator`` says how many slots get memory, and whether they have a shared part (``replicas``).
+The ``allocator`` says how many buffers get memory, and whether they have a shared part (``replicas``).
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from typing import Protocol
 from lmres.gemini.memory import PartPlace, Segment, Wish, whole_pages
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import RankNeed
+from lmres.gemini.protocol.buffer_table import BUFFERS_PER_RANK, BUFFERS_WITH_ANCHORS, BufferState, BufferTable
 from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
-from lmres.gemini.protocol.slot import SLOTS_PER_RANK, SLOTS_WITH_ANCHORS, SlotState, SlotTable
 from lmres.gemini.vault.services import Services
 
 _ROUND_ROOM = 1.25  # so that the worker is not told of every small rise
@@ -31,14 +31,14 @@ class Worker(Protocol):
 
     awaits: bool
 
-    def send(self, message: messages.Message, fds: tuple[int, ...] = ()) -> None: ...
+    def send(self, message: messages.VaultMessage, fds: tuple[int, ...] = ()) -> None: ...
 
     def close(self, reason: str) -> None: ...
 
 
 @dataclass(slots=True)
-class SlotSegments:
-    """The memory of a slot.
+class BufferSegments:
+    """The memory of a buffer.
 
     ``coming``: segments that replace the current ones at the next grant. ``unmatched``: the seal and the other parts of
     a snapshot whose shared part no replica has sealed yet. ``sent``: the segments that the worker has mapped.
@@ -64,8 +64,8 @@ class RankMemory:
 
     def __init__(self, rank: int, services: Services) -> None:
         self.rank = rank
-        self.table = SlotTable(SLOTS_WITH_ANCHORS if services.options.anchors else SLOTS_PER_RANK)
-        self.slots = [SlotSegments() for _ in range(len(self.table))]
+        self.table = BufferTable(BUFFERS_WITH_ANCHORS if services.options.anchors else BUFFERS_PER_RANK)
+        self.buffers = [BufferSegments() for _ in range(len(self.table))]
         self.worker: Worker | None = None
         self.is_closed = self.granted_checksum = False
         self.replays = True
@@ -86,8 +86,8 @@ class RankMemory:
     def attach(self, worker: Worker) -> None:
         assert self.worker is None
         self.worker, self._round_s = worker, 0.0
-        for slot in self.slots:
-            slot.sent = {}
+        for buffer in self.buffers:
+            buffer.sent = {}
 
     def detach(self, *, dead: bool) -> None:
         """Release the worker. Its unfinished capture is lost, sealed ones stay. ``dead``: its process has ended."""
@@ -104,12 +104,12 @@ class RankMemory:
         self._former_writers = {index: by for index, by in self._former_writers.items() if by is not worker}
 
     def replace_memory(self, index: int) -> None:
-        """Take new memory for a slot that a former worker may still write to."""
+        """Take new memory for a buffer that a former worker may still write to."""
         if self._former_writers.pop(index, None) is not None:
-            slot = self.slots[index]
-            for segment in slot.segments.values():
+            buffer = self.buffers[index]
+            for segment in buffer.segments.values():
                 self._services.memory.give_back(segment)
-            slot.segments.clear()
+            buffer.segments.clear()
 
     def has_former_writer(self, index: int) -> bool:
         return index in self._former_writers
@@ -120,7 +120,7 @@ class RankMemory:
         """Note the sizes that the worker needs. It learns of its memory by its next grant."""
         self._asked, self._has_asked = asked, True
         self.replays = self.replays if asked.replays is None else asked.replays
-        for index in range(len(self.slots)):
+        for index in range(len(self.buffers)):
             self.replace_memory(index)
 
     def forget_sizes(self) -> None:
@@ -140,7 +140,7 @@ class RankMemory:
 
     @property
     def need(self) -> RankNeed | None:
-        """The size of one slot, None if no worker of this generation has asked yet."""
+        """The size of one buffer, None if no worker of this generation has asked yet."""
         asked = self._asked
         if asked is None:
             return None
@@ -148,91 +148,94 @@ class RankMemory:
 
     @property
     def shared_buffers(self) -> int:
-        """How many slots have memory for a shared part, or are about to."""
-        return sum("shared" in slot.next or (at, "shared") in self._allocating for at, slot in enumerate(self.slots))
+        """How many buffers have memory for a shared part, or are about to."""
+        return sum(
+            "shared" in buffer.next or (at, "shared") in self._allocating for at, buffer in enumerate(self.buffers)
+        )
 
     @property
     def stores_shared(self) -> bool:
         return "shared" in self._sizes
 
     def fit(self, count: int, verdict: GroupVerdict, *, stores_shared: bool, wants_checksum: bool) -> list[Wish]:
-        """Use ``count`` slots from now on. Free what they do not need, and return the memory that they lack."""
+        """Use ``count`` buffers from now on. Free what they do not need, and return the memory that they lack."""
         need = self.need
         assert need is not None
         self._sizes = {"shared": need.shared, "own": need.own} if stores_shared else {"own": need.own}
         self._wants_checksum = wants_checksum
         usable = self._choose(count, verdict.safe)
         self._usable = frozenset(usable)
-        for index in range(len(self.slots)):
+        for index in range(len(self.buffers)):
             self._trim(index, verdict.reusable)
         wishes = [
             Wish(
                 size=size,
                 what=f"a buffer for the {name} part of rank {self.rank}",
-                is_urgent=place < SLOTS_PER_RANK and self.table.state(index) is SlotState.EMPTY,
+                is_urgent=place < BUFFERS_PER_RANK and self.table.state(index) is BufferState.EMPTY,
                 on_begin=partial(self._allocating.add, (index, name)),
                 on_done=partial(self._allocated, index, name),
             )
             for place, index in enumerate(usable)
             for name, size in self._sizes.items()
-            if not self._serves(index, name, self.slots[index].next.get(name)) and (index, name) not in self._allocating
+            if not self._serves(index, name, self.buffers[index].next.get(name))
+            and (index, name) not in self._allocating
         ]
         return wishes if self._has_asked else []
 
     @property
     def is_tidy(self) -> bool:
-        """Whether all memory of the slots is of use."""
+        """Whether all memory of the buffers is of use."""
         return all(
             self._serves(index, name, segment)
-            for index, slot in enumerate(self.slots)
-            for name, segment in slot.segments.items()
+            for index, buffer in enumerate(self.buffers)
+            for name, segment in buffer.segments.items()
         )
 
     @property
     def has_room(self) -> bool:
         """Return whether there is memory for the keys that are kept beside the safe one."""
-        return self._reserved and len(self._usable) >= SLOTS_WITH_ANCHORS
+        return self._reserved and len(self._usable) >= BUFFERS_WITH_ANCHORS
 
     def free_empty(self) -> None:
         """Free the memory that holds no snapshot, since this rank has moved to another host."""
         self._usable = frozenset()
-        for index in range(len(self.slots)):
+        for index in range(len(self.buffers)):
             self._trim(index, lambda _: False)
 
     def _choose(self, count: int, safe: Key | None) -> list[int]:
-        """Choose slots: that of the safe key, those being written, the newest snapshots, then those with memory."""
+        """Choose buffers: that of the safe key, those being written, the newest snapshots, then those with memory."""
 
         def worth(index: int) -> tuple[bool, bool, Key, int]:
-            key, busy = self.table.key(index), self.table.state(index) in (SlotState.GRANTED, SlotState.FILLED)
-            parts = {*self.slots[index].next, *(name for at, name in self._allocating if at == index)}
+            key, busy = self.table.key(index), self.table.state(index) in (BufferState.GRANTED, BufferState.FILLED)
+            parts = {*self.buffers[index].next, *(name for at, name in self._allocating if at == index)}
             return key is not None and key == safe, busy, key or Key(-1, -1), len(parts)
 
-        return sorted(range(len(self.slots)), key=worth, reverse=True)[:count]
+        return sorted(range(len(self.buffers)), key=worth, reverse=True)[:count]
 
     def _serves(self, index: int, name: str, segment: Segment | None) -> bool:
         size = self._sizes.get(name)
         return index in self._usable and size is not None and segment is not None and segment.capacity >= size
 
     def _trim(self, index: int, reusable: Callable[[Key], bool]) -> None:
-        """Free the memory of a slot that is of no use, as soon as its snapshot is not needed."""
-        slot = self.slots[index]
-        for name in [name for name, segment in slot.coming.items() if not self._serves(index, name, segment)]:
-            self._services.memory.give_back(slot.coming.pop(name))
-        useless = [name for name, segment in slot.segments.items() if not self._serves(index, name, segment)]
-        if useless and (self.table.state(index) is SlotState.EMPTY or self.table.is_free(index, reusable)):
+        """Free the memory of a buffer that is of no use, as soon as its snapshot is not needed."""
+        buffer = self.buffers[index]
+        for name in [name for name, segment in buffer.coming.items() if not self._serves(index, name, segment)]:
+            self._services.memory.give_back(buffer.coming.pop(name))
+        useless = [name for name, segment in buffer.segments.items() if not self._serves(index, name, segment)]
+        if useless and (self.table.state(index) is BufferState.EMPTY or self.table.is_free(index, reusable)):
             self.clear(index)
             for name in useless:
-                self._services.memory.give_back(slot.segments.pop(name))
+                self._services.memory.give_back(buffer.segments.pop(name))
 
     def _allocated(self, index: int, name: str, segment: Segment | None) -> None:
         self._allocating.discard((index, name))
         if segment is not None and self.is_closed:
             self._services.memory.give_back(segment)
         elif segment is not None:
-            self.slots[index].coming[name] = segment
+            self.buffers[index].coming[name] = segment
 
     def offer(self, reusable: Callable[[Key], bool], round_s: float) -> None:
-        """Send the worker its memory, and grant it a slot if one may be overwritten. ``round_s``: for its waits."""
+        """Send the worker its memory, and grant it a buffer if one may be overwritten. ``round_s``: for its waits."""
         if self.worker is None or not self._has_asked or not self._sizes:
             return
         if round_s > self._round_s:
@@ -241,7 +244,7 @@ class RankMemory:
         self._reserved = self._reserved or not self._allocating
         if not self._reserved:
             return
-        ready = [index for index in range(len(self.slots)) if self._send_slot(index)]
+        ready = [index for index in range(len(self.buffers)) if self._send_buffer(index)]
         index = self.table.grantable(reusable, ready)
         if index is None:
             return
@@ -256,47 +259,47 @@ class RankMemory:
             )
         )
 
-    def _send_slot(self, index: int) -> bool:
-        """Send the memory that the slot will have at its next grant. Return whether that is all it needs."""
-        slot = self.slots[index]
-        segments = {name: segment for name, segment in slot.next.items() if self._serves(index, name, segment)}
-        if self.worker is not None and segments != slot.sent and self.table.state(index) is not SlotState.GRANTED:
-            slot.sent = segments
+    def _send_buffer(self, index: int) -> bool:
+        """Send the memory that the buffer will have at its next grant. Return whether that is all it needs."""
+        buffer = self.buffers[index]
+        segments = {name: segment for name, segment in buffer.next.items() if self._serves(index, name, segment)}
+        if self.worker is not None and segments != buffer.sent and self.table.state(index) is not BufferState.GRANTED:
+            buffer.sent = segments
             shared, own = (segments[name].capacity if name in segments else 0 for name in PART_NAMES)
             fds = tuple(segments[name].fd for name in PART_NAMES if name in segments)
             self.worker.send(messages.BufferMemory(buffer=index, shared_bytes=shared, own_bytes=own), fds)
         return segments.keys() == self._sizes.keys()
 
     def _swap(self, index: int) -> None:
-        slot = self.slots[index]
-        before, slot.segments = (*slot.segments.values(), *slot.coming.values()), dict(slot.sent)
-        slot.coming.clear()
+        buffer = self.buffers[index]
+        before, buffer.segments = (*buffer.segments.values(), *buffer.coming.values()), dict(buffer.sent)
+        buffer.coming.clear()
         for segment in before:
-            if segment not in slot.segments.values():
+            if segment not in buffer.segments.values():
                 self._services.memory.give_back(segment)
 
     def granted(self, message: messages.Seal | messages.Discard) -> int:
-        """Return the slot that a message ends the grant of. Raises ValueError."""
+        """Return the buffer that a message ends the grant of. Raises ValueError."""
         index = self.table.granted
         if index is None or index != message.buffer or message.number != self._number:
-            raise ValueError(f"slot {message.buffer} was not granted with number {message.number}")
+            raise ValueError(f"buffer {message.buffer} was not granted with number {message.number}")
         return index
 
     def clear(self, index: int) -> None:
-        """Empty the slot and remove its parts from the index."""
-        slot = self.slots[index]
-        for place in slot.places:
+        """Empty the buffer and remove its parts from the index."""
+        buffer = self.buffers[index]
+        for place in buffer.places:
             self._services.contents.remove(place)
-        slot.places.clear()
-        slot.copy = slot.print = slot.unmatched = None
+        buffer.places.clear()
+        buffer.copy = buffer.print = buffer.unmatched = None
         self.table.clear(index)
 
     def close(self) -> None:
         self.is_closed = True
-        for index, slot in enumerate(self.slots):
-            if self.table.state(index) is not SlotState.FILLED:
+        for index, buffer in enumerate(self.buffers):
+            if self.table.state(index) is not BufferState.FILLED:
                 self.clear(index)
-            for segment in (*slot.segments.values(), *slot.coming.values()):
+            for segment in (*buffer.segments.values(), *buffer.coming.values()):
                 self._services.memory.give_back(segment)
-            slot.segments.clear()
-            slot.coming.clear()
+            buffer.segments.clear()
+            buffer.coming.clear()

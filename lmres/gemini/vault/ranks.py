@@ -15,10 +15,10 @@ from typing import NamedTuple
 from lmres.gemini.memory import Segment, digest_of
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import RankNeed
+from lmres.gemini.protocol.buffer_table import BufferState
 from lmres.gemini.protocol.certify import NOT_FINITE, Replayed, StateDigest
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.limits import STEP_HASHES_BYTES
-from lmres.gemini.protocol.slot import SlotState
 from lmres.gemini.vault.rank_memory import RankMemory, Worker
 from lmres.gemini.vault.services import Services
 
@@ -44,7 +44,7 @@ class LocalRank:
         self._on_sealed = on_sealed
         self.on_change = on_change
         self.memory = RankMemory(rank, services)
-        self.table, self.slots = self.memory.table, self.memory.slots
+        self.table, self.buffers = self.memory.table, self.memory.buffers
         self._step_hashes = Segment(STEP_HASHES_BYTES, name="lmres-hashes")
         self._generation = _Generation()
         self.last_step = self.forced_step = -1
@@ -84,7 +84,7 @@ class LocalRank:
     def seal(self, message: messages.Seal) -> None:
         """Accept a buffer that the worker has filled. Raises ValueError if the message does not fit the grant."""
         index = self.memory.granted(message)
-        buffer = self.slots[index]
+        buffer = self.buffers[index]
         for name, segment in buffer.segments.items():
             length = getattr(message, f"{name}_length")
             if length > segment.capacity:
@@ -126,12 +126,12 @@ class LocalRank:
         index = self.table.find(key)
         if index is None:
             return None
-        copy = self.slots[index].copy
+        copy = self.buffers[index].copy
         if copy is not None:
             copy = replace(copy, finite=False)
         if key == safe and copy is not None:
             # Other vaults rely on this key and may have no older one, so it stays, marked as not finite.
-            self.slots[index].copy = copy
+            self.buffers[index].copy = copy
         else:
             self.drop(key)
         return copy
@@ -154,13 +154,13 @@ class LocalRank:
     def copies(self) -> list[Copy]:
         """Return the sealed snapshots. One whose shared part a replica has stored may have lost that part."""
         has = self._services.contents.has
-        sealed = [copy for index, _ in self.table.sealed() if (copy := self.slots[index].copy) is not None]
+        sealed = [copy for index, _ in self.table.sealed() if (copy := self.buffers[index].copy) is not None]
         return [copy if has(copy.shared) else replace(copy, has=("own",)) for copy in sealed]
 
     def stored(self, key: Key) -> tuple[StatePart, str] | None:
         """Return the shared part of this key and its checksum, if it is sealed in this rank's memory."""
         index = self.table.find(key)
-        buffer = None if index is None else self.slots[index]
+        buffer = None if index is None else self.buffers[index]
         if buffer is None or buffer.copy is None or buffer.print is None or "shared" not in buffer.segments:
             return None
         return buffer.copy.shared, buffer.print.checksum
@@ -169,7 +169,7 @@ class LocalRank:
         """Return the checksums of the snapshots that wait for a replica's shared part."""
         return {
             key: buffer.unmatched[0].checksum
-            for index, buffer in enumerate(self.slots)
+            for index, buffer in enumerate(self.buffers)
             if buffer.unmatched is not None and (key := self.table.key(index)) is not None
         }
 
@@ -177,7 +177,7 @@ class LocalRank:
         """Seal an unmatched snapshot with the shared part of a replica."""
         index = self.table.find(key)
         assert index is not None
-        found, self.slots[index].unmatched = self.slots[index].unmatched, None
+        found, self.buffers[index].unmatched = self.buffers[index].unmatched, None
         assert found is not None
         self._seal(index, key, {**found[1], "shared": shared}, found[0])
 
@@ -193,20 +193,20 @@ class LocalRank:
         ``complete``: the keys of which no more shared parts will be sealed here.
         """
         prints = {}
-        for index, buffer in enumerate(self.slots):
+        for index, buffer in enumerate(self.buffers):
             if buffer.unmatched is not None and (key := self.table.key(index)) is not None and key in complete:
                 prints[key] = _print(buffer.unmatched[0], "")
         if self._not_finite is not None and self._not_finite[0].origin == self._generation.number:
             prints[self._not_finite[0]] = self._not_finite[1]
         for index, key in self.table.sealed():
-            entry, copy = self.slots[index].print, self.slots[index].copy
+            entry, copy = self.buffers[index].print, self.buffers[index].copy
             if entry is not None and copy is not None and copy.shared.length and (since is None or key >= since):
                 prints[key] = entry
         return prints
 
     def verified(self, keys: Collection[Key]) -> None:
         """Mark the snapshots of these keys as verified by the group."""
-        for buffer in self.slots:
+        for buffer in self.buffers:
             if buffer.copy is not None and buffer.copy.key in keys:
                 buffer.copy = replace(buffer.copy, trust="verified")
 
@@ -223,7 +223,7 @@ class LocalRank:
         index = self.table.find(key)
         if index is None:
             return
-        if self.table.state(index) is SlotState.FILLED and self.slots[index].unmatched is None:
+        if self.table.state(index) is BufferState.FILLED and self.buffers[index].unmatched is None:
             self._unwanted.add(key)
         else:
             self.memory.clear(index)
@@ -238,7 +238,7 @@ class LocalRank:
     def has_shared_memory_for(self, key: Key) -> bool:
         """Return whether a restore would load this key into a buffer that has memory for a shared part."""
         index = self.table.find(key)
-        return bool(self.memory.shared_buffers) if index is None else "shared" in self.slots[index].next
+        return bool(self.memory.shared_buffers) if index is None else "shared" in self.buffers[index].next
 
     def begin_restore(self, key: Key, wanted: Sequence[Copy]) -> int:
         """Return the buffer for a snapshot: the one that has most parts of it, otherwise the least useful with memory.
@@ -247,16 +247,16 @@ class LocalRank:
         """
 
         def worth(index: int) -> tuple[int, int, int]:
-            copy, memory = self.slots[index].copy, len(self.slots[index].next)
-            if copy is None or self.table.state(index) is not SlotState.SEALED:
+            copy, memory = self.buffers[index].copy, len(self.buffers[index].next)
+            if copy is None or self.table.state(index) is not BufferState.SEALED:
                 return 0, memory, 1
             if copy.key == key:
                 return 9, 0, 0
             same = max((sum(copy.part(name) == part for name, part in want.parts()) for want in wanted), default=0)
             return same, memory, 0
 
-        usable = [index for index in range(len(self.slots)) if not self.memory.has_former_writer(index)]
-        best = max(usable or range(len(self.slots)), key=worth)
+        usable = [index for index in range(len(self.buffers)) if not self.memory.has_former_writer(index)]
+        best = max(usable or range(len(self.buffers)), key=worth)
         self.memory.replace_memory(best)
         if worth(best)[0] == 0:
             self.memory.clear(best)
@@ -268,11 +268,11 @@ class LocalRank:
 
     def put(self, index: int, copy: Copy) -> None:
         """Register a complete snapshot whose parts are in the buffer's memory."""
-        if self.table.state(index) is not SlotState.SEALED or self.table.key(index) != copy.key:
+        if self.table.state(index) is not BufferState.SEALED or self.table.key(index) != copy.key:
             self.memory.clear(index)
             self.table.put(index, copy.key)
         self._publish(index, copy)
-        self.slots[index].print = StateDigest(layout="", digest=copy.shared.digest, finite=copy.finite)
+        self.buffers[index].print = StateDigest(layout="", digest=copy.shared.digest, finite=copy.finite)
         self.memory.learn(copy.shared.digest)
 
     def begin(self, generation: int, safe: Key | None, topology: str, history: int) -> None:
@@ -303,7 +303,7 @@ class LocalRank:
 
     def _hash_first(self) -> None:
         index, _, message = self._to_hash[0]
-        segments = dict(self.slots[index].segments)
+        segments = dict(self.buffers[index].segments)
         kept = [segment for segment in segments.values() if segment.acquire()]
 
         def digests() -> dict[str, StatePart]:
@@ -330,7 +330,7 @@ class LocalRank:
         elif "shared" in parts:
             self._seal(index, key, parts, message)
         else:
-            self.slots[index].unmatched = message, parts
+            self.buffers[index].unmatched = message, parts
         self.on_change()
 
     def _seal(self, index: int, key: Key, parts: dict[str, StatePart], message: messages.Seal) -> None:
@@ -349,11 +349,11 @@ class LocalRank:
         )
         self.table.seal(index)
         self._publish(index, copy)
-        self.slots[index].print = _print(message, copy.shared.digest)
+        self.buffers[index].print = _print(message, copy.shared.digest)
         self._on_sealed(copy, message.blocking_ms)
 
     def _publish(self, index: int, copy: Copy) -> None:
-        buffer = self.slots[index]
+        buffer = self.buffers[index]
         for place in buffer.places:
             self._services.contents.remove(place)
         buffer.copy = copy

@@ -20,7 +20,7 @@ from functools import partial
 from lmres.errors import VaultError
 from lmres.gemini.memory import SegmentPool
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.messages import Message, VaultOptions
+from lmres.gemini.protocol.messages import VaultMessage, VaultOptions
 from lmres.gemini.vault.core import VaultCore, VaultState
 from lmres.gemini.vault.services import Services
 from lmres.gemini.vault.workers import WorkerLink
@@ -156,7 +156,7 @@ class Reception:
 
     # -- other vaults
 
-    def _greet_vault(self, channel: VaultChannel, message: Message) -> None:
+    def _greet_vault(self, channel: VaultChannel, message: VaultMessage) -> None:
         options = self._services.options
         if not isinstance(message, messages.VaultHello):
             self._turn_away(channel, f"expected a hello, received {message!r:.100}")
@@ -167,7 +167,7 @@ class Reception:
             channel.on_message = self._handle_vault
             channel.send(messages.VaultWelcome(node_id=options.node_id, parts_port=self._parts_port))
 
-    def _handle_vault(self, channel: VaultChannel, message: Message) -> None:
+    def _handle_vault(self, channel: VaultChannel, message: VaultMessage) -> None:
         match message:
             case messages.Ping():
                 self._core.holds.renew(channel)
@@ -198,7 +198,7 @@ class Reception:
 
     # -- this host
 
-    def _greet_host(self, sock_peer: tuple[int, int], channel: VaultChannel, message: Message) -> None:
+    def _greet_host(self, sock_peer: tuple[int, int], channel: VaultChannel, message: VaultMessage) -> None:
         pid, uid = sock_peer
         if uid != os.geteuid():
             why = f"user {uid} may not use the vault of user {os.geteuid()}"
@@ -250,7 +250,7 @@ class Reception:
         channel.send(messages.AgentWelcome(pid=os.getpid(), address=wanted.address, port=port))
         return ""
 
-    def _handle_agent(self, channel: VaultChannel, message: Message) -> None:
+    def _handle_agent(self, channel: VaultChannel, message: VaultMessage) -> None:
         if not isinstance(message, messages.Request):
             channel.close(f"expected a request, received {type(message).__name__}")
             return

@@ -108,18 +108,18 @@ class Restoration:
     def running(self, rank: LocalRank) -> bool:
         return self._is_pending(self._donors.get(rank, rank).rank)
 
-    def answer(self, rank: LocalRank) -> tuple[messages.Message, tuple[int, ...]] | None:
+    def answer(self, rank: LocalRank) -> tuple[messages.VaultMessage, tuple[int, ...]] | None:
         """Return the answer for a worker of this rank, or None while it is not known."""
         donor, old = self._donors.get(rank, rank), self.prepare.old
         result = self._loads.get(donor.rank)
         if result is None or isinstance(result, _Pending):
             return None
         if isinstance(result, _Failed):
-            return (messages.NotFound if result.final else messages.ClientRefused)(result.why), ()
+            return (messages.SnapshotNotFound if result.final else messages.ClientRefused)(result.why), ()
         if result.shared.is_closed:
             return messages.ClientRefused(f"the shared part of {self.prepare.key} is no longer in this vault"), ()
-        copy, buffer = result.copy, donor.slots[result.index]
-        message = messages.Found(
+        copy, buffer = result.copy, donor.buffers[result.index]
+        message = messages.SnapshotFound(
             step=copy.step,
             origin=copy.origin,
             source=result.source,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from lmres.gemini.memory import PartIndex, SegmentPool
 from lmres.gemini.protocol.messages import VaultOptions
-from lmres.gemini.wire.loop import Loop, Threads
+from lmres.gemini.wire.loop import EventLoop, Threads
 from lmres.system.auth import Secret
 
 
@@ -17,7 +17,7 @@ class Services:
 
     options: VaultOptions
     secret: Secret | None
-    loop: Loop
+    loop: EventLoop
     connecting: Threads
     memory: SegmentPool
     contents: PartIndex

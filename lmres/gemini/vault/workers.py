@@ -10,7 +10,7 @@ import contextlib
 import os
 
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.messages import Message
+from lmres.gemini.protocol.messages import VaultMessage
 from lmres.gemini.vault.core import VaultCore
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.services import Services
@@ -39,7 +39,7 @@ class WorkerLink:
         rank.attach(self, core.generation)
         core.worker_came()
 
-    def send(self, message: Message, fds: tuple[int, ...] = ()) -> None:
+    def send(self, message: VaultMessage, fds: tuple[int, ...] = ()) -> None:
         self._channel.send(message, fds)
 
     def close(self, reason: str) -> None:
@@ -47,7 +47,7 @@ class WorkerLink:
         self.send(messages.ClientRefused(reason))
         self._channel.close(reason)
 
-    def _receive(self, channel: VaultChannel, message: Message) -> None:
+    def _receive(self, channel: VaultChannel, message: VaultMessage) -> None:
         try:
             match message:
                 case messages.Reserve():

@@ -13,8 +13,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from lmres.errors import RecordError
-from lmres.gemini.protocol.messages import MAX_MESSAGE_BYTES, Message, decode, encode
-from lmres.gemini.wire.loop import Loop
+from lmres.gemini.protocol.messages import MAX_MESSAGE_BYTES, VaultMessage, decode, encode
+from lmres.gemini.wire.loop import EventLoop
 from lmres.system.framing import FrameReader, frame
 
 _READ_BYTES = 1 << 18
@@ -22,12 +22,12 @@ _MAX_UNSENT_BYTES = 64 << 20
 _MAX_FDS = 16
 
 
-def pack(message: Message, fds: int = 0) -> bytes:
+def pack(message: VaultMessage, fds: int = 0) -> bytes:
     """Return the bytes of a message that is sent with this number of descriptors."""
     return frame(encode(message), bytes([fds]))
 
 
-def read_message(receive: Callable[[int], bytes], limit: int) -> Message:
+def read_message(receive: Callable[[int], bytes], limit: int) -> VaultMessage:
     """Wait for one message without descriptors, and read no byte after it. See ``FrameReader.read``."""
     return decode(FrameReader(limit, head_bytes=1).read(receive)[1:])
 
@@ -40,7 +40,7 @@ class MessageReader:
         self._frames = FrameReader(MAX_MESSAGE_BYTES, head_bytes=1)
         self._fds: deque[int] = deque()
 
-    def read(self) -> tuple[Message, list[int]] | None:
+    def read(self) -> tuple[VaultMessage, list[int]] | None:
         """Wait for the next message and its descriptors, which the caller must close. Return None at the end.
 
         Raises RecordError or OSError.
@@ -57,7 +57,7 @@ class MessageReader:
         self._frames.feed(data)
         return bool(data)
 
-    def next(self) -> tuple[Message, list[int]] | None:
+    def next(self) -> tuple[VaultMessage, list[int]] | None:
         """Return the next complete message that was received, if there is one. Raises RecordError."""
         body = self._frames.next()
         if body is None:
@@ -85,10 +85,10 @@ class VaultChannel:
 
     def __init__(
         self,
-        loop: Loop,
+        loop: EventLoop,
         sock: socket.socket,
         *,
-        on_message: Callable[[VaultChannel, Message], None],
+        on_message: Callable[[VaultChannel, VaultMessage], None],
         on_close: Callable[[VaultChannel, str], None],
     ) -> None:
         self._loop = loop
@@ -104,7 +104,7 @@ class VaultChannel:
         sock.setblocking(False)
         loop.watch(sock, self._ready)
 
-    def send(self, message: Message, fds: Sequence[int] = ()) -> None:
+    def send(self, message: VaultMessage, fds: Sequence[int] = ()) -> None:
         """Send a message as soon as the other end reads. The caller still owns the descriptors and may close them."""
         if self.closed or not self._is_heard:
             return

@@ -28,7 +28,7 @@ LOW_PRIORITY_NICE = 5
 """On a busy processor such a thread gets about a third of the time of a normal one."""
 
 
-class Loop:
+class EventLoop:
     """An event loop for one thread. ``problem`` gets the exceptions of callbacks, which must not end the vault."""
 
     def __init__(self, problem: Callable[[BaseException], None]) -> None:
@@ -101,7 +101,7 @@ class Loop:
 class Conditions:
     """Calls functions again and again, and whenever ``check`` is called, until each of them returns True."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: EventLoop) -> None:
         self._loop = loop
         self._open: list[Callable[[], bool]] = []
         self._is_polling = False
@@ -133,7 +133,7 @@ class Threads:
     The vault process does not wait for them when it ends.
     """
 
-    def __init__(self, loop: Loop, name: str, count: int, *, low_priority: bool = False) -> None:
+    def __init__(self, loop: EventLoop, name: str, count: int, *, low_priority: bool = False) -> None:
         self._loop = loop
         self._pool = ThreadPoolExecutor(count, name, initializer=lower_priority if low_priority else None)
         self._jobs: set[Future[Any]] = set()

@@ -37,7 +37,7 @@ MESSAGES = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_messages_come_back_as_they_were(message: messages.Message) -> None:
+def test_messages_come_back_as_they_were(message: messages.VaultMessage) -> None:
     assert messages.decode(messages.encode(message)) == message
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import Copy, Key
-from lmres.gemini.protocol.messages import Assignment, Message, VaultPeer
+from lmres.gemini.protocol.messages import Assignment, VaultMessage, VaultPeer
 from lmres.gemini.vault.replication.links import VaultLink
 from lmres.gemini.vault.services import Services
 
@@ -192,24 +192,24 @@ class CopyAnnouncer:
             holder.since_s = self._services.loop.attended_s
             self._services.loop.after(OUT_OF_REACH_S + 0.05, self._check_peers)
 
-    def _receive(self, peer: VaultPeer, message: Message) -> None:
+    def _receive(self, peer: VaultPeer, message: VaultMessage) -> None:
         holder = self._holders.get(peer)
         if holder is None:
             return
         match message:
-            case messages.Held():
+            case messages.CopyHeld():
                 _note(holder.held, message)
-            case messages.NotHeld(full=True):
+            case messages.CopyNotHeld(full=True):
                 holder.full = message.why
                 self._check_peers()
-            case messages.NotHeld(final=True):
+            case messages.CopyNotHeld(final=True):
                 _note(holder.never, message)
                 self._log(peer, message, "will not hold a copy")
-            case messages.NotHeld():
+            case messages.CopyNotHeld():
                 self._log(peer, message, "has no copy yet, trying again")
         self._on_change()
 
-    def _log(self, peer: VaultPeer, message: messages.NotHeld, what: str) -> None:
+    def _log(self, peer: VaultPeer, message: messages.CopyNotHeld, what: str) -> None:
         self._services.log(f"{peer.node_id} {what} of rank {message.rank}, {message.key}: {message.why}")
 
     def _check_peers(self) -> None:
@@ -230,6 +230,6 @@ class CopyAnnouncer:
         self._on_change()
 
 
-def _note(keys: dict[int, set[Key]], message: messages.Held | messages.NotHeld) -> None:
+def _note(keys: dict[int, set[Key]], message: messages.CopyHeld | messages.CopyNotHeld) -> None:
     """Add the key, and forget all but the newest ones of this rank."""
     keys[message.rank] = set(sorted({*keys.get(message.rank, ()), message.key})[-_MAX_KEYS:])

@@ -18,7 +18,7 @@ from lmres.gemini.protocol.certify import Certifier
 from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
 from lmres.gemini.protocol.durable import FileOrders
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.messages import Assignment, Message, VaultPeer
+from lmres.gemini.protocol.messages import Assignment, VaultMessage, VaultPeer
 from lmres.gemini.vault.replication.links import VaultLink
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.channel import VaultChannel
@@ -234,7 +234,7 @@ class CoordinatorLink:
         if is_new:
             self._apply(self._local.verdict_for(self._services.options.node_id))
 
-    def _receive_verdict(self, message: Message) -> None:
+    def _receive_verdict(self, message: VaultMessage) -> None:
         if isinstance(message, messages.Verdict) and message.generation == self._generation:
             self._apply(message.verdict)
 

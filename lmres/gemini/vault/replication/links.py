@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.messages import Message, VaultPeer
+from lmres.gemini.protocol.messages import VaultMessage, VaultPeer
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.channel import VaultChannel
 from lmres.system.handshake import VAULT, shake_hands
@@ -31,7 +31,7 @@ class VaultLink:
         *,
         on_up: Callable[[], None],
         on_down: Callable[[str], None],
-        on_message: Callable[[Message], None],
+        on_message: Callable[[VaultMessage], None],
     ) -> None:
         self.peer = peer
         self.up = False
@@ -46,7 +46,7 @@ class VaultLink:
         self._last_reason = ""
         self._connect()
 
-    def send(self, message: Message) -> None:
+    def send(self, message: VaultMessage) -> None:
         """Send a message. It is dropped while there is no connection, since ``on_up`` sends everything again."""
         if self._channel is not None and self.up:
             self._channel.send(message)
@@ -90,7 +90,7 @@ class VaultLink:
 
     # -- connected
 
-    def _receive(self, channel: VaultChannel, message: Message) -> None:
+    def _receive(self, channel: VaultChannel, message: VaultMessage) -> None:
         self._heard_s = self._services.loop.attended_s
         match message:
             case messages.VaultWelcome():

@@ -102,7 +102,7 @@ class PartLocator:
         ]
 
     @staticmethod
-    def _next(reader: MessageReader) -> messages.Message:
+    def _next(reader: MessageReader) -> messages.VaultMessage:
         found = reader.read()
         if found is None:
             raise RecordError("the connection ended before an answer")

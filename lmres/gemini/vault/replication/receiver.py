@@ -25,10 +25,10 @@ from lmres.errors import VaultError
 from lmres.gemini.memory import PartPlace, Segment, Wish
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import MemoryBudget
+from lmres.gemini.protocol.buffer_table import BUFFERS_WITH_ANCHORS
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.messages import Assignment
-from lmres.gemini.protocol.slot import SLOTS_WITH_ANCHORS
 from lmres.gemini.vault.replication.buffers import CopyBuffers
 from lmres.gemini.vault.replication.transfer import Puller
 from lmres.gemini.vault.services import Services
@@ -61,10 +61,10 @@ class _Offer:
         return self.manifest.copy
 
     def answer_held(self) -> None:
-        self.channel.send(messages.Held(rank=self.copy.rank, key=self.copy.key))
+        self.channel.send(messages.CopyHeld(rank=self.copy.rank, key=self.copy.key))
 
     def answer_not_held(self, why: str, *, final: bool = False, full: bool = False) -> None:
-        self.channel.send(messages.NotHeld(rank=self.copy.rank, key=self.copy.key, why=why, final=final, full=full))
+        self.channel.send(messages.CopyNotHeld(rank=self.copy.rank, key=self.copy.key, why=why, final=final, full=full))
 
 
 class _HeldRank:
@@ -132,7 +132,7 @@ class CopyReceiver:
         """Return whether a copy is not needed any more. With two buffers, older keys are not kept for replay."""
         safe = self._verdict.safe
         is_old = safe is not None and key < safe
-        return self._verdict.reusable(key) or (is_old and 0 < self._buffers.count < SLOTS_WITH_ANCHORS)
+        return self._verdict.reusable(key) or (is_old and 0 < self._buffers.count < BUFFERS_WITH_ANCHORS)
 
     def assign(self, assignment: Assignment) -> None:
         if assignment.generation != self._generation:

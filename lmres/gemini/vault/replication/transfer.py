@@ -322,7 +322,7 @@ class PartServer:
             sock.close()
             self._free.release()
 
-    def _answer(self, sock: socket.socket, request: messages.Message) -> None:
+    def _answer(self, sock: socket.socket, request: messages.VaultMessage) -> None:
         if not isinstance(request, messages.GetPart):
             raise RecordError(f"expected a request for a part, received {request!r:.100}")
         if request.run_id != self._run_id:
@@ -357,14 +357,14 @@ def _prepare(sock: socket.socket, *, read_s: float, write_s: float) -> None:
             sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("@ll", int(seconds), int(seconds % 1 * 1e6)))
 
 
-def _send(sock: socket.socket, message: messages.Message, *, more: bool = False) -> None:
+def _send(sock: socket.socket, message: messages.VaultMessage, *, more: bool = False) -> None:
     try:
         sock.sendall(pack(message), socket.MSG_MORE if more else 0)
     except OSError as error:
         raise _lost(error) from error
 
 
-def _read_message(receive: Callable[[int], bytes]) -> messages.Message:
+def _read_message(receive: Callable[[int], bytes]) -> messages.VaultMessage:
     try:
         return read_message(receive, _MAX_MESSAGE_BYTES)
     except OSError as error:

@@ -4,42 +4,42 @@ import itertools
 
 import pytest
 
+from lmres.gemini.protocol.buffer_table import TRANSITIONS, BufferState, BufferTable
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.slot import TRANSITIONS, SlotState, SlotTable
 
 FIRST, SECOND, THIRD = Key(1, 1), Key(2, 1), Key(3, 1)
 
 
-def table(*keys: Key | None) -> SlotTable:
+def table(*keys: Key | None) -> BufferTable:
     """Return a table with these keys sealed."""
-    found = SlotTable()
-    for slot, key in enumerate(keys):
+    found = BufferTable()
+    for buffer, key in enumerate(keys):
         if key is not None:
-            found.put(slot, key)
+            found.put(buffer, key)
     return found
 
 
-def grantable(found: SlotTable, *, safe: Key | None = None, aborted: tuple[Key, ...] = ()) -> int | None:
+def grantable(found: BufferTable, *, safe: Key | None = None, aborted: tuple[Key, ...] = ()) -> int | None:
     return found.grantable(GroupVerdict(safe=safe, aborted=aborted).reusable)
 
 
 GRANTS = {
-    "the first empty slot": ((), {}, 0),
-    "the other empty slot": ((FIRST,), {}, 1),
-    "an empty slot beside the safe key": ((None, FIRST), {"safe": FIRST}, 0),
+    "the first empty buffer": ((), {}, 0),
+    "the other empty buffer": ((FIRST,), {}, 1),
+    "an empty buffer beside the safe key": ((None, FIRST), {"safe": FIRST}, 0),
     "both snapshots stay while none is safe": ((FIRST, SECOND), {}, None),
     "both stay while only the older is safe": ((FIRST, SECOND), {"safe": FIRST}, None),
     "the older once the newer is safe": ((FIRST, SECOND), {"safe": SECOND}, 0),
-    "the older in the other slot": ((SECOND, FIRST), {"safe": SECOND}, 1),
+    "the older in the other buffer": ((SECOND, FIRST), {"safe": SECOND}, 1),
     "an aborted key that is newer than the safe one": ((FIRST, SECOND), {"safe": FIRST, "aborted": (SECOND,)}, 1),
     "the oldest of two reusable ones": ((SECOND, FIRST), {"safe": THIRD}, 1),
 }
 
 
-@pytest.mark.parametrize(("keys", "verdict", "slot"), GRANTS.values(), ids=GRANTS)
-def test_which_slot_is_granted(keys: tuple[Key | None, ...], verdict: dict, slot: int | None) -> None:
-    assert grantable(table(*keys), **verdict) == slot
+@pytest.mark.parametrize(("keys", "verdict", "buffer"), GRANTS.values(), ids=GRANTS)
+def test_which_buffer_is_granted(keys: tuple[Key | None, ...], verdict: dict, buffer: int | None) -> None:
+    assert grantable(table(*keys), **verdict) == buffer
 
 
 def test_one_grant_at_a_time() -> None:
@@ -49,7 +49,7 @@ def test_one_grant_at_a_time() -> None:
     assert grantable(found) is None
 
 
-def test_a_slot_is_not_granted_while_its_digests_are_computed() -> None:
+def test_a_buffer_is_not_granted_while_its_digests_are_computed() -> None:
     found = table(None, FIRST)
     found.grant(0)
     found.fill(0, SECOND)
@@ -58,15 +58,15 @@ def test_a_slot_is_not_granted_while_its_digests_are_computed() -> None:
     assert grantable(found, safe=FIRST, aborted=(SECOND,)) == 0
 
 
-def test_the_slot_of_a_dead_writer_is_empty() -> None:
+def test_the_buffer_of_a_dead_writer_is_empty() -> None:
     found = table(FIRST)
     found.grant(1)
     found.clear(1)
-    assert found.state(1) is SlotState.EMPTY
+    assert found.state(1) is BufferState.EMPTY
     assert [key for _, key in found.sealed()] == [FIRST]
 
 
-def test_a_pinned_slot_is_not_granted() -> None:
+def test_a_pinned_buffer_is_not_granted() -> None:
     found = table(FIRST, SECOND)
     found.pin(0)
     assert grantable(found, safe=SECOND) is None
@@ -74,7 +74,7 @@ def test_a_pinned_slot_is_not_granted() -> None:
     assert grantable(found, safe=SECOND) == 0
 
 
-def test_only_sealed_slots_are_readable() -> None:
+def test_only_sealed_buffers_are_readable() -> None:
     found = table(FIRST)
     found.grant(1)
     assert list(found.sealed()) == [(0, FIRST)]
@@ -86,14 +86,14 @@ def test_only_sealed_slots_are_readable() -> None:
     assert found.newest == SECOND
 
 
-@pytest.mark.parametrize(("before", "after"), sorted(itertools.product(SlotState, repeat=2), key=str))
-def test_only_listed_transitions_are_possible(before: SlotState, after: SlotState) -> None:
-    found = SlotTable()
+@pytest.mark.parametrize(("before", "after"), sorted(itertools.product(BufferState, repeat=2), key=str))
+def test_only_listed_transitions_are_possible(before: BufferState, after: BufferState) -> None:
+    found = BufferTable()
     reach = {
-        SlotState.EMPTY: [],
-        SlotState.GRANTED: [lambda: found.grant(0)],
-        SlotState.FILLED: [lambda: found.grant(0), lambda: found.fill(0, FIRST)],
-        SlotState.SEALED: [lambda: found.put(0, FIRST)],
+        BufferState.EMPTY: [],
+        BufferState.GRANTED: [lambda: found.grant(0)],
+        BufferState.FILLED: [lambda: found.grant(0), lambda: found.fill(0, FIRST)],
+        BufferState.SEALED: [lambda: found.put(0, FIRST)],
     }[before]
     for step in reach:
         step()
