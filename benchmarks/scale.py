@@ -108,7 +108,7 @@ class Run:
             written_by="benchmark",
             version="benchmark",
         )
-        self.keys = Keys(run="scale").for_run_of(hosts + RACK)
+        self.keys = Keys(run="scale")
         self.engine = StoreEngine()
         self.now_ms = self.step = self.largest_reply = 0
         self.reals: list[Real] = []

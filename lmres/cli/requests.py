@@ -13,9 +13,8 @@ from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import columns, wrap
 from lmres.errors import ConfigError
 from lmres.observer.client import Observer
-from lmres.observer.rehearsal import RehearsalResult, rehearse
 from lmres.observer.requests import HoldResult, Kind, StopResult, hold_node, stop_run, wait_for_end
-from lmres.observer.rollback import RollbackResult, roll_back
+from lmres.observer.restarts import RehearsalResult, RollbackResult, rehearse, roll_back
 from lmres.policy.messages import shown
 
 MAX_REASON_CHARS = 300

@@ -15,9 +15,9 @@ from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.history import lost_text
+from lmres.observer.last_resume import LastResume
 from lmres.observer.run import OVER, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
-from lmres.observer.way_back import WayBack
 from lmres.policy.messages import listed
 from lmres.rendezvous.protocol.plan import some_names
 from lmres.rendezvous.protocol.records import VaultSummary
@@ -121,7 +121,7 @@ def replica_lines(value: RunStatus, width: int) -> list[str]:
     return [*lines, ""]
 
 
-def way_back_text(tried: WayBack) -> str:
+def way_back_text(tried: LastResume) -> str:
     """Say how the last try went."""
     if tried.generation is None:
         return "none: the training state is not kept" if tried.level == "none" else tried.level

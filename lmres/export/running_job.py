@@ -25,7 +25,6 @@ from lmres.observer.client import NoSuchRun, Observer, RunAddress
 from lmres.observer.run import run_policy, run_state
 from lmres.observer.vaults import RunVaults
 from lmres.policy.messages import shown
-from lmres.rendezvous.protocol.joining import run_is_over
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 
 
@@ -39,7 +38,7 @@ class RunningJob:
         self.where = f"the job {shown(run.run_id)}"
         with Observer(run) as observer:
             view = observer.read().view
-        if run_is_over(view):
+        if view.is_over:
             raise NoSuchRun(f"{self.where} is over ({run_state(view).reason}); for its files, give DIRECTORY")
         if not Checkpointing.of(run_policy(view.config)).enabled:
             raise ConfigError(f"{self.where} keeps no state: it has no policy, or checkpoint or workers.resume is off")

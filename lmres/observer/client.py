@@ -12,7 +12,6 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from types import TracebackType
 from typing import Protocol
 from urllib.parse import unquote
 
@@ -30,9 +29,8 @@ from lmres.observer.run import LeaseEntry, RunSnapshot
 from lmres.observer.status import INTERVALS, LeaseAge, RunStatus, heartbeat_interval_s, status_of
 from lmres.policy.messages import listed, shown
 from lmres.rendezvous.options import encode_run_id, parse_store
-from lmres.rendezvous.protocol.codec import decode
-from lmres.rendezvous.protocol.joining import run_is_over
-from lmres.rendezvous.protocol.records import ALL_OBSERVE_UP_TO, Keys, Lease, Removed, RunConfig
+from lmres.rendezvous.protocol.codec import decode, encode
+from lmres.rendezvous.protocol.records import Keys, Lease, Removed, RunConfig
 from lmres.rendezvous.protocol.store_cache import PAGE
 from lmres.rendezvous.protocol.view import View
 from lmres.store.address import StoreAddress
@@ -112,46 +110,45 @@ class Observer:
     def __enter__(self) -> Observer:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._store.close()
 
     def read(self) -> RunSnapshot:
         """Read all records of the run. Raises NoSuchRun."""
-        result = self._transact(Txn(success=tuple(Range(prefix=p) for p in self._prefixes)))
-        control, register, leases = result.reads
-        if not control and not register:
+        result = self._transact(Txn(success=self._ranges(after=0)))
+        if not any(result.reads[:2]):
             raise NoSuchRun(self._no_run_message())
-        view = View(keys=self.keys)
-        view.apply((*control, *register), result.revision)
-        self._read_reports(view, 0)
-        return RunSnapshot(view=view, leases=self._by_node(leases), store_host=self.run.store_host)
+        return self._with_changes(
+            RunSnapshot(view=View(keys=self.keys), leases={}, store_host=self.run.store_host), result
+        )
 
     def read_changes(self, before: RunSnapshot) -> RunSnapshot:
         """Bring a snapshot up to date. The store sends only the records that have changed since. Raises NoSuchRun."""
         view = before.view
         # A later run with the same id has another configuration. Deletions show only if all records are read.
         same = (self.keys.of(RunConfig), self.keys.of(Removed))
-        unchanged = tuple(Compare(key=key, mod_revision=view.mod_revision(key)) for key in same)
-        changes = tuple(Range(prefix=p, min_mod_revision=view.revision + 1) for p in self._prefixes)
-        result = self._transact(Txn(compares=unchanged, success=changes))
+        unchanged = tuple(map(view.unchanged, same))
+        result = self._transact(Txn(compares=unchanged, success=self._ranges(after=view.revision)))
         if not result.succeeded or result.revision < view.revision:
             return self.read()
-        control, register, leases = result.reads
-        self._read_reports(view, view.revision)
-        view.apply((*control, *register), result.revision)
-        return replace(before, leases={**before.leases, **self._by_node(leases)})
+        return self._with_changes(before, result)
 
-    def _read_reports(self, view: View, after: int) -> None:
-        """Read the area that a large run has for the reports of its agents, page by page."""
-        while view.config is not None and view.config.max_nodes > ALL_OBSERVE_UP_TO:
-            changes = Range(prefix=self.keys.reports, min_mod_revision=after + 1, limit=PAGE)
-            (page,) = self._transact(Txn(success=(changes,))).reads
-            view.apply(page, view.revision)
-            if len(page) < PAGE:
-                return
-            after = max(entry.mod_revision for entry in page)
+    def _ranges(self, *, after: int) -> tuple[Range, ...]:
+        """Return the reads of all that has changed after a revision. Of the reports they bring only one page."""
+        keys, first = self.keys, after and after + 1
+        whole = (Range(prefix=prefix, min_mod_revision=first) for prefix in (keys.ctl, keys.reg, keys.leases))
+        return (*whole, Range(prefix=keys.reports, min_mod_revision=after + 1, limit=PAGE))
+
+    def _with_changes(self, before: RunSnapshot, result: TxnResult) -> RunSnapshot:
+        """Take in the answer to ``_ranges``, and read the further pages of reports."""
+        control, register, leases, page = result.reads
+        entries = [*control, *register, *page]
+        while len(page) >= PAGE:
+            next_page = self._ranges(after=max(entry.mod_revision for entry in page))[-1]
+            (page,) = self._transact(Txn(success=(next_page,))).reads
+            entries += page
+        before.view.apply(entries, result.revision)
+        return replace(before, leases={**before.leases, **self._by_node(leases)})
 
     def wait(self, prefixes: tuple[str, ...], timeout_ms: int) -> bool:
         """Wait for a change of a record with one of these prefixes, since the last read. Return whether there was one
@@ -179,26 +176,27 @@ class Observer:
         snapshot = self.read()
         view = snapshot.view
         live = [m.node_id for m in view.live_members()]
-        if run_is_over(view) or not live:
+        if view.is_over or not live:
             return status_of(snapshot, {})
         heartbeats = watch_heartbeats(self.read_leases, nodes=live, interval_s=heartbeat_interval_s(view))
         return status_of(self.read(), heartbeats)
 
-    def update(
-        self, change: Callable[[RunSnapshot], tuple[Put, tuple[Compare, ...]] | None]
-    ) -> tuple[RunSnapshot, bool]:
+    def update(self, change: Callable[[View], tuple[object, tuple[str, ...]] | None]) -> tuple[RunSnapshot, bool]:
         """Read the records, let ``change`` compute what to write, and write it. Retry if another writer was faster.
 
-        ``change`` returns None if nothing has to be written. It is called again after a write with an unknown outcome.
+        ``change`` returns a record, and the other keys that must not have changed since the read. It returns None if
+        nothing has to be written. It is called again after a write with an unknown outcome.
         Returns the records, the change included, and whether this call wrote it. Raises NoSuchRun.
         """
         written = False
         for _ in range(MAX_TRIES):
             snapshot = self.read()
-            wanted = change(snapshot)
+            wanted = change(snapshot.view)
             if wanted is None:
                 return snapshot, written
-            put, compares = wanted
+            record, unchanged = wanted
+            put = Put(key=self.keys.of_record(record), value=encode(record))
+            compares = tuple(map(snapshot.view.unchanged, (put.key, *unchanged)))
             try:
                 result = self._transact(Txn(compares=compares, success=(put,)))
             except NoAnswer:
@@ -211,10 +209,6 @@ class Observer:
                 snapshot.view.apply((entry,), revision)
                 return snapshot, True
         raise NoAnswer(f"could not change run {shown(self.run.run_id)} in {MAX_TRIES} attempts; try again")
-
-    @property
-    def _prefixes(self) -> tuple[str, str, str]:
-        return self.keys.ctl, self.keys.reg, self.keys.leases
 
     def _by_node(self, entries: tuple[StoreEntry, ...]) -> dict[str, LeaseEntry]:
         leases = {}

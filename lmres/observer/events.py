@@ -7,7 +7,7 @@ earliest time. Times of different hosts are compared only for display.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -15,10 +15,10 @@ import msgspec
 
 from lmres.errors import ConfigError, RecordError
 from lmres.observer.incidents import (
+    FailureReport,
     Incident,
     NodePhases,
     Observation,
-    pending_incident,
     planned_incident,
     worker_activities,
 )
@@ -179,34 +179,29 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
         if plan.action != "start":
             ended, part = [(part.replica, part.from_generation) for part in event.parts], event.parts[0]
             faults = [e for e in events if e.fault is not None and (e.replica, e.generation) in ended]
-            found.append(
-                planned_incident(
-                    plan,
-                    plans[generation - 1][0] if generation - 1 in plans else None,
-                    _evidence(faults, plan.reason),
-                    worker_activities(_first_sights(faults)),
-                    _phases([e for e in events if e.generation == generation], faults[0].time if faults else None),
-                    plan_at_s=round(event.time - faults[0].time, 3) if faults else None,
-                    run_s=round(event.time - began, 3) if began is not None else None,
-                    time=event.time,
-                    rank0_output=output.get(ended[0], ()),
-                    has_failed=newest[part.replica] > generation,
-                    replica=part.replica if len(ended) == 1 else None,
-                    slots=part.slots if len(ended) == 1 else (),
-                )
+            is_one = len(ended) == 1
+            incident = planned_incident(
+                _failure(faults, plan.reason, output.get(ended[0], ()), part.replica if is_one else None),
+                plan,
+                plans[generation - 1][0] if generation - 1 in plans else None,
+                _phases([e for e in events if e.generation == generation], faults[0].time if faults else None),
+                has_failed=newest[part.replica] > generation,
+                slots=part.slots if is_one else (),
             )
+            plan_at_s = round(event.time - faults[0].time, 3) if faults else None
+            run_s = round(event.time - began, 3) if began is not None else None
+            found.append(replace(incident, plan_at_s=plan_at_s, run_s=run_s, time=event.time))
     if plans and plans[max(plans)][0].action == "stop":
         return found
     is_over = any(e.event == "run_finished" for e in events)
     # Without plans, the events of a replica's lost node are missing.
     for replica, generation in (newest or {e.replica: e.generation for e in events if e.replica is not None}).items():
         faults = [e for e in events if e.fault is not None and (e.replica, e.generation) == (replica, generation)]
-        evidence = _evidence(faults, "")
-        is_lost = replica is not None and any(o.failure_class == "node_lost" for o in evidence)  # the others go on
+        failure = _failure(faults, "", output.get((replica, generation), ()), replica)
+        is_lost = replica is not None and any(o.failure_class == "node_lost" for o in failure.evidence)  # others go on
         if faults and (is_lost or not is_over):
-            reason, workers = "these events contain no plan for this failure", worker_activities(_first_sights(faults))
-            printed, number = output.get((replica, generation), ()), max(plans, default=generation) + 1
-            found.append(pending_incident(number, reason, evidence, workers, printed, replica))
+            number = max(plans, default=generation) + 1
+            found.append(failure.incident(number, "these events contain no plan for this failure"))
     return found
 
 
@@ -233,13 +228,15 @@ def _phases(events: Sequence[AgentEvent], fault_s: float | None) -> tuple[NodePh
     return tuple(found[node_id] for node_id in sorted(found))
 
 
-def _first_sights(faults: Iterable[AgentEvent]) -> list[tuple[str, WorkerObservation]]:
-    """Return what each worker was doing, as the first event says."""
-    found: dict[int, tuple[str, WorkerObservation]] = {}
-    for e in faults:
-        for node_id, observation in e.sights:
-            found.setdefault(observation.rank, (node_id, observation))
-    return list(found.values())
+def _failure(faults: Sequence[AgentEvent], reason: str, output: tuple[str, ...], replica: int | None) -> FailureReport:
+    """Return what the faults of one generation say. Of each worker the first report counts."""
+    workers = {worker.rank: (node_id, worker) for e in reversed(faults) for node_id, worker in reversed(e.sights)}
+    return FailureReport(
+        evidence=_evidence(faults, reason),
+        workers=worker_activities(workers.values()),
+        rank0_output=output,
+        replica=replica,
+    )
 
 
 def _evidence(faults: Sequence[AgentEvent], reason: str) -> tuple[Observation, ...]:

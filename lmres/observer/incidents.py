@@ -1,21 +1,22 @@
 """The incidents of a run: what failed, the evidence, the plan, and how long the recovery took.
 
-They are built from the run's records here, and from its agents' events in ``events.py``.
+There are two sources: the run's records, read here, and its agents' events (``events.py``). Each gives a
+``FailureReport`` and a plan, and from there on the way is the same.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 import msgspec
 
 from lmres.observer.run import has_made_no_step, next_decisions, reason_of, recoveries, replica_state
 from lmres.rendezvous.phases import START_PARTS, combined
+from lmres.rendezvous.protocol.events import evidence_fields
 from lmres.rendezvous.protocol.groups import group_view, group_views
-from lmres.rendezvous.protocol.joining import run_is_over
 from lmres.rendezvous.protocol.levels import RESTORED, VERIFIED, lowest
 from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined
 from lmres.rendezvous.protocol.planner.decide import Commit, Wait
@@ -34,7 +35,7 @@ MAX_MS = 10**12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProgramError:
+class ProgramException:
     """An exception of the program. ``last_lines`` are the last lines of its traceback."""
 
     type: str
@@ -60,7 +61,7 @@ class Observation:
     pid: int | None = None
     exit_status: int | None = None
     step: int | None = None
-    exception: ProgramError | None = None
+    exception: ProgramException | None = None
     output: tuple[str, ...] = ()
     first: bool = False
     at_s: float | None = None
@@ -191,41 +192,63 @@ class Incident:
         return self.action not in ("stop", PENDING) and all(move.after for move in self.moves)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailureReport:
+    """What is known about the end of a generation, from records or from events. The fields are those of ``Incident``."""
+
+    evidence: tuple[Observation, ...]
+    workers: tuple[WorkerActivity, ...]
+    rank0_output: tuple[str, ...]
+    replica: int | None
+
+    def incident(self, generation: int, reason: str) -> Incident:
+        """Return the incident as it is before its plan, which will start this generation."""
+        first = next((o for o in self.evidence if o.first), self.evidence[0] if self.evidence else None)
+        return Incident(
+            id=generation,
+            action=PENDING,
+            failure_class=first.failure_class if first is not None else "drain",
+            cause=first.headline if first is not None else reason,
+            reason=reason,
+            evidence=self.evidence,
+            workers=self.workers,
+            rank0_output=self.rank0_output,
+            replica=self.replica,
+            decision=_decision(reason, self.evidence),
+        )
+
+
 def planned_incident(
+    failure: FailureReport,
     plan: Plan,
     before: Plan | None,
-    evidence: tuple[Observation, ...],
-    workers: tuple[WorkerActivity, ...],
     phases: tuple[NodePhases, ...],
-    plan_at_s: float | None = None,
-    run_s: float | None = None,
-    time: float | None = None,
-    rank0_output: tuple[str, ...] = (),
     *,
-    has_failed: bool = False,
-    replica: int | None = None,
-    slots: Collection[int] = (),
+    has_failed: bool,
+    slots: Collection[int],
 ) -> Incident:
-    """Return the incident that led to this plan. ``before``: the plan before it, None if not known.
+    """Return the incident that led to a plan. Its times are left to the caller, because each source has others.
 
-    ``has_failed``: its generation has ended without a step. ``slots``: those of ``replica``.
+    Args:
+        failure: what has ended the generation before.
+        plan: the answer to that.
+        before: the plan before it, None if not known.
+        phases: how the recovery went on each node.
+        has_failed: the plan's generation has ended without a step.
+        slots: those of the replica that the plan is for, empty if it is for all.
     """
     active = [n for n in plan.active if n.slot in slots or not slots]
     has_failed = has_failed and all(n.node_id for n in active)
     worst = lowest(phases)
     holders = {n.slot: n.node_id for n in before.active} if before is not None else {}
     earlier = {q.node_id for q in before.quarantined} if before is not None else set()
-    return Incident(
-        id=plan.generation,
+    return replace(
+        failure.incident(plan.generation, plan.reason),
         action=plan.action,
         failure_class=plan.failure_class,
-        cause=next((o.headline for o in evidence if o.first), plan.reason),
-        reason=plan.reason,
-        evidence=evidence,
-        workers=workers,
+        cause=next((o.headline for o in failure.evidence if o.first), plan.reason),
         verdict=plan.verdict,
         plan_id=plan.plan_id,
-        plan_at_s=plan_at_s,
         # Training continues only when all nodes do.
         total_s=max((t for p in phases if (t := p.phases.get("total_s")) is not None), default=None),
         moves=tuple(SlotChange(slot=n.slot, before=holders.get(n.slot), after=n.node_id) for n in active),
@@ -235,13 +258,9 @@ def planned_incident(
         dismissed=plan.dismissed,
         exit_code=plan.exit_code,
         phases=phases,
-        run_s=run_s,
-        time=time,
-        rank0_output=rank0_output,
         rehearsal=plan.rehearsal,
         rollback=bool(plan.rollback),
         healed_from=next((p.healed_from for p in phases if p.healed_from is not None), None),
-        replica=replica,
         newcomers=plan.newcomers,
         result=_result(worst) if worst is not None else "failed" if has_failed else None,
         level=worst.level or None if worst is not None else None,
@@ -251,7 +270,6 @@ def planned_incident(
             (p.verified if p.verified in VERIFIED else "none" for p in phases), key=VERIFIED.index, default=None
         ),
         largest_part=_largest_part(phases),
-        decision=_decision(plan.reason, evidence),
     )
 
 
@@ -273,30 +291,6 @@ def _largest_part(nodes: Iterable[NodePhases]) -> LargestPart | None:
 def _result(node: NodePhases) -> Result:
     """Agents of older versions report neither a level nor a reason, and call each restart a recovery."""
     return "recovered" if node.level in RESTORED or not (node.level or node.reason) else "restarted"
-
-
-def pending_incident(
-    generation: int,
-    reason: str,
-    evidence: tuple[Observation, ...],
-    workers: tuple[WorkerActivity, ...],
-    rank0_output: tuple[str, ...] = (),
-    replica: int | None = None,
-) -> Incident:
-    """Return an incident that has no plan yet. Its plan will start this generation."""
-    first = next((o for o in evidence if o.first), evidence[0] if evidence else None)
-    return Incident(
-        id=generation,
-        action=PENDING,
-        failure_class=first.failure_class if first is not None else "drain",
-        cause=first.headline if first is not None else reason,
-        reason=reason,
-        evidence=evidence,
-        workers=workers,
-        rank0_output=rank0_output,
-        replica=replica,
-        decision=_decision(reason, evidence),
-    )
 
 
 def worker_activities(sights: Iterable[tuple[str, WorkerObservation]]) -> tuple[WorkerActivity, ...]:
@@ -338,19 +332,15 @@ def _planned(view: View, plan: Plan) -> Incident:
     part = next((each for each in parts if each.cause == plan.cause), parts[0])
     own, replica = group_view(view, part.group), part.group if len(parts) == 1 else None
     phases = tuple(msgspec.convert(r, NodePhases, from_attributes=True) for r in recoveries(view, plan.generation))
-    return planned_incident(
+    incident = planned_incident(
+        _failure(own, part.from_generation, plan.cause, replica, until=view.revision_of(Plan, plan.generation)),
         plan,
         view.get(Plan, plan.from_generation),
-        _evidence(own, part.from_generation, plan.cause, until=view.revision_of(Plan, plan.generation)),
-        _workers(own, part.from_generation),
         phases,
-        run_s=min(part.run_ms, MAX_MS) / 1000,
-        time=plan.time,
-        rank0_output=_rank0_output(own, part.from_generation),
         has_failed=has_made_no_step(own, plan.generation),
-        replica=replica,
         slots=range(part.first_slot, part.first_slot + len(part.active)) if replica is not None else (),
     )
+    return replace(incident, run_s=min(part.run_ms, MAX_MS) / 1000, time=plan.time)
 
 
 def removed_incidents(view: View) -> int:
@@ -363,22 +353,22 @@ def _pending(view: View, own: View) -> Incident | None:
     decisions, generation = next_decisions(view), own.generation
     decision, is_lost = decisions.get(own.group), own.group is not None and replica_state(view, own) == "lost"
     is_open = isinstance(decision, Wait) and (decision.for_standby or bool(own.evidence(generation)))
-    if not is_lost and (not generation or run_is_over(view) or not (is_open or isinstance(decision, Commit))):
+    if not is_lost and (not generation or view.is_over or not (is_open or isinstance(decision, Commit))):
         return None
     cause = decision.plan.cause if isinstance(decision, Commit) else None
-    evidence = _evidence(own, generation, cause, until=view.revision)
     reason = reason_of(decision) or reason_of(decisions[None]) or "the run ends without this replica"
-    workers, output = _workers(own, generation), _rank0_output(own, generation)
-    return pending_incident(view.generation + 1, reason, evidence, workers, output, own.group)
+    return _failure(own, generation, cause, own.group, until=view.revision).incident(view.generation + 1, reason)
 
 
-def _rank0_output(view: View, generation: int) -> tuple[str, ...]:
-    return next((output.lines for output in view.by_node(LastOutput, generation).values()), ())
-
-
-def _workers(view: View, generation: int) -> tuple[WorkerActivity, ...]:
-    """Return what each worker was doing. Empty if no alarm was raised."""
-    return worker_activities((s.node_id, w) for s in view.by_node(HangReport, generation).values() for w in s.workers)
+def _failure(view: View, generation: int, cause: Cause | None, replica: int | None, *, until: int) -> FailureReport:
+    """Return what the records up to the revision ``until`` say about the end of a generation."""
+    reports, outputs = view.by_node(HangReport, generation).values(), view.by_node(LastOutput, generation).values()
+    return FailureReport(
+        evidence=_evidence(view, generation, cause, until=until),
+        workers=worker_activities((report.node_id, worker) for report in reports for worker in report.workers),
+        rank0_output=next((output.lines for output in outputs), ()),
+        replica=replica,
+    )
 
 
 def _evidence(view: View, generation: int, cause: Cause | None, *, until: int) -> tuple[Observation, ...]:
@@ -406,22 +396,7 @@ def _evidence(view: View, generation: int, cause: Cause | None, *, until: int) -
 
 
 def _observation(cause: Cause, reporter: str, weight: str, *, first: bool, at_s: float | None = None) -> Observation:
-    error = cause.exception
-    return Observation(
-        reporter=reporter,
-        weight=weight,
-        failure_class=cause.failure_class,
-        headline=cause.headline(),
-        node_id=cause.node_id,
-        rank=cause.rank,
-        host=cause.host,
-        pid=cause.pid,
-        exit_status=cause.exit_status,
-        step=cause.step,
-        exception=ProgramError(type=error.type_name, message=error.message, last_lines=error.last_lines)
-        if error is not None
-        else None,
-        output=cause.output,
-        first=first,
-        at_s=at_s,
-    )
+    """Return a cause as evidence, with the fields that it has in a ``fault_detected`` event."""
+    named = {"failure_class": cause.failure_class, "headline": cause.headline(), "node_id": cause.node_id}
+    fields = {**evidence_fields(cause, weight, reporter), **named, "rank": cause.rank, "first": first, "at_s": at_s}
+    return msgspec.convert(fields, Observation)

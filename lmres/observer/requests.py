@@ -15,7 +15,6 @@ from lmres.errors import ConfigError, ExitCode, LmresError
 from lmres.observer.client import NoSuchRun, Observer
 from lmres.observer.run import (
     Role,
-    RunSnapshot,
     all_members,
     next_decisions,
     node_role,
@@ -24,16 +23,13 @@ from lmres.observer.run import (
     run_state,
 )
 from lmres.policy.messages import listed, nearest_name, shown
-from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, is_complete
-from lmres.rendezvous.protocol.joining import run_is_over
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decide import Commit, Wait
 from lmres.rendezvous.protocol.planner.replicas import was_asked
 from lmres.rendezvous.protocol.planner.vacancies import assign, missing
 from lmres.rendezvous.protocol.records import Finished, Hold, Member, StopRequest
 from lmres.rendezvous.protocol.view import View
-from lmres.store.api import Compare, Put
 from lmres.system.words import counted
 
 Kind = Literal["drain", "readmit"]
@@ -77,18 +73,16 @@ def hold_node(observer: Observer, node_id: str, kind: Kind, reason: str) -> Hold
     """Write the Hold record if it changes anything. Raises ConfigError (no such node) or NoSuchRun (run over)."""
     keys = observer.keys
 
-    def change(snapshot: RunSnapshot) -> tuple[Put, tuple[Compare, ...]] | None:
-        view = snapshot.view
+    def change(view: View) -> tuple[object, tuple[str, ...]] | None:
         _member(view, node_id)  # raises ConfigError for an unknown node
-        if run_is_over(view):
+        if view.is_over:
             raise NoSuchRun(f"the run {shown(observer.run.run_id)} is over: {run_state(view).reason}")
         if _is_held(view, node_id, kind):
             return None
         generation = view.generation
         hold = Hold(node_id=node_id, kind=kind, generation=generation, reason=reason)
         # Fail if a new plan was committed meanwhile: a readmission must not undo a later quarantine.
-        fenced = (keys.of(Hold, node_id), keys.of(Finished), keys.of(Plan, generation + 1))
-        return Put(key=keys.of(Hold, node_id), value=encode(hold)), _unchanged(view, *fenced)
+        return hold, (keys.of(Finished), keys.of(Plan, generation + 1))
 
     snapshot, changed = observer.update(change)
     view = snapshot.view
@@ -108,11 +102,6 @@ def hold_node(observer: Observer, node_id: str, kind: Kind, reason: str) -> Hold
         message=message,
         replaced_by=successor,
     )
-
-
-def _unchanged(view: View, *keys: str) -> tuple[Compare, ...]:
-    """Return the conditions that these records are still as they were read."""
-    return tuple(Compare(key=key, mod_revision=view.mod_revision(key)) for key in keys)
 
 
 def _member(view: View, node_id: str) -> Member:
@@ -198,18 +187,16 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
     """Write a stop request, unless there is one already or the run is over. ``discard``: see ``StopRequest``."""
     keys = observer.keys
 
-    def change(snapshot: RunSnapshot) -> tuple[Put, tuple[Compare, ...]] | None:
-        view = snapshot.view
-        if run_is_over(view) or view.stop_request() is not None:
+    def change(view: View) -> tuple[object, tuple[str, ...]] | None:
+        if view.is_over or view.stop_request() is not None:
             return None
-        put = Put(key=keys.of(StopRequest), value=encode(StopRequest(reason=reason, discard=discard or None)))
-        return put, _unchanged(view, keys.of(StopRequest), keys.of(Finished))
+        return StopRequest(reason=reason, discard=discard or None), (keys.of(Finished),)
 
     snapshot, changed = observer.update(change)
     view = snapshot.view
     live, state, request = tuple(m.node_id for m in view.live_members()), run_state(view), view.stop_request()
     why = request.reason if request is not None else state.reason
-    if run_is_over(view):
+    if view.is_over:
         message = f"the run has already {state.name} ({state.reason})"
     elif changed:
         agents = counted(len(live), "agent stops its workers and exits", "agents stop their workers and exit")
@@ -219,7 +206,7 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
     return StopResult(
         run_id=observer.run.run_id,
         changed=changed,
-        over=run_is_over(view),
+        over=view.is_over,
         reason=why,
         agents=live,
         ended=not live,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
@@ -182,6 +182,15 @@ def _waiting(view: View, head: Plan | None, wait: Wait) -> RunState:
 def recoveries(view: View, generation: int) -> tuple[Recovered, ...]:
     """Return the nodes' reports about the recovery that started this generation, sorted by node id."""
     return tuple(report for _, report in sorted(view.by_node(Recovered, generation).items()))
+
+
+def slowest_s(reports: Iterable[Recovered]) -> float | None:
+    """Return the time of a recovery. Training continues only when all nodes do."""
+    return max((s for report in reports if (s := report.phases.get("total_s")) is not None), default=None)
+
+
+def most_steps_lost(reports: Iterable[Recovered]) -> int | None:
+    return max((report.steps_lost for report in reports if report.steps_lost is not None), default=None)
 
 
 def has_made_no_step(view: View, generation: int) -> bool:

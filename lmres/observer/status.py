@@ -11,6 +11,7 @@ from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.gemini.protocol.pace import waiting_share
 from lmres.link.messages import Participation
 from lmres.observer.history import History, history_of
+from lmres.observer.last_resume import LastResume, last_resume, worst_resume
 from lmres.observer.progress import current_state, current_step, last_step, unwritten, without_steps
 from lmres.observer.run import (
     OVER,
@@ -30,7 +31,6 @@ from lmres.observer.run import (
     run_state,
     unreadable,
 )
-from lmres.observer.way_back import WayBack, way_back, worst_way_back
 from lmres.policy.schema import AUTO, Policy
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views
 from lmres.rendezvous.protocol.levels import LEVELS
@@ -173,7 +173,7 @@ class RunStatus:
     refused: tuple[Refused, ...]
     not_covered: tuple[str, ...]
     unreadable: tuple[Unreadable, ...]
-    way_back: WayBack = field(default_factory=WayBack)
+    way_back: LastResume = field(default_factory=LastResume)
     lag: MeasuredLag | None = None
     mode: str = "restart"
     replicas: tuple[ReplicaStatus, ...] = ()
@@ -243,7 +243,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         refused=view.refused(),
         not_covered=(*_unprotected(nodes), *_not_covered(policy, nodes), *total_losses(policy, snapshot.store_host)),
         unreadable=unreadable(snapshot),
-        way_back=worst_way_back([way_back(own) for own in groups]) if can_return else WayBack(level="none"),
+        way_back=worst_resume([last_resume(own) for own in groups]) if can_return else LastResume(level="none"),
         lag=_lag(nodes),
         mode=mode,
         replicas=_replicas(view, states, nodes, told),

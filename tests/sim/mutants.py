@@ -15,7 +15,7 @@ from lmres.gemini.files import layout
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.rendezvous.protocol import pausing, peer_loss, preemption_state
 from lmres.rendezvous.protocol.agent import Agent
-from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.decider import Decider
 from lmres.rendezvous.protocol.joining import Joining
 from lmres.rendezvous.protocol.leases import LeaseTable, SeenLease
 from lmres.rendezvous.protocol.planner import (
@@ -36,14 +36,14 @@ from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.localize import Suspect, localize
 from lmres.scout.hangs.report import HangReport
-from lmres.store.api import Compare, Get, Put, Txn
+from lmres.store.api import Compare, Get, Txn
 
 Patch = Callable[[], Any]
 _observe, _seen, _choose = LeaseTable.observe, LeaseTable.seen, resuming.choose
 _localize, _witnesses = localize, blame.witnesses
 _run_on = deciding._run_on
 _shutdown, _with_files = preemption.shutdown, preemption.with_files
-_create, _decide, _observed, _outcome = StoreCache.create, deciding.decide, Agent._observed, Agent._outcome
+_create, _decide, _observed, _outcome = StoreCache.compare_and_set, deciding.decide, Decider._observed, Agent._outcome
 
 
 def _replaced(owner: object, name: str, new: object) -> Patch:
@@ -53,21 +53,22 @@ def _replaced(owner: object, name: str, new: object) -> Patch:
 # -- the store's guards -----------------------------------------------------------------------------------------------
 
 
-def _create_blindly(self: StoreCache, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Any:
-    return (yield from self.write(Put(key=key, value=value)))
+def _create_blindly(self: StoreCache, *records: object, unless_changed: tuple[str, ...] = ()) -> Any:
+    return (yield from self.write(*map(self.put, records)))
 
 
-def _create_after_look(self: StoreCache, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Any:
+def _create_after_look(self: StoreCache, *records: object, unless_changed: tuple[str, ...] = ()) -> Any:
     """Looks whether the key is free, then writes it: two requests instead of one."""
+    key = self.keys.of_record(records[0])
     known = self.view.mod_revision(key)
     result = yield Txn(success=(Get(key=key),))
     if any(e.mod_revision != known for e in result.reads[0]):
         return False
-    return (yield from self.write(Put(key=key, value=value)))
+    return (yield from self.write(*map(self.put, records)))
 
 
-def _create_alone(self: StoreCache, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Any:
-    return (yield from _create(self, key, value))
+def _create_alone(self: StoreCache, *records: object, unless_changed: tuple[str, ...] = ()) -> Any:
+    return (yield from _create(self, *records))
 
 
 def _without_compares(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -118,10 +119,10 @@ def _form_early(self: Agent, head: Any) -> Any:
     first = self.view.by_node(Ready, head.generation).get(self.me.node_id)
     if first is not None:
         formed = Formed(generation=head.generation, master_address=first.address, master_port=first.master_port)
-        yield from self.cache.create(self.keys.of(Formed, head.generation), encode(formed))
+        yield from self.cache.compare_and_set(formed)
 
 
-def _all_confirmed(self: Agent, *when: Any) -> Any:
+def _all_confirmed(self: Decider, *when: Any) -> Any:
     return replace(_observed(self, *when), unconfirmed=frozenset())
 
 
@@ -136,9 +137,9 @@ def _lost_keep_working(self: Agent, inputs: Any) -> Any:
     return replace(outcome, orders=tuple(order for order in outcome.orders if not isinstance(order, StopWorkers)))
 
 
-def _act_on_proposal(self: Agent, timing: Any, decision: Any, now_ms: int) -> bool:
+def _act_on_proposal(self: Decider, timing: Any, decision: Any, now_ms: int) -> bool:
     """Follows its own proposal without committing it."""
-    self.view._head = decision.plan
+    self._cache.view._head = decision.plan
     return False
 
 
@@ -342,9 +343,9 @@ MUTANTS: dict[str, Patch] = {
     "silence_means_no_state": _replaced(deciding, "unknown", lambda view, known: {}),
     "any_history_pruned": _replaced(layout, "_may_remove", lambda *_: True),
     "rehearsal_without_pause": _replaced(deciding, "_run_on", _rehearse_anywhere),
-    "plan_without_compare": _replaced(StoreCache, "create", _create_blindly),
-    "plan_after_separate_look": _replaced(StoreCache, "create", _create_after_look),
-    "end_and_plan_not_exclusive": _replaced(StoreCache, "create", _create_alone),
+    "plan_without_compare": _replaced(StoreCache, "compare_and_set", _create_blindly),
+    "plan_after_separate_look": _replaced(StoreCache, "compare_and_set", _create_after_look),
+    "end_and_plan_not_exclusive": _replaced(StoreCache, "compare_and_set", _create_alone),
     "give_up_without_compare": _replaced(StoreCache, "give_up", _without_compares(StoreCache.give_up)),
     "wipe_without_door": _replaced(StoreCache, "clear", _without_compares(StoreCache.clear)),
     "no_gap_forgiveness": _replaced(LeaseTable, "_forgive_gap", _forgive_nothing),
@@ -352,10 +353,10 @@ MUTANTS: dict[str, Patch] = {
     "late_on_plain_clock": _replaced(LeaseTable, "attended_ms", lambda self, now_ms: now_ms),
     "heard_is_forgiven": _replaced(LeaseTable, "seen", _moved),
     "formed_before_all_ready": _replaced(Agent, "_say_formed", _form_early),
-    "vague_evidence_at_once": _replaced(Agent, "_observed", _all_confirmed),
+    "vague_evidence_at_once": _replaced(Decider, "_observed", _all_confirmed),
     "everybody_charged": _replaced(Agent, "_outcome", _all_charged),
     "lost_agent_keeps_workers": _replaced(Agent, "_outcome", _lost_keep_working),
-    "acts_on_own_proposal": _replaced(Agent, "_schedule_commit", _act_on_proposal),
+    "acts_on_own_proposal": _replaced(Decider, "_schedule_commit", _act_on_proposal),
     "displaced_agent_writes": _replaced(StoreCache, "_registration", _unfenced),
     "same_incarnation_again": lambda: mock.patch(
         "lmres.rendezvous.protocol.joining.replace", lambda me, incarnation: me

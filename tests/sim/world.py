@@ -56,7 +56,7 @@ class World:
         self.rng = random.Random(seed)
         drawn = scenario_of(self.rng)
         self.scenario = scenario or drawn
-        self.keys = Keys(run=f"sim-{seed}").for_run_of(self.scenario.max_nodes)
+        self.keys = Keys(run=f"sim-{seed}")
         self.engine = StoreEngine()
         self.cluster = Cluster.of(self)
         self.store_host = ""  # the node whose agents believe that the store ends with them

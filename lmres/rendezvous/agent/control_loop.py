@@ -379,7 +379,7 @@ class ControlLoop:
         agent = self.context.agent
         config, group, freeze = agent.view.config, outcome.group, outcome.order(Freeze)
         if group is None or freeze is None:  # else it reports at once for the group that takes this node
-            freeze = Freeze(generation=0, lists_all=not agent.keys.is_large)
+            freeze = Freeze(generation=0, lists_all=not agent.settings.config.is_large)
         if config is not None and agent.cache.registered and (group is not None) == self.context.is_replica:
             vault.confirm(config.token, group, freeze.generation, lists_all=freeze.lists_all)
         if outcome.plan is not None:

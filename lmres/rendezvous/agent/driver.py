@@ -108,7 +108,7 @@ class Driver:
 
     def _joins_large_run(self, inputs: Inputs) -> bool:
         is_idle = not inputs.workers_alive and inputs.leave is None and inputs.notice is None
-        return is_idle and self._agent.keys.is_large and not self._agent.cache.registered
+        return is_idle and self._agent.settings.config.is_large and not self._agent.cache.registered
 
     def _limit_ms(self, inputs: Inputs, failures: int) -> int:
         """Return the time for the next request."""

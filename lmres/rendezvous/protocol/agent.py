@@ -14,49 +14,39 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field, replace
-from functools import partial
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
-from lmres.rendezvous.protocol.calls import merged_call, must_look, standing_call
-from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.decider import Decider, must_look
 from lmres.rendezvous.protocol.events import EventDeriver
-from lmres.rendezvous.protocol.groups import all_start_again, asked_to_leave, cleared, group_of, group_view
-from lmres.rendezvous.protocol.joining import Joining, run_is_over
+from lmres.rendezvous.protocol.groups import all_start_again, cleared, group_of, group_view
+from lmres.rendezvous.protocol.joining import Joining
 from lmres.rendezvous.protocol.leases import LeaseTable
-from lmres.rendezvous.protocol.pausing import target
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait
-from lmres.rendezvous.protocol.planner.hang_reports import wanted_since
-from lmres.rendezvous.protocol.planner.preemption import Phase, told_to_leave
-from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run
+from lmres.rendezvous.protocol.planner.decide import Commit, Wait
+from lmres.rendezvous.protocol.planner.replicas import Decisions
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
 from lmres.rendezvous.protocol.records import (
-    ALL_OBSERVE_UP_TO,
+    FEW_AGENTS,
     PLACES,
     Banned,
     Begun,
     Call,
-    Declined,
     Done,
     Epoch,
-    Finished,
     Formed,
     GroupBanned,
     GroupFormed,
-    GrowthDeclined,
     Keys,
     Member,
     Paused,
     PeerLoss,
     Ready,
     Removed,
-    RollbackDeclined,
     VaultAddress,
 )
-from lmres.rendezvous.protocol.removal import Removal
-from lmres.rendezvous.protocol.roster import roster_of
+from lmres.rendezvous.protocol.removal import RecordRemoval
 from lmres.rendezvous.protocol.rounds import (
     AgentSettings,
     Asked,
@@ -76,7 +66,6 @@ from lmres.rendezvous.protocol.rounds import (
     Thaw,
 )
 from lmres.rendezvous.protocol.store_cache import Displaced, StoreCache, StoreReset
-from lmres.rendezvous.protocol.timing import Timing, wants_freeze
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import traits_of
 from lmres.scout.health.pairs import PairCheck
@@ -87,57 +76,49 @@ READY_POLL_MS = 100
 
 
 @dataclass(slots=True)
-class Agent:
-    """The agent's memory between rounds. It has one owner and is not thread-safe.
+class _Round:
+    """What one round has found, for its ``Outcome``. ``due_ms``: the next round must come within this time."""
 
-    ``new_incarnation`` returns a new unique text. ``process_is_dead`` returns whether a member's process has certainly
-    ended; it can know this only for processes of the same host and boot, and returns False for others.
+    orders: list[Order] = field(default_factory=list)
+    alert: bool = False
+    due_ms: int | None = None
+
+
+class Agent:
+    """The agent's memory between rounds, and the parts that own it. It has one owner and is not thread-safe.
+
+    Args:
+        settings: what does not change while the agent runs.
+        new_incarnation: returns a new unique text.
+        process_is_dead: returns whether a member's process has certainly ended. It can know this only for processes of
+            the same host and boot, and returns False for others.
     """
 
-    settings: AgentSettings
-    new_incarnation: Callable[[], str]
-    process_is_dead: Callable[[Member], bool]
-    cache: StoreCache = field(init=False)
-    joining: Joining = field(init=False)
-    peer_losses: PeerLossTracker = field(init=False)
-    preemption: PreemptionState = field(init=False)
-    timing: Timing = field(init=False)
-    removal: Removal = field(init=False)
-    event_deriver: EventDeriver = field(init=False)
-    end: End | None = None
-    reason: str = "joining"
-    _orders: list[Order] = field(default_factory=list)
-    _asked_freeze: int | None = None
-    _call: Call = field(default_factory=lambda: Call(node_id="", incarnation="", generation=0))
-    """What the decision of this round asks of every host."""
-    _alert: bool = False
-    _due_ms: int | None = None
-    _left: bool = False
-    _steady: dict[object, Decisions] = field(default_factory=dict)
-    """The last decisions by the version of the view, if only a change of the records can change them."""
-    _timings: dict[int, Timing] = field(default_factory=dict)
-    _kept_group: int | None = None
-    """The group whose states this node's vault keeps."""
-    _charged_in: int = 0
-    """The newest generation whose plan has charged this node. That plan may be removed before the node trains again."""
-
-    def __post_init__(self) -> None:
-        config = self.settings.config
+    def __init__(
+        self, settings: AgentSettings, new_incarnation: Callable[[], str], process_is_dead: Callable[[Member], bool]
+    ) -> None:
+        config = settings.config
         leases = LeaseTable(interval_ms=config.heartbeat_interval_ms, timeout_ms=config.heartbeat_timeout_ms)
-        self.cache = StoreCache(
-            keys=self.settings.keys.for_run_of(config.max_nodes), me=self.settings.me, leases=leases
-        )
-        self.peer_losses = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
-        self.preemption = PreemptionState(cache=self.cache, ends_store=self.settings.ends_store)
-        self.timing = Timing(settings=self.settings, cache=self.cache)
-        self.removal = Removal(cache=self.cache)
-        self.event_deriver = EventDeriver(watched=self.settings.watched)
+        self.settings = settings
+        self.cache = StoreCache(keys=settings.keys, me=settings.me, leases=leases)
         self.joining = Joining(
-            cache=self.cache,
-            config=config,
-            new_incarnation=self.new_incarnation,
-            process_is_dead=self.process_is_dead,
+            cache=self.cache, config=config, new_incarnation=new_incarnation, process_is_dead=process_is_dead
         )
+        self.decider = Decider(settings, self.cache)
+        self.peer_losses = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
+        self.preemption = PreemptionState(cache=self.cache, ends_store=settings.ends_store)
+        self.removal = RecordRemoval(cache=self.cache)
+        self.event_deriver = EventDeriver(watched=settings.watched)
+        self.end: End | None = None
+        self.reason = "joining"
+        self._round = _Round()
+        self._left = False
+        self._asked_freeze: int | None = None
+        """The generation in which the last round has ordered the vault to freeze."""
+        self._kept_group: int | None = None
+        """The group whose snapshots this node's vault keeps."""
+        self._charged_in = 0
+        """The newest generation whose plan has charged this node. That plan may be removed before it trains again."""
 
     @property
     def keys(self) -> Keys:
@@ -173,26 +154,13 @@ class Agent:
             return head.generation if head is not None else 0
         return head.generations[group]
 
-    def _timing_of(self, group: int | None) -> Timing:
-        if group is not None and group not in self._timings:
-            self._timings[group] = Timing(settings=self.settings, cache=self.cache, group=group)
-        return self.timing if group is None else self._timings[group]
-
-    def _all_timings(self) -> list[Timing]:
-        """Return the timing of the run, and that of each group if this agent decides."""
-        head = self.view.head()
-        groups = len(head.generations) if head is not None and self.cache.observer_index() is not None else 0
-        return [self.timing, *map(self._timing_of, range(groups))]
-
     # -- the round ----------------------------------------------------------------------------------------------------
 
     def round(self, inputs: Inputs) -> Generator[Txn, TxnResult, Outcome]:
         """Run one round. The driver may abandon it between any two requests; the next round starts from what was
         confirmed."""
-        self._due_ms = None
-        self._orders = []
-        self._alert = False
-        self.timing.begin(inputs.now_ms)
+        self._round, self.decider.commit_in_ms = _Round(), None
+        self.decider.timing(None).begin(inputs.now_ms)
         if inputs.leave is not None:
             yield from self._leave(inputs, inputs.leave)
         elif self.end is None:
@@ -208,7 +176,7 @@ class Agent:
         cache = self.cache
         yield from cache.refresh(inputs)
         yield from self.removal.follow()
-        for timing in self._all_timings():
+        for timing in self.decider.timings():
             timing.mark_evidence(inputs.now_ms)
         if cache.registered and self.view.gone(self.me.node_id) is not None:
             cache.registered = False
@@ -299,7 +267,7 @@ class Agent:
             yield from self._take_back_holdings(inputs, generation)
             return
         record = self.cache.signed(held)
-        if self.keys.is_large and held.port:
+        if held.port:
             at = VaultAddress(
                 node_id=record.node_id,
                 incarnation=record.incarnation,
@@ -318,7 +286,7 @@ class Agent:
             return
         if formed and self._asked_freeze != generation:
             return
-        unformed = self.cache.unchanged(self.keys.of_record(_formed(self.group, generation)))
+        unformed = self.cache.view.unchanged(self.keys.of_record(_formed(self.group, generation)))
         yield from self.cache.write(self.cache.put(record), compares=(unformed,))
 
     def _is_known_to_be(self, where: Holdings) -> bool:
@@ -364,7 +332,7 @@ class Agent:
         if head is None or slot is None:
             return
         generation = head.generation
-        is_held = head.outage is not None and self._timing_of(head.group).is_pausing(inputs.now_ms)
+        is_held = head.outage is not None and self.decider.timing(head.group).is_pausing(inputs.now_ms)
         is_held = is_held or (inputs.checked is not None and not inputs.checked.allows(head))
         if inputs.waiting and not is_held and not inputs.workers_alive and inputs.workers_generation < generation:
             if head.group is not None and not (yield from self._clear_epoch(head)):
@@ -396,48 +364,37 @@ class Agent:
         is_together = head.group in groups and (len(parts) > 1 or all_start_again(view))
         if is_together and view.get(Begun) == Begun(has_begun=True):
             changes.append(Begun(has_begun=False))  # all wait for each other, so the newest stored state counts
-        return not changes or (yield from self.cache.replace(*changes))
+        return not changes or (yield from self.cache.compare_and_set(*changes))
 
     def _say_formed(self, head: Plan) -> Requests:
-        if not self.cache.reads_reports:  # in a large run, slot 0 of a replica need not be an observer
+        if not self.cache.reads_reports:  # slot 0 of a replica need not be a decider
             yield from self.cache.fetch([self.keys.of(Ready, head.generation, n.node_id) for n in head.active[1:]])
-            self._due_ms = READY_POLL_MS
+            self._round.due_ms = READY_POLL_MS
         ready = self.view.by_node(Ready, head.generation)
         if any(n.node_id not in ready or ready[n.node_id].incarnation != n.incarnation for n in head.active):
             return
         first = ready[head.active[0].node_id]
-        formed = _formed(head.group, head.generation, first.address, first.master_port)
-        yield from self.cache.create(self.keys.of_record(formed), encode(formed))
+        yield from self.cache.compare_and_set(_formed(head.group, head.generation, first.address, first.master_port))
 
     # -- deciding -----------------------------------------------------------------------------------------------------
 
     def _decide(self, inputs: Inputs) -> Requests:
-        """Compute the decisions and act on them. An agent that is no observer does what the observers ask for."""
-        now_ms, settings, version = inputs.now_ms, self.settings, self.view.version
-        for timing in self._all_timings():
+        """Compute the decisions and act on them. An agent that is no decider does what the deciders ask for."""
+        now_ms, decider = inputs.now_ms, self.decider
+        for timing in decider.timings():
             timing.mark_plan(now_ms)
         if self.cache.observer_index() is None:
             self._obey(now_ms)
             return
-        decisions = self._steady.get(version) or decide_run(
-            self.view,
-            settings.quorum,
-            settings.recovery,
-            partial(self._observed, now_ms, self.preemption.notices.phase(self.view, self.view.head(), now_ms)),
-            settings.checkpointing,
-            watched=settings.watched,
-        )
+        decisions = decider.decide(now_ms)
         of_run = decisions[None]
-        self._steady = {version: decisions} if isinstance(of_run, Wait) and of_run.is_steady else {}
-        self._order(decisions, now_ms)
+        needs_files = self.view.head() is None or (isinstance(of_run, Wait) and of_run.for_state)
+        is_asked = any(self.me.node_id in decider.timing(group).awaited_reports for group in decisions)
+        self._answer_call(inspect=is_asked, is_lister=needs_files and self.cache.observer_index() == 0)
         self._show(decisions)
-        for group, decision in decisions.items():
-            if self.view.version is version:  # a write has brought news, which the other decisions do not know
-                yield from self._carry_out(self._timing_of(group), decision, now_ms, inputs.lease.clock_s)
-        has_followers = len(self.view.live_members()) > len(self.cache.observers())
-        is_current = self._call.generation == self.view.generation and not run_is_over(self.view)
-        if has_followers and is_current and self._call != standing_call(self.view, self.me.node_id):
-            yield from self.cache.publish(self._call)
+        yield from decider.carry_out(decisions, now_ms, inputs.lease.clock_s)
+        if decider.gave_up:
+            self._finish(ExitCode.INFRASTRUCTURE_LOST, decider.gave_up)
 
     def _show(self, decisions: Decisions) -> None:
         """Note what a person must know first: that training has stopped, else that a group has trouble."""
@@ -446,124 +403,49 @@ class Agent:
         has_news = isinstance(mine, Commit) or (isinstance(mine, Wait) and not mine.is_steady and mine.reason)
         match alerts[0] if alerts else mine if has_news and isinstance(of_run, Wait) else of_run:
             case Wait(reason=reason):
-                self.reason, self._alert = reason, bool(alerts)
+                self.reason, self._round.alert = reason, bool(alerts)
             case Commit(plan=plan):
                 self.reason = f"deciding: {plan.reason}"
 
-    def _carry_out(self, timing: Timing, decision: Decision, now_ms: int, clock_s: float | None) -> Requests:
-        next_plan = (self.keys.of(Plan, self.view.generation + 1),)
-        match decision:
-            case Wait():
-                if decision.abandoned:
-                    timing.note_abandoned(decision.abandoned, now_ms)
-                if (record := decision.declined or decision.growth or decision.delivery) is not None:
-                    yield from self.cache.create(self.keys.of_record(record), encode(record), unless_changed=next_plan)
-                if decision.leave is not None and (epoch := self.view.get(Epoch)) is not None:
-                    asked = asked_to_leave(epoch, decision.leave.group)
-                    yield from self.cache.replace(asked, decision.leave, unless_changed=next_plan)
-                if decision.reason and timing.note_wait(decision, now_ms) and timing.group is None:
-                    self._finish(ExitCode.INFRASTRUCTURE_LOST, f"no group within join_timeout: {decision.reason}")
-            case Commit():
-                if self._schedule_commit(timing, decision, now_ms):
-                    key, plan = self.keys.of_record(decision.plan), replace(decision.plan, time=clock_s)
-                    over = (self.keys.of(Finished), *(self.keys.of(Declined, n) for n in decision.rehearsals))
-                    over += tuple(self.keys.of(GrowthDeclined, self.view.generation, n) for n in decision.growths)
-                    over += tuple(self.keys.of(RollbackDeclined, n) for n in decision.rollbacks)
-                    if self.keys.is_large and decision.plan.generation == 1:
-                        roster = roster_of(self.view, decision.plan)
-                        yield from self.cache.replace(plan, roster, unless_changed=over)
-                    else:
-                        yield from self.cache.create(key, self.cache.text(plan), unless_changed=over)
-            case Finish():
-                key = self.keys.of_record(decision.record)
-                yield from self.cache.create(key, self.cache.text(decision.record), unless_changed=next_plan)
-
-    def _observed(self, now_ms: int, leaving: Phase, group: int | None) -> Observed:
-        return self._timing_of(group).observed(now_ms, leaving)
-
-    def _order(self, decisions: Decisions, now_ms: int) -> None:
-        """Order what the decisions need from this host, also if another agent commits the plan."""
-        view, head, of_run = self.view, self.view.head(), decisions[None]
-        wait = of_run if isinstance(of_run, Wait) else Wait(reason="")
-        is_paused = head is not None and not isinstance(of_run, Finish) and of_run.pause
-        for timing in self._all_timings() if head is not None else ():
-            timing.note_pause(now_ms, wanted=is_paused, beyond=wait.beyond)
-        calls = {group: self._call_for(group, decision, now_ms) for group, decision in decisions.items()}
-        self._call = replace(
-            calls[None][0],
-            node_id=self.me.node_id,
-            incarnation=self.me.incarnation,
-            pause=is_paused,
-            target=target(view, head) if head is not None and (is_paused or wait.going) else 0,
-            pause_at=wait.pause_at,
-            beyond=wait.beyond or None,
-            going=wait.going,
-            parts=tuple(call for n, (call, _) in calls.items() if n is not None and (call.freeze or call.look_since)),
-        )
-        is_lister = self.cache.observer_index() == 0 and (head is None or wait.for_state)
-        self._answer_call(
-            inspect=any(must for _, must in calls.values()), lists_all=is_lister or not self.keys.is_large
-        )
-
-    def _call_for(self, group: int | None, decision: Decision, now_ms: int) -> tuple[Call, bool]:
-        """Return what a decision asks of the hosts of its group, and whether this one must report on its workers."""
-        timing, wait = self._timing_of(group), decision if isinstance(decision, Wait) else Wait(reason="")
-        must_inspect, view = timing.note_asked(wait.unseen, now_ms), timing.view
-        head = view.head()
-        call = Call(
-            node_id="",
-            incarnation="",
-            generation=view.generation,
-            freeze=wants_freeze(decision) and self.settings.checkpointing.enabled,
-            look_since=wanted_since(view, head) if head is not None and timing.awaits_reports else 0,
-            group=group,
-            takes=wait.takes,
-        )
-        return call, must_inspect
-
     def _obey(self, now_ms: int) -> None:
-        """Order what the observers ask for."""
-        view, head = self.view, self.view.head()
-        self._call = view.derived("call", lambda: merged_call(view, self.cache.observers()))
-        self.timing.note_pause(now_ms, wanted=self._call.pause)
-        if head is not None and (view.stop_request() or view.derived("leaving", lambda: told_to_leave(view, head))):
-            self.preemption.notices.phase(view, head, now_ms)  # the grace runs already if the observers go first
+        """Order what the deciders ask for."""
+        self.decider.obey(now_ms)
         call, part = self._own_call(), self.own.head()
         state = f"generation {call.generation} is running" if part and not call.freeze else "waiting for a plan"
         self.reason = self._quarantine() or state
         is_asked = part is not None and self._slot() is not None and must_look(self.own, part, self.me, call)
-        self._answer_call(inspect=is_asked, lists_all=False)
+        self._answer_call(inspect=is_asked, is_lister=False)
 
     def _own_call(self) -> Call:
         """Return what is asked of this node's group. A node without a slot turns to the group that takes it."""
         if self.settings.quorum is None:
-            return self._call
-        takers = [call.group for call in self._call.parts if self.me.node_id in call.takes]
+            return self.decider.call
+        parts = self.decider.call.parts
+        takers = [call.group for call in parts if self.me.node_id in call.takes]
         self._kept_group = takers[0] if takers and self._kept_group not in takers else self.group
         wanted = (self.group, self.own.generation)
-        nothing = Call(node_id="", incarnation="", generation=self.own.generation)
-        return next((call for call in self._call.parts if (call.group, call.generation) == wanted), nothing)
+        return next((call for call in parts if (call.group, call.generation) == wanted), Call(generation=wanted[1]))
 
-    def _answer_call(self, *, inspect: bool, lists_all: bool) -> None:
-        call, own, quorum = self._call, self._own_call(), self.settings.quorum
-        generation = own.generation
+    def _answer_call(self, *, inspect: bool, is_lister: bool) -> None:
+        """Turn the call into orders for this host.
+
+        Args:
+            inspect: this node owes a report on its workers.
+            is_lister: its vault must read the files of all ranks, even in a large run.
+        """
+        call, own, quorum, orders = self.decider.call, self._own_call(), self.settings.quorum, self._round.orders
+        generation, lists_all = own.generation, is_lister or not self.settings.config.is_large
         if quorum is not None:  # each replica has files of its own
             first = (*own.takes, *self.own.deciding_order(), "")[0]
-            lists_all = quorum.replica_nodes <= ALL_OBSERVE_UP_TO or first == self.me.node_id
+            lists_all = quorum.replica_nodes <= FEW_AGENTS or first == self.me.node_id
         self._asked_freeze = generation if own.freeze else None
-        self._orders.append(Freeze(generation=generation, lists_all=lists_all) if own.freeze else Thaw())
+        orders.append(Freeze(generation=generation, lists_all=lists_all) if own.freeze else Thaw())
         if inspect:
-            self._orders.append(InspectWorkers(generation=generation))
+            orders.append(InspectWorkers(generation=generation))
         if generation:
             step = call.target if call.pause else call.pause_at
             is_ahead = not call.pause and step is not None
-            self._orders.append(Pause(generation=generation, step=step, ahead=is_ahead, beyond=call.beyond or 0))
-
-    def _schedule_commit(self, timing: Timing, decision: Commit, now_ms: int) -> bool:
-        """Schedule a round for the time at which the plan may be committed. Return whether that time has come."""
-        left_ms = timing.left_ms(decision, now_ms)
-        self._due_ms = max(1, min(left_ms, self._due_ms or left_ms))
-        return left_ms <= 0
+            orders.append(Pause(generation=generation, step=step, ahead=is_ahead, beyond=call.beyond or 0))
 
     # -- following ----------------------------------------------------------------------------------------------------
 
@@ -576,9 +458,9 @@ class Agent:
         me, quarantine, dismissed = self.me.node_id, self._quarantine(), None
         if self._slot() is None:
             dismissed = next((p for p in self._unseen_plans(inputs) if me in p.dismissed), None)
-        self.end = self.end or self.preemption.follow(inputs, self._slot(), self._call, self.own.head())
+        self.end = self.end or self.preemption.follow(inputs, self._slot(), self.decider.call, self.own.head())
         self.reason = self.preemption.reason or self.reason
-        if self.end is not None or run_is_over(self.view):
+        if self.end is not None or self.view.is_over:
             return
         if dismissed is not None:
             self._end_alone(
@@ -632,7 +514,7 @@ class Agent:
             slot=slot,
             group=self.group,
             charged=slot is not None and self._charged_in > inputs.workers_generation,
-            alert=self._alert,
+            alert=self._round.alert,
             end=self.end,
             orders=(*self._orders_now(), *self._orders_for_workers(inputs)),
             notes=self.event_deriver.take(),
@@ -641,8 +523,8 @@ class Agent:
     def _orders_now(self) -> tuple[Order, ...]:
         """Return the orders of this round. An agent that ends only lets paused workers continue."""
         if self.end is None:
-            return (*self._orders, *([self.preemption.save] if self.preemption.save is not None else []))
-        return tuple(replace(order, step=None) for order in self._orders if isinstance(order, Pause))
+            return (*self._round.orders, *([self.preemption.save] if self.preemption.save is not None else []))
+        return tuple(replace(order, step=None) for order in self._round.orders if isinstance(order, Pause))
 
     def _orders_for_workers(self, inputs: Inputs) -> tuple[Order, ...]:
         if self.end is not None and self.end.run_over and self.end.exit_code == 0:
@@ -659,7 +541,7 @@ class Agent:
         return ()
 
     def _standing(self) -> MemberProgress:
-        if self.end is not None or run_is_over(self.view):
+        if self.end is not None or self.view.is_over:
             return "ended"
         if not self.cache.registered or not self.joining.is_admitted:
             return "joining"
@@ -671,14 +553,14 @@ class Agent:
         """Return the time until the next heartbeat, the next possible expiry of a lease, or the end of a wait,
         whichever is first."""
         leases, members = self.cache.leases, self.cache.watched()
-        watched = [m.node_id for m in members]
-        due = [self.settings.config.heartbeat_interval_ms, leases.next_expiry_ms(watched, now_ms)]
-        suspected = self.peer_losses.next_ms(self.view, leases, members, now_ms)
-        if suspected is not None:
-            due.append(suspected)
-        if self._due_ms is not None:
-            due.append(self._due_ms)
-        return max(1, min(due))
+        due = (
+            self.settings.config.heartbeat_interval_ms,
+            leases.next_expiry_ms((m.node_id for m in members), now_ms),
+            self.peer_losses.next_ms(self.view, leases, members, now_ms),
+            self.decider.commit_in_ms,
+            self._round.due_ms,
+        )
+        return max(1, min(ms for ms in due if ms is not None))
 
 
 def _formed(group: int | None, generation: int, address: str = "", port: int = 0) -> Formed:

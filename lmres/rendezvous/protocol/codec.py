@@ -4,7 +4,7 @@ A record is a frozen dataclass. Its text is one JSON object that names its class
 Unknown fields are ignored, so that a newer version can add fields. A missing field without a default, a wrong type or
 another class raises RecordError. Nothing is unpickled or evaluated.
 
-In a large run a long text is *packed*: the object then has only the class and ``zlib``, the compressed text in base64.
+A long text is *packed*: the object then has only the class and ``zlib``, the compressed text in base64.
 """
 
 from __future__ import annotations

@@ -46,22 +46,7 @@ def fault_note(
     suspects = [] if no_suspect else [{"node_id": cause.node_id, "rank": cause.rank}]
     if cause.suspects:
         suspects = [{"node_id": s.node_id, "rank": s.rank} for s in cause.suspects]
-    evidence = {
-        "reporter": reporter,
-        "weight": weight,
-        "host": cause.host,
-        "pid": cause.pid,
-        "exit_status": cause.exit_status,
-        "step": cause.step,
-        "exception": None
-        if cause.exception is None
-        else {
-            "type": cause.exception.type_name,
-            "message": cause.exception.message,
-            "last_lines": list(cause.exception.last_lines),
-        },
-        "output": list(cause.output),
-    }
+    evidence = evidence_fields(cause, weight, reporter)
     return Note(
         event="fault_detected",
         fields={
@@ -73,6 +58,21 @@ def fault_note(
             "detail": cause.headline(),
         },
     )
+
+
+def evidence_fields(cause: Cause, weight: str, reporter: str) -> dict[str, object]:
+    """Return one item of the ``evidence`` in a ``fault_detected`` event."""
+    error = cause.exception
+    return {
+        "reporter": reporter,
+        "weight": weight,
+        "host": cause.host,
+        "pid": cause.pid,
+        "exit_status": cause.exit_status,
+        "step": cause.step,
+        "exception": error and {"type": error.type_name, "message": error.message, "last_lines": [*error.last_lines]},
+        "output": list(cause.output),
+    }
 
 
 def plan_note(plan: Plan) -> Note:

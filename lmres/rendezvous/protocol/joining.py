@@ -12,16 +12,19 @@ Each round makes one attempt.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.protocol.admission import config_difference, name_in_use, too_many
+from lmres.policy.schema import diff_policies
 from lmres.rendezvous.protocol.planner.preemption import files_result, was_told_to_end
 from lmres.rendezvous.protocol.records import Member, Refused, RegistrationFence, RunConfig
 from lmres.rendezvous.protocol.rounds import Asked, End, Inputs, Requests
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
+from lmres.system.words import counted
 
 
 @dataclass(slots=True)
@@ -55,13 +58,16 @@ class Joining:
         was_empty = not cache.view.stored
         yield from self._attempt(inputs)
         has_lost_race = was_empty and cache.view.config and not cache.view.revision_of(Member, cache.me.node_id)
-        if cache.keys.is_large and has_lost_race and self.end is None:
+        if has_lost_race and self.end is None:
             yield from self._attempt(inputs)  # another agent has begun the run, and no watch wakes this one
+        if cache.wants_all_leases and not cache.has_all_leases and self.end is None:
+            yield from cache.refresh(inputs)
+            yield from self._attempt(inputs)
         end = self.end
         if end is not None and end.exit_code == ExitCode.BAD_CONFIGURATION and not end.run_over:
             me = self.cache.me
             refused = Refused(node_id=me.node_id, host=me.host, reason=end.reason)
-            unchanged = self.cache.unchanged(self.cache.keys.of(RunConfig))
+            unchanged = self.cache.view.unchanged(self.cache.keys.of(RunConfig))
             yield from self.cache.write(self.cache.put(refused), compares=(unchanged,))
 
     def _attempt(self, inputs: Inputs) -> Requests:
@@ -72,7 +78,7 @@ class Joining:
         problem = config_difference(self.config, cache.view.config)
         if self.run and self._run_of_records() != self.run:
             self._refuse(ExitCode.INFRASTRUCTURE_LOST, "the records of the run that this agent was in are gone")
-        elif run_is_over(cache.view):
+        elif cache.view.is_over:
             over = end_of_run(cache.view)
             if self.run:
                 self.end = over
@@ -128,7 +134,11 @@ class Joining:
             return True
         where = f"pid {member.pid} on host {member.host} ({member.address})"
         if self._watch_heartbeat(member):
-            self._refuse(ExitCode.BAD_CONFIGURATION, name_in_use(member.node_id, where))
+            self._refuse(
+                ExitCode.BAD_CONFIGURATION,
+                f"node_id {member.node_id!r} is in use by a live agent: {where}. "
+                "Give each agent its own, for example --rdzv-conf=node_id=NAME",
+            )
         self.reason = f"node_id {member.node_id!r} is registered by {where}; waiting to see whether it is alive"
         return False
 
@@ -176,7 +186,7 @@ class Joining:
         if cache.view.config is None:
             puts.append(cache.put(self.config))
         self.tried, cache.wants_all_leases = True, False
-        unchanged = (cache.unchanged(keys.of(Member, me.node_id)), cache.unchanged(keys.of(RunConfig)))
+        unchanged = (cache.view.unchanged(keys.of(Member, me.node_id)), cache.view.unchanged(keys.of(RunConfig)))
         yield from cache.write(*puts, compares=unchanged)
         registered = cache.view.member(me.node_id)
         if registered is not None and registered.incarnation == me.incarnation and cache.view.gone(me.node_id) is None:
@@ -188,19 +198,15 @@ class Joining:
     def leave_if_too_many(self) -> Requests:
         """Refuse this agent if it is a standby and the run had its maximum number of live agents before it.
 
-        Once there was room for an agent it stays, even if a quarantined node is readmitted and counts again. In a
-        large run, an agent that is no observer can count the others only when the first plan is there.
+        Once there was room for an agent it stays, even if a quarantined node is readmitted and counts again. An
+        agent that does not decide can count the others only when the first plan is there.
         """
         if self.is_admitted:
             return
         view, me = self.cache.view, self.cache.me
         head = view.head()
         counted = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
-        ahead: list[Member] = []
-        for member in counted:
-            if member.node_id == me.node_id:
-                break
-            ahead.append(member)
+        ahead = list(takewhile(lambda member: member.node_id != me.node_id, counted))
         limit = self.config.max_nodes
         active = head is not None and head.slot_of(me.node_id, me.incarnation) is not None
         watched = {m.node_id for m in self.cache.watched()}
@@ -212,11 +218,6 @@ class Joining:
         reason = too_many(limit, (m.node_id for m in alive))
         yield from self.cache.resign("refused", reason, planned=False)
         self._refuse(ExitCode.BAD_CONFIGURATION, reason)
-
-
-def run_is_over(view: View) -> bool:
-    head = view.head()
-    return view.finished is not None or (head is not None and head.action == "stop")
 
 
 def end_of_run(view: View) -> End:
@@ -234,3 +235,62 @@ def end_of_run(view: View) -> End:
         run_over=True,
         by_signal=was_told_to_end(view) and (stop is None or bool(stop.store_host)),
     )
+
+
+# -- why an agent is refused -------------------------------------------------------------------------------------------
+
+
+def config_difference(mine: RunConfig, theirs: RunConfig | None) -> str:
+    """Return a text that names each different field with both values, or "" if the agents agree.
+
+    The agents of the run show it too, so it must be clear on every host.
+    """
+    if theirs is None:
+        return ""
+    names = {
+        "min_nodes": "--nnodes (MIN)",
+        "max_nodes": "--nnodes (MAX)",
+        "local_world_size": "--nproc-per-node",
+        "role": "--role",
+        "heartbeat_interval_ms": "heartbeat.interval_s (ms)",
+        "heartbeat_timeout_ms": "heartbeat.timeout_s (ms)",
+    }
+    sides = (f"{mine.written_by} has", "the run has")
+    found = [
+        f"{label}: {sides[0]} {getattr(mine, name)!r}, {sides[1]} {getattr(theirs, name)!r}"
+        for name, label in names.items()
+        if getattr(mine, name) != getattr(theirs, name)
+    ]
+    if mine.policy != theirs.policy:
+        found += _policy_difference(mine.policy, theirs.policy, sides)
+    if not found:
+        return ""
+    return (
+        f"node {mine.written_by!r} has other settings than the run that {theirs.written_by!r} began: "
+        f"{'; '.join(found)}. Start every agent with the same options and the same policy file"
+    )
+
+
+def name_in_use(node_id: str, holder: str) -> str:
+    """Return why a second agent with this id is refused."""
+    return (
+        f"node_id {node_id!r} is in use by a live agent: {holder}. "
+        f"Give each agent its own, for example --rdzv-conf=node_id=NAME"
+    )
+
+
+def too_many(limit: int, names: Iterable[str]) -> str:
+    """Return why an agent is refused by a run that is full."""
+    return (
+        f"this run takes {counted(limit, 'agent')} at most (--nnodes) and already has {', '.join(names)}. "
+        f"End one of them, or start the run with a larger MAX in --nnodes=MIN:MAX"
+    )
+
+
+def _policy_difference(mine: str | None, theirs: str | None, sides: tuple[str, str]) -> list[str]:
+    """Return a line for each different field of two policies, given as JSON text."""
+    if mine is None or theirs is None:
+        has = ["no" if policy is None else "a" for policy in (mine, theirs)]
+        return [f"{sides[0]} {has[0]} policy file, {sides[1]} {has[1]} policy file"]
+    lines = diff_policies(json.loads(mine), json.loads(theirs), sides)
+    return [f"policy {line}" for line in lines] or ["policy text differs"]

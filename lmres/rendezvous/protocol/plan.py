@@ -195,7 +195,7 @@ class Plan:
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank. ``shared_by``: that rank for
       each of them, if readers need to be told (``inventory.named_writers``).
-    - ``holders``: in a large run, slot to the other nodes whose reports and vaults its node needs for the restore. If
+    - ``holders``: slot to the other nodes whose reports and vaults its node needs for the restore. If
       the state is of another number of ranks: slot of the old group to the nodes that have its snapshots.
 
     In ``mode: quorum`` a plan concerns only some groups (``groups.py``):

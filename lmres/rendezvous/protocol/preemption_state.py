@@ -7,16 +7,15 @@ store ends with it never leaves alone: it asks the run to stop, and stays until 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import writers_by_rank
 from lmres.gemini.protocol.limits import write_limit_s
-from lmres.rendezvous.protocol.codec import encode
-from lmres.rendezvous.protocol.joining import end_of_run, run_is_over
+from lmres.rendezvous.protocol.joining import end_of_run
 from lmres.rendezvous.protocol.plan import Plan, some_names
-from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, Notices, last_orders, store_request, unsaved
-from lmres.rendezvous.protocol.records import Call, Paused, PreemptionNotice, StopRequest
+from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, last_orders, store_request, unsaved
+from lmres.rendezvous.protocol.records import Call, Paused, PreemptionNotice
 from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, Save
 from lmres.rendezvous.protocol.store_cache import StoreCache
 
@@ -31,7 +30,6 @@ class PreemptionState:
     cache: StoreCache
     ends_store: bool = False
     dismissal: str = ""
-    notices: Notices = field(default_factory=Notices)
     save: Save | None = None
     reason: str = ""
     _over_ms: int | None = None
@@ -68,8 +66,8 @@ class PreemptionState:
         cache, me, notice = self.cache, self.cache.me.node_id, inputs.notice
         why, within_ms = (notice.reason, notice.within_ms) if notice is not None else (self.dismissal, UNHURRIED_MS)
         wanted, known = store_request(me, why, within_ms), cache.view.stop_request()
-        if not run_is_over(cache.view) and (known is None or (known.store_host == me and known != wanted)):
-            yield from cache.create(cache.keys.of(StopRequest), encode(wanted))
+        if not cache.view.is_over and (known is None or (known.store_host == me and known != wanted)):
+            yield from cache.compare_and_set(wanted)
 
     def follow(self, inputs: Inputs, slot: int | None, call: Call, head: Plan | None) -> End | None:
         """Return how this agent ends, or None if it must stay.
@@ -79,7 +77,7 @@ class PreemptionState:
         view, notice = self.cache.view, inputs.notice
         self.save, self.reason = None, ""
         is_late = notice is not None and notice.is_over(inputs.now_ms)
-        if run_is_over(view):
+        if view.is_over:
             return self._after_the_run(last_orders(view), self._part(head), inputs, is_late=is_late)
         if self.ends_store and not is_late:
             return None
@@ -102,7 +100,7 @@ class PreemptionState:
         left = unsaved(view, head) if head is not None else ()
         if self._over_ms is None:
             self._over_ms = inputs.now_ms
-        # In a large run an agent sees only some leases, and perhaps none of those that still write.
+        # An agent that does not decide sees only some leases, and perhaps none of those that still write.
         active = (node.node_id for node in head.active) if head is not None else ()
         size = max((kept.state_bytes for kept in self.cache.leases.kept(active)), default=0)
         limit_ms = max(UNHURRIED_MS, 1000 * write_limit_s(size))

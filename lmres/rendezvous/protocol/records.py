@@ -1,13 +1,12 @@
 """The records that agents write to the store. Each is declared once, with its key, its fields and its meaning.
 
-``stored`` gives the key of a class below the run's folder, for example ``reg/ready/{generation}/{node_id}``. No other
+``stored`` gives the key of a class below the run's folder, for example ``rep/ready/{generation}/{node_id}``. No other
 module needs to know it: ``Keys.of`` builds the key, the view reads every declared class, and ``StoreCache.publish``
 writes the facts of a host. There are three areas:
 
 - ``ctl``: what every agent follows (plans, formations, the end of the run);
 - ``reg``: what only the deciding agents must react to;
-- ``rep``: in a large run, the reports that every agent writes in each generation. Only the deciding agents read them.
-  In other runs they are in ``reg``.
+- ``rep``: the reports that every agent writes in each generation. Only the deciding agents read them.
 
 Leases have their own area, and no agent waits for changes there. So the number of wake-ups grows only linearly with the
 number of agents.
@@ -17,7 +16,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Literal, NamedTuple, TypeVar
 
@@ -31,8 +30,8 @@ from lmres.store.api import ROOT
 
 T = TypeVar("T")
 
-ALL_OBSERVE_UP_TO = 32
-"""A run that takes more agents than this is *large*."""
+FEW_AGENTS = 32
+"""Up to this many agents all decide, and each vault reads the files of all ranks."""
 MAX_SLOT = 1 << 16
 """A higher number in a record is damage: readers make lists of the slots."""
 
@@ -42,16 +41,15 @@ MAX_SLOT = 1 << 16
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeyPattern:
-    """The key of a record class. ``path``: area and name, such as ``reg/ready``. ``parts``: the fields that complete
+    """The key of a record class. ``path``: area and name, such as ``rep/ready``. ``parts``: the fields that complete
     the key.
 
-    ``is_lasting``: the record is still useful after its generation. ``is_report``: a large run has it in ``rep``.
+    ``is_lasting``: the record is still useful after its generation.
     """
 
     path: str
     parts: tuple[str, ...]
     is_lasting: bool
-    is_report: bool = False
 
     @property
     def is_of_generation(self) -> bool:
@@ -68,28 +66,24 @@ KINDS: dict[str, type] = {}
 """Record classes by path."""
 
 
-def stored(key: str, *, is_lasting: bool = False, is_report: bool = False) -> Callable[[type[T]], type[T]]:
+def stored(key: str, *, is_lasting: bool = False) -> Callable[[type[T]], type[T]]:
     """Declare the key of a record class, with the names of its fields in braces."""
 
     def declare(kind: type[T]) -> type[T]:
         parts = tuple(re.findall(r"\{(\w+)\}", key))
         path = key.partition("/{")[0]
-        PLACES[kind] = KeyPattern(path=path, parts=parts, is_lasting=is_lasting, is_report=is_report)
-        KINDS[path] = KINDS[_area_path(PLACES[kind], is_large=True)] = kind
+        PLACES[kind] = KeyPattern(path=path, parts=parts, is_lasting=is_lasting)
+        KINDS[path] = kind
         return kind
 
     return declare
 
 
-def _area_path(place: KeyPattern, *, is_large: bool) -> str:
-    return place.path.replace("reg/", "rep/", 1) if is_large and place.is_report else place.path
-
-
 @lru_cache(maxsize=32_768)  # a decision asks for several keys of each node, again and again
-def _path(kind: type, parts: tuple[str | int, ...], is_large: bool) -> str:
+def _path(kind: type, parts: tuple[str | int, ...]) -> str:
     """Return the key below the run's folder."""
     place = PLACES[kind]
-    path = "/".join((_area_path(place, is_large=is_large), *(p if isinstance(p, str) else f"{p:08d}" for p in parts)))
+    path = "/".join((place.path, *(p if isinstance(p, str) else f"{p:08d}" for p in parts)))
     return path if len(parts) == len(place.parts) else f"{path}/"
 
 
@@ -99,11 +93,6 @@ class Keys:
 
     run: str
     root: str = ROOT
-    is_large: bool = False
-
-    def for_run_of(self, max_nodes: int) -> Keys:
-        """Return the keys of a run that takes so many agents."""
-        return replace(self, is_large=max_nodes > ALL_OBSERVE_UP_TO)
 
     @property
     def base(self) -> str:
@@ -145,7 +134,7 @@ class Keys:
     def of(self, kind: type, *parts: str | int) -> str:
         """Return the key of a record. If only the first parts are given, return the prefix of all keys that start
         with them."""
-        return self.base + _path(kind, parts, self.is_large)
+        return self.base + _path(kind, parts)
 
     def of_record(self, record: object) -> str:
         return self.of(type(record), *(getattr(record, part) for part in PLACES[type(record)].parts))
@@ -175,6 +164,11 @@ class RunConfig:
     version: str
     token: str = ""
 
+    @property
+    def is_large(self) -> bool:
+        """Whether the run takes so many agents that they must spare the store and the file system."""
+        return self.max_nodes > FEW_AGENTS
+
 
 stored("ctl/plan/{generation}")(Plan)
 
@@ -200,7 +194,7 @@ class GroupFormed(Formed):
 @stored("ctl/call/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
-    """What the decision of an observer asks of the agents that do not decide (``calls.py``).
+    """What the decision of an observer asks of the agents that do not decide (``decider.py``).
 
     - ``freeze``: vaults must report what they hold.
     - ``look_since``: active nodes must report on their workers, unless they have since this revision. 0: they need not.
@@ -213,8 +207,8 @@ class Call:
 
     OPTIONAL = ("parts", "group", "takes", "beyond")
 
-    node_id: str
-    incarnation: str
+    node_id: str = ""
+    incarnation: str = ""
     generation: int
     freeze: bool = False
     look_since: int = 0
@@ -289,6 +283,9 @@ class Rehearsal:
     generation: int
     reason: str
 
+    def declined(self, reason: str) -> Declined:
+        return Declined(number=self.number, reason=reason)
+
 
 @stored("reg/declined/{number}")
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -308,6 +305,9 @@ class Rollback:
     generation: int
     step: int
     reason: str
+
+    def declined(self, reason: str) -> RollbackDeclined:
+        return RollbackDeclined(number=self.number, reason=reason)
 
 
 @stored("reg/no-rollback/{number}")
@@ -355,7 +355,9 @@ class Member:
 @stored("ctl/observers")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FirstObservers:
-    """The observers of a large run until its first plan. The other agents read no registrations but theirs."""
+    """The deciding agents until the first plan. The other agents read no registrations but theirs."""
+
+    TAG = "FirstObservers"
 
     node_ids: tuple[str, ...]
 
@@ -374,7 +376,7 @@ class RosterRow(NamedTuple):
 @stored("ctl/roster")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Roster:
-    """The members of a large run at ``revision``, written with the first plan (``roster.py``).
+    """The members of the run at ``revision``, written with the first plan (``roster.py``).
 
     ``rows``: one for each active node of that plan, then one for each of ``others`` (node id and incarnation).
     """
@@ -552,13 +554,13 @@ class HostHealth:
     reason: str = ""
 
 
-stored("reg/pair-check/{node_id}/{by}", is_report=True)(PairCheck)
+stored("rep/pair-check/{node_id}/{by}")(PairCheck)
 
 
 # -- a generation -----------------------------------------------------------------------------------------------------
 
 
-@stored("reg/ready/{generation}/{node_id}", is_report=True)
+@stored("rep/ready/{generation}/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ready:
     """The node has stopped its old workers and waits for the new group.
@@ -574,7 +576,7 @@ class Ready:
     restarts_left: int | None
 
 
-@stored("reg/done/{generation}/{node_id}", is_report=True)
+@stored("rep/done/{generation}/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
     """All workers of the node ended with exit code 0, and no signal has made them. ``step``: their last, if known.
@@ -589,7 +591,7 @@ class Done:
     has_stopped_itself: bool | None = None
 
 
-@stored("reg/recovered/{generation}/{node_id}", is_lasting=True, is_report=True)
+@stored("rep/recovered/{generation}/{node_id}", is_lasting=True)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recovered:
     """How a recovery went on one node. ``phases``: the duration of each in seconds, None where not known.
@@ -652,7 +654,7 @@ class ProgramImports:
     packages: tuple[str, ...] = ()
 
 
-@stored("reg/equipment/{node_id}", is_report=True)
+@stored("rep/equipment/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Equipment:
     """What should be the same on all hosts, by name: the program's packages, the GPU driver, the active RDMA ports."""
@@ -665,7 +667,7 @@ class Equipment:
 # -- failures ---------------------------------------------------------------------------------------------------------
 
 
-@stored("reg/evidence/{generation}/{reporter}/{number}", is_lasting=True, is_report=True)
+@stored("rep/evidence/{generation}/{reporter}/{number}", is_lasting=True)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
     """One failure as a witness saw it. ``number`` counts the evidence of this witness.
@@ -710,10 +712,10 @@ class LastOutput:
     lines: tuple[str, ...]
 
 
-stored("reg/sighting/{generation}/{node_id}", is_report=True)(HangReport)
+stored("rep/sighting/{generation}/{node_id}")(HangReport)
 
 
-@stored("reg/paused/{generation}/{node_id}", is_report=True)
+@stored("rep/paused/{generation}/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Paused:
     """Where the workers of a node are paused, or how far they may still run (``pausing.py``).
@@ -730,7 +732,7 @@ class Paused:
     problem: str = ""
 
 
-@stored("reg/signalled/{generation}/{node_id}", is_report=True)
+@stored("rep/signalled/{generation}/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Signalled:
     """A worker of this node holds a signal back until the step is captured (``planner/signals.py``). ``number`` counts
@@ -760,6 +762,9 @@ class Growth:
     number: int
     nodes: tuple[ActiveNode, ...]
 
+    def declined(self, reason: str) -> GrowthDeclined:
+        return GrowthDeclined(generation=self.generation, number=self.number, reason=reason)
+
 
 @stored("reg/no-growth/{generation}/{number}")
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -771,15 +776,19 @@ class GrowthDeclined:
     reason: str
 
 
+RestartRequest = Rehearsal | Rollback | Growth
+"""A request to restart the workers although nothing has failed (``planner/restarts.py``)."""
+
+
 # -- states -----------------------------------------------------------------------------------------------------------
 
-stored("reg/holdings/{node_id}", is_report=True)(Holdings)
+stored("rep/holdings/{node_id}")(Holdings)
 
 
 @stored("reg/vault/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultAddress:
-    """Where the vault of a node listens. Only a large run has it, because most agents there read no ``Holdings``."""
+    """Where the vault of a node listens, for the agents that do not read all ``Holdings``."""
 
     OPTIONAL = ("group",)
 
@@ -883,7 +892,7 @@ class Begun:
     has_begun: bool
 
 
-@stored("reg/stepped/{generation}/{node_id}", is_report=True)
+@stored("rep/stepped/{generation}/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stepped:
     """In ``mode: quorum``, all workers of the node have the training state, and have made ``step`` with it."""
@@ -906,5 +915,5 @@ class LeaveRequest:
     rehearsal: str = ""
 
 
-DETAILS = tuple(kind for kind, place in PLACES.items() if place.path.startswith("reg/") and place.is_of_generation)
+DETAILS = tuple(kind for kind, place in PLACES.items() if not place.path.startswith("ctl/") and place.is_of_generation)
 """The classes that are deleted when their generation is old."""

@@ -46,8 +46,8 @@ MAX_UNANSWERED = 4
 
 
 @dataclass(slots=True)
-class Removal:
-    """One agent's part: ``follow`` keeps its view in step with the store, ``remove`` deletes."""
+class RecordRemoval:
+    """One agent's part in the removal of old records: ``follow`` updates its view, and ``remove`` deletes."""
 
     cache: StoreCache
     _view: View | None = None
@@ -104,7 +104,7 @@ class Removal:
             record = Removed(number=self._number + 1, generation=generation, paths=named)
             deletions = (DeletePrefix(prefix=p) if p.endswith("/") else Delete(key=p) for p in paths)
             # A node that was gone may just have registered again.
-            compares = tuple(cache.unchanged(cache.keys.of(kind)) for kind in (Removed, RegistrationFence))
+            compares = tuple(cache.view.unchanged(cache.keys.of(kind)) for kind in (Removed, RegistrationFence))
             self._unanswered += 1
             is_done = yield from cache.write(cache.put(record), *deletions, compares=compares)
             self._unanswered = 0

@@ -1,4 +1,4 @@
-"""The members of a large run in one record, so that not every agent reads every registration.
+"""The members of a run in one record, so that not every agent reads every registration.
 
 The observer that commits the first plan writes ``Roster`` with it. An agent that does not decide reads that in place of
 all ``Member`` and ``VaultAddress`` records, and from then on follows their changes like any other agent. The roster has
@@ -12,9 +12,7 @@ from lmres.rendezvous.protocol.records import PLACES, Member, Removed, Roster, R
 from lmres.rendezvous.protocol.view import Stored, View
 
 OTHER_KINDS = tuple(
-    kind
-    for kind, place in PLACES.items()
-    if place.path.startswith("reg/") and not place.is_report and kind not in (Member, VaultAddress)
+    kind for kind, place in PLACES.items() if place.path.startswith("reg/") and kind not in (Member, VaultAddress)
 )
 """The other records of ``reg``. A start has few of them, so they are read as they are."""
 

@@ -1,35 +1,34 @@
 """An agent's access to the store: what it has read, what it writes, and whose leases it watches.
 
 The cache owns the view and the leases. It makes all requests: read the changes, write if nothing relevant has changed,
-send a heartbeat, declare a member lost. Every write of a registered agent compares its registration. So a late request
-fails if another agent has taken the node id or the records were deleted. An agent that is not registered reads all
-records each time, because the store does not report deletions. In a large run it keeps what it has read as long as
-nothing can have been deleted, and reads only the leases that it needs.
+send a heartbeat, declare a member lost. The rules are the same for a run of any size:
 
-With more than ``ALL_OBSERVE_UP_TO`` members, only the first ``OBSERVERS`` watch all members and decide. The others
-watch the observers, so the number of records that an agent reads does not grow with the run.
-
-Only the observers of a large run read the reports of all agents, ``PAGE`` of them in one request. Any other agent reads
-back its own reports, and with each plan the ``Holdings`` of the few nodes that its vault needs. An agent that becomes
-an observer first reads all that it has missed. So an observer always decides on the records of one revision.
-
-Nor does any other agent read all registrations. Until the first plan it reads only single keys of ``reg``: its own, and
-those of the agents in ``FirstObservers``. Then it takes the members from the roster (``roster.py``), and follows the
-changes. It reads the whole area only if it becomes an observer, can not use the roster, or may delete the records.
+1. Every write of a registered agent compares its registration. So a late request fails if another agent has taken the
+   node id, or if the records were deleted.
+2. The *deciders* watch all leases and decide. They are the first ``DECIDERS`` members, or all of a run that has a plan
+   and at most ``FEW_AGENTS`` members. The other agents watch only the deciders.
+3. Only deciders read the reports of all agents, ``PAGE`` of them in one request. Any other agent reads back its own
+   reports, and with each plan the ``Holdings`` that its vault needs. An agent that becomes a decider first reads all
+   that it has missed, so it decides on the records of one revision.
+4. Only deciders read all registrations. Until the first plan, any other agent reads its own and those in
+   ``FirstDeciders``. Then it takes the members from the roster (``roster.py``), and follows the changes. It reads all
+   registrations only if it can not use the roster, or may delete the records.
+5. The store does not report deletions. So an agent that is not registered keeps what it has read only as long as
+   nothing can have been deleted.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from dataclasses import dataclass, field, is_dataclass, replace
+from typing import Literal, TypeVar
 
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.rendezvous.protocol.codec import encode, packed
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import (
-    ALL_OBSERVE_UP_TO,
+    FEW_AGENTS,
     PLACES,
     Banned,
     Finished,
@@ -55,6 +54,7 @@ from lmres.store.api import Compare, DeletePrefix, Get, Op, Put, Range, StoreEnt
 OBSERVERS = 8
 PAGE = 256
 _MAX_GETS = 64
+Record = TypeVar("Record")
 _LASTING = (RunConfig, Plan, Formed, Finished, Banned)
 
 
@@ -76,14 +76,14 @@ class StoreCache:
     """The observers, with the records that they follow from. Kept because a round needs them several times."""
     _inputs: Inputs | None = None
     """Those of this round, for heartbeats between two pages."""
-    _watches_all: bool = False
+    has_all_leases: bool = False
     """The last read of leases had all of them."""
     _leases_read: tuple[str, ...] = ()
     """Otherwise it had those of these nodes."""
     _basis: tuple[Stored, Stored | None] | None = None
     """``_deletion_marks`` when this agent, not yet registered, read all records."""
     _members: Literal["few", "roster", "all"] = "few"
-    """What the view of a large run has of the registrations."""
+    """What the view has of the registrations."""
     _looked_up: object = None
     """``_observer_marks`` when the registrations of the first observers were read."""
     _leases_revision: int = 0
@@ -102,25 +102,25 @@ class StoreCache:
 
     @property
     def reads_reports(self) -> bool:
-        """Whether this agent reads the reports of all others. A large run that is over needs them no more."""
-        if not self.keys.is_large:
-            return True
-        head = self.view.head()
-        is_over = self.view.finished is not None or (head is not None and head.action == "stop")
-        return self.registered and not is_over and self.observer_index() is not None
+        """Whether this agent reads the reports of all others.
+
+        When the run is over, each agent that leaves makes another one a decider. That one does not begin to read.
+        """
+        is_needed = self._reports_read > 0 or not self.view.is_over
+        return self.registered and is_needed and self.observer_index() is not None
 
     @property
     def has_all_reports(self) -> bool:
-        return not self.keys.is_large or self._reports_read >= self.view.revision
+        return self._reports_read >= self.view.revision
 
     @property
     def knows_members(self) -> bool:
         """Whether the view has all members. Otherwise it has only this agent and the first observers."""
-        return not self.keys.is_large or self._members != "few"
+        return self._members != "few"
 
     def _needs_registrations(self) -> bool:
         """Return whether the next request must read the whole of ``reg``."""
-        if not self.keys.is_large or self._members == "all":
+        if self._members == "all":
             return False
         lacks_roster = not self.knows_members and self.view.head() is not None and usable_roster(self.view) is None
         return lacks_roster or self.wants_all_leases or (self.registered and self.observer_index() is not None)
@@ -163,7 +163,7 @@ class StoreCache:
         if roster is not None:
             reads += [Range(prefix=keys.of(kind)) for kind in OTHER_KINDS]
             reads.append(Range(prefix=keys.reg, min_mod_revision=roster.revision + 1))
-        has_page = self.keys.is_large and self.reads_reports
+        has_page = self.reads_reports
         if has_page:
             reads.append(Range(prefix=self.keys.reports, min_mod_revision=self._reports_read + 1, limit=PAGE))
         every = (*reads, *more)
@@ -185,12 +185,12 @@ class StoreCache:
         return result, result.reads[len(reads) :]
 
     def catch_up(self) -> Requests:
-        """Read what the agent's part in a large run needs and the last request has not brought."""
-        while self.keys.is_large and self.registered and self._inputs is not None:
+        """Read what the agent's part in the run needs and the last request has not brought."""
+        while self.registered and self._inputs is not None:
             if self.reads_reports and (not self.has_all_reports or self._lacks_members()):
                 # A new observer has not followed the leases either. Many pages take longer than a heartbeat.
                 beat, leases = (self.beat(self._inputs),), (Range(prefix=self.keys.leases),)
-                more = leases if not self._watches_all else ()
+                more = leases if not self.has_all_leases else ()
                 _, read = yield from self._ask(beat, (self._registration(),), more=more)
                 self._counter += 1
                 if more:
@@ -206,7 +206,7 @@ class StoreCache:
                 return
 
     def read_registrations(self) -> Requests:
-        """Read every registration of a large run, unless the view has them."""
+        """Read every registration, unless the view has them."""
         self.wants_all_leases = True
         if self._needs_registrations():
             yield from self._ask((), ())
@@ -227,21 +227,17 @@ class StoreCache:
         yield from self.catch_up()
         return result.succeeded
 
-    def text(self, record: object) -> str:
-        """Return the value to store. A large run packs it, because its plans would not fit otherwise."""
-        return packed(record) if self.keys.is_large else encode(record)
-
     def put(self, record: object) -> Put:
-        return Put(key=self.keys.of_record(record), value=self.text(record))
+        return Put(key=self.keys.of_record(record), value=packed(record))
 
-    def signed(self, record: Any) -> Any:
+    def signed(self, record: Record) -> Record:
         """Return a fact of this host with the agent's node id and current incarnation, if the record names its
         writer."""
-        if isinstance(record, PeerLoss):
-            return replace(record, by=self.me.node_id, by_incarnation=self.me.incarnation)
-        if not hasattr(record, "node_id") or not hasattr(record, "incarnation"):
+        node_id, incarnation = ("by", "by_incarnation") if isinstance(record, PeerLoss) else ("node_id", "incarnation")
+        if not hasattr(record, node_id) or not hasattr(record, incarnation):
             return record
-        return replace(record, node_id=self.me.node_id, incarnation=self.me.incarnation)
+        assert is_dataclass(record) and not isinstance(record, type)
+        return replace(record, **{node_id: self.me.node_id, incarnation: self.me.incarnation})
 
     def publish(self, record: object) -> Asked:
         """Write a record unless the store already has it. Return False if this agent may not write any more.
@@ -254,22 +250,19 @@ class StoreCache:
             return True
         return (yield from self.write(self.put(record)))
 
-    def create(self, key: str, value: str, *, unless_changed: tuple[str, ...] = ()) -> Asked:
-        """Write a key, if neither it nor any of ``unless_changed`` was written since this agent last read them."""
+    def compare_and_set(self, *records: object, unless_changed: tuple[str, ...] = ()) -> Asked:
+        """Write these records together. Return whether that was done.
+
+        Args:
+            records: they are written only if none of their keys was written since this agent last read it.
+            unless_changed: further keys for which the same must hold.
+        """
         removed = (self.keys.of(Removed),) if unless_changed else ()  # or they were written and removed
-        compares = tuple(self.unchanged(k) for k in (key, *unless_changed, *removed))
-        return (yield from self.write(Put(key=key, value=value), compares=compares))
-
-    def replace(self, *records: object, unless_changed: tuple[str, ...] = ()) -> Asked:
-        """Write these records together, if none of them nor of ``unless_changed`` was written since the last read."""
-        keys = (*map(self.keys.of_record, records), *unless_changed)
-        return (yield from self.write(*map(self.put, records), compares=tuple(map(self.unchanged, keys))))
-
-    def unchanged(self, key: str) -> Compare:
-        return Compare(key=key, mod_revision=self.view.mod_revision(key))
+        keys = (*map(self.keys.of_record, records), *unless_changed, *removed)
+        return (yield from self.write(*map(self.put, records), compares=tuple(map(self.view.unchanged, keys))))
 
     def _registration(self) -> Compare:
-        return self.unchanged(self.keys.of(Member, self.me.node_id))
+        return self.view.unchanged(self.keys.of(Member, self.me.node_id))
 
     def refresh(self, inputs: Inputs) -> Requests:
         """Send a heartbeat, read the changes and check the leases.
@@ -278,27 +271,25 @@ class StoreCache:
         incarnation.
         """
         self._inputs = inputs
-        if self.keys.is_large and not self.registered:
+        if not self.registered:
             yield from self._read_to_join(inputs.now_ms)
             return
         self._basis = None
-        if not self.registered:
-            self._forget()
-        known, has_all = self.view.revision, self._reads_all_leases()
+        known, has_all = self.view.revision, self.observer_index() is not None
         self._unsure = {key: when for key, when in self._unsure.items() if when >= self.view.generation - 1}
         result, leases = yield from self._ask(
-            (self.beat(inputs),) if self.registered else (),
-            (self._registration(),) if self.registered else (),
+            (self.beat(inputs),),
+            (self._registration(),),
             gets=sorted(self._unsure)[:_MAX_GETS],
             more=self._lease_reads(None if has_all else self.observers(), after=self._leases_revision),
         )
         if result.revision < known:
             raise StoreReset
-        damaged = self.registered and self.keys.of(Member, self.me.node_id) in self.view.problems
+        damaged = self.keys.of(Member, self.me.node_id) in self.view.problems
         if (damaged or not result.succeeded) and not (yield from self._restore_registration(inputs)):
             raise Displaced
         self._counter += 1
-        self._leases_revision = result.revision if has_all and self.keys.is_large else 0
+        self._leases_revision = result.revision if has_all else 0
         self._observe(leases, inputs.now_ms, has_all=has_all)
         yield from self.catch_up()
 
@@ -331,27 +322,21 @@ class StoreCache:
 
     def _restore_registration(self, inputs: Inputs) -> Asked:
         """Write the own registration again if its text is damaged. Return whether that was done."""
-        key = self.keys.of(Member, self.me.node_id)
-        stored = self.view.stored.get(key)
-        if stored is None or not stored.problem:
+        if self.keys.of(Member, self.me.node_id) not in self.view.problems:
             return False
-        return (yield from self.write(Put(key=key, value=encode(self.me)), self.beat(inputs)))
+        return (yield from self.write(self.put(self.me), self.beat(inputs)))
 
     def restore_lasting(self) -> Requests:
         """Repair records that never change, if their text was damaged after this agent had read them."""
         for key in sorted(self.view.problems):
             stored = self.view.stored[key]
             if isinstance(stored.record, _LASTING):
-                yield from self.create(key, self.text(stored.record))
+                yield from self.compare_and_set(stored.record)
 
     def beat(self, inputs: Inputs) -> Put:
         """Return the next heartbeat."""
         lease = replace(inputs.lease, incarnation=self.me.incarnation, counter=self._counter + 1)
         return Put(key=self.keys.lease(self.me.node_id), value=encode(lease))
-
-    def _reads_all_leases(self) -> bool:
-        few = self.knows_members and len(self.view.live_members()) <= ALL_OBSERVE_UP_TO
-        return few or not self.registered or self.observer_index() is not None
 
     def _lease_reads(self, node_ids: tuple[str, ...] | None, *, after: int = 0) -> list[Op]:
         """Return the reads of these nodes' leases. None stands for all that have changed ``after`` this revision."""
@@ -359,16 +344,12 @@ class StoreCache:
             return [Range(prefix=self.keys.leases, min_mod_revision=after and after + 1)]
         return [Get(key=self.keys.lease(node_id)) for node_id in node_ids]
 
-    @property
-    def has_all_leases(self) -> bool:
-        return self._watches_all
-
     def has_lease_of(self, node_id: str) -> bool:
         """Return whether the last read of leases had that of this node."""
-        return self._watches_all or node_id in self._leases_read
+        return self.has_all_leases or node_id in self._leases_read
 
     def _observe(self, reads: tuple[tuple[StoreEntry, ...], ...], now_ms: int, *, has_all: bool) -> None:
-        self._watches_all = has_all
+        self.has_all_leases = has_all
         prefix = len(self.keys.leases)
         found = {e.key[prefix:]: e for entries in reads for e in entries}
         self._leases_read = () if has_all else tuple(found)
@@ -395,12 +376,12 @@ class StoreCache:
         )
         lease = Compare(key=self.keys.lease(member.node_id), mod_revision=self.leases.seen(member.node_id).revision)
         won = yield from self.write(
-            Put(key=self.keys.of(Gone, member.node_id), value=encode(gone)),
+            self.put(gone),
             compares=(
                 lease,
-                *(self.unchanged(self.keys.of(kind, member.node_id)) for kind in (Member, Gone)),
-                *(self.unchanged(self.keys.of(PeerLoss, member.node_id, by)) for by in witnesses),
-                *(self.unchanged(self.keys.of(Gone, by)) for by in witnesses),
+                *(self.view.unchanged(self.keys.of(kind, member.node_id)) for kind in (Member, Gone)),
+                *(self.view.unchanged(self.keys.of(PeerLoss, member.node_id, by)) for by in witnesses),
+                *(self.view.unchanged(self.keys.of(Gone, by)) for by in witnesses),
             ),
         )
         if won:
@@ -414,12 +395,12 @@ class StoreCache:
         gone = Gone(
             node_id=me.node_id, incarnation=me.incarnation, how=how, reason=reason, by=me.node_id, planned=planned
         )
-        yield from self.create(self.keys.of(Gone, me.node_id), encode(gone))
+        yield from self.compare_and_set(gone)
         self.registered = False
 
     def clear(self) -> Requests:
         """Delete the run's records, unless an agent has registered since they were read."""
-        compares = (self.unchanged(self.keys.of(RegistrationFence)),)
+        compares = (self.view.unchanged(self.keys.of(RegistrationFence)),)
         yield Txn(compares=compares, success=(DeletePrefix(prefix=self.keys.base),))
         self._forget()
 
@@ -433,23 +414,23 @@ class StoreCache:
         members, head = self.view.live_members(), self.view.head()
         if self._order is None or self._order[0] is not members or self._order[1] is not head:
             order = self.view.deciding_order()
-            all_observe = len(order) <= ALL_OBSERVE_UP_TO and not self._is_gathering()
+            all_observe = len(order) <= FEW_AGENTS and not self._is_gathering()
             self._order = members, head, order if all_observe else order[:OBSERVERS]
         return self._order[2]
 
     def _is_gathering(self) -> bool:
-        return self.keys.is_large and self.view.head() is None
+        return self.view.head() is None
 
     def name_observers(self) -> Requests:
         """Keep ``FirstObservers`` up to date. If none of them lives, this agent names itself. One such write wins, and
         only the winner reads all registrations to find the true observers."""
         while self._is_gathering() and self.registered and (self.knows_members or not self.observers()):
             named = FirstObservers(node_ids=self.observers() or (self.me.node_id,))
-            if self.view.holds(named) or not (yield from self.replace(named)):
+            if self.view.holds(named) or not (yield from self.compare_and_set(named)):
                 return
 
     def peers(self) -> tuple[Member, ...]:
-        """Return the live members that know of each other: all, or the observers before a large run's first plan."""
+        """Return the live members that know of each other: all, or the observers before the first plan."""
         if not self._is_gathering():
             return self.view.live_members()
         return self.view.derived("peers", lambda: self.view.live_among(self.observers()))

@@ -6,14 +6,14 @@ could not read the store (``LeaseTable.attended_ms``).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.pausing import allowed_ms
 from lmres.rendezvous.protocol.plan import Outage
 from lmres.rendezvous.protocol.planner import growth, network
-from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Observed, Wait
+from lmres.rendezvous.protocol.planner.decide import Commit, Observed, Wait
 from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS, is_wanted, unseen
 from lmres.rendezvous.protocol.planner.preemption import Phase
 from lmres.rendezvous.protocol.planner.resume import TELL_MS, untold
@@ -37,38 +37,54 @@ MAX_STAGGER = 10
 
 
 @dataclass(slots=True)
-class Timing:
-    """One agent's memory of when it saw what, for one ``group`` or for the whole run.
+class _Generation:
+    """When this agent first saw or awaited something in one generation. A new plan ends every wait.
 
-    - ``_head_seen``, ``_formed_seen``, ``_evidence_seen``, ``_proposed``: a generation, and when the agent first saw
-      its plan, its formation, its first evidence of a failure, and the first proposal for it.
-    - ``_files_ms``: when the decision first waited for a state in this generation. No other wait resets it, until
-      nothing is wrong any more.
-    - ``_holdings_awaited_ms``: by node id and incarnation, since when the agent waits for the report of its vault.
-    - ``_reports_awaited_ms``: by node id, since when the agent waits for a report on its workers.
-    - ``_standbys_seen_ms``: by incarnation and last declined growth, since when a standby is healthy.
-    - ``_epoch_seen``: the replicas and the newest step, the number of their epoch, and when the agent first saw that.
+    Attributes:
+        number: of the generation.
+        plan_ms: its plan was read.
+        formed_ms: its group has formed.
+        evidence_ms: the first evidence of a failure was read.
+        proposed_ms: the next plan was first proposed.
+        no_standby_ms: training waits for a standby.
+        pausing_ms: the workers are asked to pause, after ``beyond`` further steps.
+        unknown_ms: it is not known whether there is a state.
+        files_ms: the same, but only a steady decision ends this wait.
+        abandoned: a replacement that was given up, and when.
+        holdings_ms: by node id and incarnation, the report of a vault is awaited.
+        reports_ms: by node id, a report on the workers is awaited.
     """
+
+    number: int
+    plan_ms: int
+    formed_ms: int | None = None
+    evidence_ms: int | None = None
+    proposed_ms: int | None = None
+    no_standby_ms: int | None = None
+    pausing_ms: int | None = None
+    beyond: int = 0
+    unknown_ms: int | None = None
+    files_ms: int | None = None
+    abandoned: tuple[str, int] = ("", 0)
+    holdings_ms: dict[tuple[str, str], int] = field(default_factory=dict)
+    reports_ms: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Timing:
+    """One agent's memory of when it saw what, for one ``group`` or for the whole run."""
 
     settings: AgentSettings
     cache: StoreCache
     group: int | None = None
+    _seen: _Generation = field(default_factory=lambda: _Generation(number=0, plan_ms=0))
     _started_ms: int | None = None
-    _head_seen: tuple[int, int] = (0, 0)
-    _formed_seen: tuple[int, int] = (0, 0)
-    _evidence_seen: tuple[int, int] = (0, 0)
-    _proposed: tuple[int, int] | None = None
     _enough_ms: int | None = None
-    _waiting_ms: int | None = None
-    _pausing_ms: int | None = None
-    _beyond: int = 0
-    _unknown_ms: int | None = None
-    _files_ms: int | None = None
-    _abandoned: tuple[str, int] = ("", 0)
-    _holdings_awaited_ms: dict[tuple[str, str], int] = field(default_factory=dict)
-    _reports_awaited_ms: dict[str, int] = field(default_factory=dict)
+    """Since when there are enough nodes for the first start."""
     _standbys_seen_ms: dict[tuple[str, int], int] = field(default_factory=dict)
+    """By incarnation and last declined growth, since when a standby is healthy."""
     _epoch_seen: tuple[object, int, int] = (None, 0, 0)
+    """The replicas and the newest step, the number of their epoch, and when the agent first saw that."""
     _reconnects: Outage | None = None
 
     @property
@@ -85,36 +101,32 @@ class Timing:
 
         Evidence that is read later in a round may be newer than the heartbeats that the next round reads.
         """
-        view, generation = self.view, self.view.generation
-        if self._evidence_seen[0] != generation and view.has_failed():
-            self._evidence_seen = (generation, now_ms)
+        self.mark_plan(now_ms)
+        if self._seen.evidence_ms is None and self.view.has_failed():
+            self._seen.evidence_ms = now_ms
 
     def mark_plan(self, now_ms: int) -> None:
-        """Remember when the newest plan and its formation were first seen. A new plan ends every wait."""
+        """Remember when the newest plan and its formation were first seen."""
         generation = self.view.generation
-        if self._head_seen[0] != generation:
-            self._head_seen = (generation, self.cache.leases.attended_ms(now_ms))
-            self._waiting_ms = self._pausing_ms = self._unknown_ms = self._files_ms = None
-            self._abandoned = ("", 0)
-            self._holdings_awaited_ms.clear()
-            self._reports_awaited_ms.clear()
-        if self._formed_seen[0] != generation and self.view.formed(generation) is not None:
-            self._formed_seen = (generation, now_ms)
+        if self._seen.number != generation:
+            self._seen = _Generation(number=generation, plan_ms=self.cache.leases.attended_ms(now_ms))
+        if self._seen.formed_ms is None and self.view.formed(generation) is not None:
+            self._seen.formed_ms = now_ms
 
     def is_pausing(self, now_ms: int) -> bool:
         """Return whether the newest plan still waits for the network to recover."""
         self.mark_plan(now_ms)
-        head, waited_ms = self.view.head(), self.cache.leases.attended_ms(now_ms) - self._head_seen[1]
+        head, waited_ms = self.view.head(), self.cache.leases.attended_ms(now_ms) - self._seen.plan_ms
         return head is not None and head.outage is not None and waited_ms < head.outage.pause_ms
 
     # -- before a decision --------------------------------------------------------------------------------------------
 
     def observed(self, now_ms: int, leaving: Phase) -> Observed:
-        cache, leases, settings = self.cache, self.cache.leases, self.settings
-        generation, attended_ms = self.view.generation, self.cache.leases.attended_ms(now_ms)
-        formed = self._formed_seen[0] == generation and generation > 0
-        generation_ms = now_ms - self._formed_seen[1] if formed else 0
-        waited_ms = attended_ms - self._waiting_ms if self._waiting_ms is not None else 0
+        """Return the times as the facts of a decision. ``leaving``: as in ``Observed``."""
+        cache, leases, settings, seen = self.cache, self.cache.leases, self.settings, self._seen
+        attended_ms = leases.attended_ms(now_ms)
+        generation_ms = now_ms - seen.formed_ms if seen.formed_ms is not None else 0
+        waited_ms = attended_ms - seen.no_standby_ms if seen.no_standby_ms is not None else 0
         watched = cache.watched() if self.group is None else self.view.live_members()
         self._note_enough_nodes(attended_ms)
         return Observed(
@@ -126,16 +138,16 @@ class Timing:
             wait_over=waited_ms >= settings.join_timeout_ms,
             pause_overdue=self._pause_overdue(attended_ms, generation_ms),
             step=self._newest_step(),
-            abandoned=self._abandoned[0] if attended_ms - self._abandoned[1] < ABANDONED_MS else "",
+            abandoned=seen.abandoned[0] if attended_ms - seen.abandoned[1] < ABANDONED_MS else "",
             leaving=leaving,
-            sightings_overdue=frozenset(n for n, ms in self._reports_awaited_ms.items() if attended_ms - ms >= LOOK_MS),
+            sightings_overdue=frozenset(n for n, ms in seen.reports_ms.items() if attended_ms - ms >= LOOK_MS),
             holdings_overdue=frozenset(
                 who[0]
-                for who, ms in self._holdings_awaited_ms.items()
+                for who, ms in seen.holdings_ms.items()
                 if attended_ms - ms >= TELL_MS and cache.view.is_live(*who)
             ),
             state_overdue=self._is_state_overdue(attended_ms),
-            files_overdue=self._files_ms is not None and attended_ms - self._files_ms >= settings.files_timeout_ms,
+            files_overdue=seen.files_ms is not None and attended_ms - seen.files_ms >= settings.files_timeout_ms,
             healthy_overdue=self._is_healthy_overdue(attended_ms),
             awaits_order=self._awaits_order(attended_ms),
             standby_ms=self._standby_ms(attended_ms),
@@ -175,7 +187,7 @@ class Timing:
         """
         settings, is_new = self.settings, self.view.head() is None
         limit_ms = settings.files_timeout_ms if is_new else settings.join_timeout_ms
-        return self._unknown_ms is not None and attended_ms - self._unknown_ms >= limit_ms
+        return self._seen.unknown_ms is not None and attended_ms - self._seen.unknown_ms >= limit_ms
 
     def _note_enough_nodes(self, attended_ms: int) -> None:
         """Remember since when there are enough nodes for the first start, whatever their health."""
@@ -206,11 +218,11 @@ class Timing:
 
     def _unconfirmed(self) -> frozenset[str]:
         """Return the active nodes that have sent no heartbeat since the evidence arrived."""
-        head, leases, seen = self.view.head(), self.cache.leases, self._evidence_seen
+        head, leases, since_ms = self.view.head(), self.cache.leases, self._seen.evidence_ms
         if head is None:
             return frozenset()
         others = [n.node_id for n in head.active if n.node_id not in (self.cache.me.node_id, "")]
-        return frozenset(n for n in others if seen[0] != head.generation or leases.seen(n).heard_ms <= seen[1])
+        return frozenset(n for n in others if since_ms is None or leases.seen(n).heard_ms <= since_ms)
 
     def _late(self, attended_ms: int) -> frozenset[str]:
         """Return nodes that are alive but do not become ready, for example because their old workers can not be
@@ -219,7 +231,7 @@ class Timing:
         head = view.head()
         if head is None or head.action == "stop" or view.formed(head.generation) is not None:
             return frozenset()
-        if attended_ms - self._head_seen[1] < self.settings.form_timeout_ms + network.delay_ms(head):
+        if attended_ms - self._seen.plan_ms < self.settings.form_timeout_ms + network.delay_ms(head):
             return frozenset()
         ready = view.by_node(Ready, head.generation)
         return frozenset(n.node_id for n in head.active if n.node_id not in ready)
@@ -227,11 +239,11 @@ class Timing:
     def _pause_overdue(self, attended_ms: int, generation_ms: int) -> bool:
         """Return whether the time limit for pausing the workers is over."""
         head = self.view.head()
-        if head is None or self._pausing_ms is None:
+        if head is None or self._seen.pausing_ms is None:
             return False
         steps, kept = self._newest_step() - head.recovery_step, self.cache.leases.kept(n.node_id for n in head.active)
-        paused_ms = attended_ms - self._pausing_ms
-        return paused_ms >= allowed_ms(max(0, generation_ms - paused_ms), steps, kept, self._beyond)
+        paused_ms = attended_ms - self._seen.pausing_ms
+        return paused_ms >= allowed_ms(max(0, generation_ms - paused_ms), steps, kept, self._seen.beyond)
 
     def _newest_step(self) -> int:
         """Return the newest step in the leases of the active nodes, 0 if none reports one."""
@@ -243,57 +255,54 @@ class Timing:
 
     def note_abandoned(self, what: str, now_ms: int) -> None:
         """Remember that this replacement was given up, because it would lose too many steps."""
-        self._abandoned = (what, self.cache.leases.attended_ms(now_ms))
+        self._seen.abandoned = (what, self.cache.leases.attended_ms(now_ms))
 
     def note_pause(self, now_ms: int, *, wanted: bool, beyond: int = 0) -> None:
-        self._beyond = max(beyond, self._beyond) if wanted else 0
+        self._seen.beyond = max(beyond, self._seen.beyond) if wanted else 0
         if not wanted:
-            self._pausing_ms = None
-        elif self._pausing_ms is None:
-            self._pausing_ms = self.cache.leases.attended_ms(now_ms)
+            self._seen.pausing_ms = None
+        elif self._seen.pausing_ms is None:
+            self._seen.pausing_ms = self.cache.leases.attended_ms(now_ms)
 
-    def note_asked(self, asked: Iterable[str], now_ms: int) -> bool:
-        """Remember since when the decision waits for the reports of the ``asked`` nodes. Return whether this agent must
-        report on its workers.
+    def note_asked(self, asked: Iterable[str], now_ms: int) -> None:
+        """Remember since when the decision waits for reports on the workers of the ``asked`` nodes.
 
         An agent that missed the deadline is skipped until it reports, even if new alarms arrive.
         """
-        view = self.view
-        head = view.head()
-        if head is not None and self._reports_awaited_ms:
+        view, head, seen = self.view, self.view.head(), self._seen
+        if head is not None and seen.reports_ms:
             left = unseen(view, head, frozenset(view.by_node(Done, head.generation))) if is_wanted(view, head) else ()
-            self._reports_awaited_ms = {n: self._reports_awaited_ms[n] for n in left if n in self._reports_awaited_ms}
+            seen.reports_ms = {n: seen.reports_ms[n] for n in left if n in seen.reports_ms}
         for node_id in asked:
-            self._reports_awaited_ms.setdefault(node_id, self.cache.leases.attended_ms(now_ms))
-        return self.cache.me.node_id in self._reports_awaited_ms
+            seen.reports_ms.setdefault(node_id, self.cache.leases.attended_ms(now_ms))
 
     @property
-    def awaits_reports(self) -> bool:
-        """Whether a node that was asked has not reported on its workers yet."""
-        return bool(self._reports_awaited_ms)
+    def awaited_reports(self) -> Collection[str]:
+        """The nodes that were asked, and have not reported on their workers yet."""
+        return self._seen.reports_ms.keys()
 
     def note_wait(self, wait: Wait, now_ms: int) -> bool:
         """Remember since when the decision waits, and for which nodes. Return whether the first start has taken too
         long."""
-        view, attended_ms = self.view, self.cache.leases.attended_ms(now_ms)
-        self._proposed = None
+        view, seen, attended_ms = self.view, self._seen, self.cache.leases.attended_ms(now_ms)
+        seen.proposed_ms = None
         if not wait.for_standby and not wait.untold:
-            self._waiting_ms = None
-        elif wait.for_standby and self._waiting_ms is None:
-            self._waiting_ms = attended_ms
+            seen.no_standby_ms = None
+        elif wait.for_standby and seen.no_standby_ms is None:
+            seen.no_standby_ms = attended_ms
         if not wait.for_state and not wait.untold:
-            self._unknown_ms = None
-        elif self._unknown_ms is None:
-            self._unknown_ms = attended_ms
+            seen.unknown_ms = None
+        elif seen.unknown_ms is None:
+            seen.unknown_ms = attended_ms
         if wait.is_steady:  # as after a rollback that was declined
-            self._files_ms = None
-        elif wait.for_state and self._files_ms is None:
-            self._files_ms = attended_ms
+            seen.files_ms = None
+        elif wait.for_state and seen.files_ms is None:
+            seen.files_ms = attended_ms
         # Without a freeze no node has to report.
         left, whole = {*(untold(view, view.head(), frozenset()) if wait.freeze else ()), *wait.takes}, self.cache.view
-        self._holdings_awaited_ms = {who: ms for who, ms in self._holdings_awaited_ms.items() if who[0] in left}
+        seen.holdings_ms = {who: ms for who, ms in seen.holdings_ms.items() if who[0] in left}
         for member in whole.live_among(wait.untold):
-            self._holdings_awaited_ms.setdefault((member.node_id, member.incarnation), attended_ms)
+            seen.holdings_ms.setdefault((member.node_id, member.incarnation), attended_ms)
         return view.head() is None and self._lasted_ms(attended_ms) >= self.settings.join_timeout_ms
 
     def left_ms(self, decision: Commit, now_ms: int) -> int:
@@ -304,24 +313,11 @@ class Timing:
         After a clear cause it starts with the first evidence, because the wait for the vaults' reports counts too.
         Observers that are earlier in the order commit first.
         """
-        generation = self.view.generation
-        if self._proposed is None or self._proposed[0] != generation:
-            self._proposed = (generation, now_ms)
+        seen = self._seen
+        since_ms = seen.proposed_ms = now_ms if seen.proposed_ms is None else seen.proposed_ms
         window_ms = round(self.settings.recovery.evidence_window_s * 1000)
         listen_ms = {"now": 0, "brief": min(BRIEF_MS, window_ms), "window": window_ms}[decision.settle]
-        since_ms = self._proposed[1]
-        if decision.settle == "brief" and self._evidence_seen[0] == generation:
-            listen_ms = max(0, listen_ms - max(0, since_ms - self._evidence_seen[1]))
+        if decision.settle == "brief" and seen.evidence_ms is not None:
+            listen_ms = max(0, listen_ms - max(0, since_ms - seen.evidence_ms))
         index = self.cache.observer_index() or 0
         return listen_ms + STAGGER_MS * min(index, MAX_STAGGER) - (now_ms - since_ms)
-
-
-def wants_freeze(decision: Decision) -> bool:
-    """Return whether a plan is coming that depends on what the vaults hold."""
-    match decision:
-        case Wait():
-            return decision.freeze
-        case Commit():
-            return decision.plan.action != "stop"
-        case _:
-            return False

@@ -33,8 +33,8 @@ _MAX_NEEDED = 64
 class VaultPlan:
     """A plan, with the ``holdings`` and failure ``domains`` of all live nodes by node id.
 
-    ``standbys``: those available now, which may differ from those in the plan. ``is_large``: ``holdings`` may have
-    only the address of a vault, except for the nodes of ``nodes_needed``.
+    ``standbys``: those available now, which may differ from those in the plan. ``holdings`` may have only the
+    address of a vault, except for ``nodes_needed``. ``is_large``: there are too many vaults to ask each for a part.
     """
 
     plan: Plan
@@ -133,7 +133,7 @@ def _backups(
 
 
 def _holders_for(plan: Plan, slot: int | None, local_world_size: int) -> list[str]:
-    """Return the nodes of a large run that have the snapshots which this slot's vault loads."""
+    """Return the nodes that have the snapshots which this slot's vault loads."""
     old = _old_shape(plan, local_world_size)
     if old is None:
         return list(plan.holders.get(str(slot), ()))
@@ -176,8 +176,9 @@ def setting_aside(
     homes = {rank: nodes.get(rank // local_world_size, nodes[0]) for rank in range(count)}
     writers = writers_of(held, key, homes)
     own = vault_plan.holdings.get(node_id)
-    # In a large run, another node may have reported a rank that seems to have no writer.
-    tries = not vault_plan.is_large or own is None or own.generation != plan.from_generation
+    # A rank that seems to have no writer may be in a report that this agent has not read.
+    knows_all = all(h.generation == plan.from_generation for h in held)
+    tries = knows_all or own is None or own.generation != plan.from_generation
     mine = tuple(rank for rank, writer in writers.items() if (writer or (tries and homes[rank])) == node_id)
     if not mine:
         return None
@@ -190,7 +191,7 @@ def setting_aside(
         shared_by=named_writers(sharing),
         directories=directories[1:] if plan.writers else directories,  # the run's own must end with the writers' step
         for_good=plan.action != "stop",  # after a stop, the next run continues from it
-        within_s=write_limit_s(sum(sizes.values()) * len(mine) // (len(sizes) if vault_plan.is_large else count)),
+        within_s=write_limit_s(sum(sizes.values()) * len(mine) // len(sizes)),
         is_abandoned=any(doubt.covers(key) for doubt in _abandoned(plan)),
     )
 
@@ -229,12 +230,12 @@ def vault_plan_of(plan: Plan, slot: int | None, view: View) -> VaultPlan:
         holdings=holdings,
         domains={m.node_id: m.failure_domain for m in members},
         standbys=tuple(m.node_id for m in view.standbys()),
-        is_large=view.keys.is_large,
+        is_large=view.config is not None and view.config.is_large,
     )
 
 
 def nodes_needed(view: View, me: Member) -> tuple[str, ...]:
-    """Return the nodes whose ``Holdings`` this node's vault needs for the newest plan of a large run.
+    """Return the nodes whose ``Holdings`` this node's vault needs for the newest plan.
 
     To set a state aside, these are the nodes for which it holds copies, and slot 0, with which replicas share files.
     """

@@ -36,7 +36,7 @@ from lmres.rendezvous.protocol.records import (
     StopRequest,
 )
 from lmres.scout.failures import FailureClass
-from lmres.store.api import StoreEntry
+from lmres.store.api import Compare, StoreEntry
 
 T = TypeVar("T")
 
@@ -95,12 +95,12 @@ class View:
         self.revision = max(self.revision, revision)
 
     def _apply_one(self, entry: StoreEntry) -> None:
-        key = entry.key
-        kind = self._kind(key)
+        path = self._path(entry.key)
+        moved = path.replace("reg/", "rep/", 1)  # earlier releases kept the reports of a small run in ``reg``
+        kind = KINDS.get(path) or KINDS.get(moved)
         if kind is None:
             return
-        if not self.keys.is_large and key.startswith(self.keys.reports):
-            self.keys = replace(self.keys, is_large=True)  # a reader need not know the size of the run
+        key = self.keys.base + entry.key.removeprefix(self.keys.base).replace(path, PLACES[kind].path, 1)
         try:
             record: Any = decode(kind, entry.value)
             if not self._belongs(record, key):
@@ -136,11 +136,11 @@ class View:
     def _belongs(self, record: object, key: str) -> bool:
         return self.keys.of_record(record) == key
 
-    def _kind(self, key: str) -> type | None:
-        """Return the class of the records under such a key."""
+    def _path(self, key: str) -> str:
+        """Return the area and the name in a key, such as ``ctl/plan``. It is empty for a key of another run."""
         if not key.startswith(self.keys.base):
-            return None
-        return KINDS.get("/".join(key[len(self.keys.base) :].split("/", 2)[:2]))
+            return ""
+        return "/".join(key.removeprefix(self.keys.base).split("/", 2)[:2])
 
     def drop(self, keys: Iterable[str]) -> None:
         """Forget records that were deleted from the store."""
@@ -166,6 +166,10 @@ class View:
     def mod_revision(self, key: str) -> int:
         stored = self.stored.get(key)
         return stored.revision if stored is not None else 0
+
+    def unchanged(self, key: str) -> Compare:
+        """Return the condition that the store has this key as it was read."""
+        return Compare(key=key, mod_revision=self.mod_revision(key))
 
     def holds(self, record: object) -> bool:
         """Return whether the store has exactly this record, in readable form."""
@@ -347,6 +351,11 @@ class View:
 
     def banned(self) -> tuple[Banned, ...]:
         return tuple(b for _, b in self.under(Banned))
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has finished, or its newest plan stops it."""
+        return self.finished is not None or (self._head is not None and self._head.action == "stop")
 
     def stop_request(self) -> StopRequest | None:
         return self.get(StopRequest)

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from lmres.policy.schema import Quorum, Recovery
-from lmres.rendezvous.protocol.records import ALL_OBSERVE_UP_TO, Removed
+from lmres.rendezvous.protocol.records import FEW_AGENTS, Removed
 from lmres.rendezvous.protocol.removal import KEPT_GENERATIONS
 from tests.sim import faults as known
 from tests.sim.quorum import faults
@@ -32,7 +32,7 @@ def world_of(seed: int, *, nodes: int, standbys: int, size: int, steps: int) -> 
 
 @pytest.mark.parametrize(("seed", "size"), [(0, 1), (1, 2)])
 def test_a_large_run_loses_all_observers_and_drains_a_node(seed: int, size: int) -> None:
-    world = world_of(seed, nodes=ALL_OBSERVE_UP_TO + 2, standbys=9, size=size, steps=100)
+    world = world_of(seed, nodes=FEW_AGENTS + 2, standbys=9, size=size, steps=100)
     world.after(10_000, lambda: known.kill_observers(world))
     world.after(12_000, lambda: faults.drain_active(world))
     play(world)

@@ -65,7 +65,7 @@ class ReplicaProcess(Process):
                 other.states.lose(vault)
         if self.states.on and freeze is None:
             self._told_epoch = self.round_epoch
-            self.holdings = self.states.holdings(self, 0, "", lists_all=not self.world.keys.is_large)
+            self.holdings = self.states.holdings(self, 0, "", lists_all=not self.agent.settings.config.is_large)
             self.holdings = replace(self.holdings, group=group)
 
     def _end(self, outcome: Outcome) -> None:

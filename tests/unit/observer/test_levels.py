@@ -7,8 +7,8 @@ import pytest
 
 from lmres.cli import incidents
 from lmres.observer.events import incidents_of_events, parse_event
+from lmres.observer.last_resume import LastResume, worst_resume
 from lmres.observer.metrics import Figures
-from lmres.observer.way_back import WayBack, worst_way_back
 from lmres.rendezvous.phases import PHASES
 from lmres.rendezvous.protocol.events import plan_note
 from lmres.rendezvous.protocol.records import Lease, Ready, Recovered, Unprotected, Unsought
@@ -22,7 +22,7 @@ def shown(incident):
 
 def test_the_way_back_is_untried_until_a_try_is_over():
     run = Protected()
-    assert run.status().way_back == run.restarts().status().way_back == WayBack() and "untried" in run.text()
+    assert run.status().way_back == run.restarts().status().way_back == LastResume() and "untried" in run.text()
     assert shown(run.incidents()[0]) == (None, None, None)
     assert Run("a", "b").status().way_back.level == "none"
 
@@ -32,8 +32,8 @@ def test_what_can_not_be_restored_is_shown_while_it_holds():
     run.write(Unsought(generation=1, node_id="a", warning=""))
     run.write(Unsought(generation=1, node_id="b", warning="the loop has no source"))
     found = run.status().way_back
-    assert found == WayBack(unsought="the loop has no source") and found.unsought in run.text()
-    assert worst_way_back([WayBack(level="state"), found]) == replace(found, level="state")
+    assert found == LastResume(unsought="the loop has no source") and found.unsought in run.text()
+    assert worst_resume([LastResume(level="state"), found]) == replace(found, level="state")
     assert run.restarts().status().way_back.unsought == ""
 
 
@@ -57,14 +57,14 @@ def test_an_incident_has_the_weakest_evidence_of_its_nodes(other, verified):
 
 
 def test_of_replicas_that_came_back_equally_well_the_newest_try_is_shown():
-    older, newer = WayBack(level="exact", generation=2), WayBack(level="exact", generation=3)
-    assert worst_way_back([WayBack(), older, newer]) == newer
-    assert worst_way_back([replace(older, level="state"), newer]).generation == 2
+    older, newer = LastResume(level="exact", generation=2), LastResume(level="exact", generation=3)
+    assert worst_resume([LastResume(), older, newer]) == newer
+    assert worst_resume([replace(older, level="state"), newer]).generation == 2
 
 
 def test_the_lowest_level_and_the_slowest_node_count():
     run = Protected().restarts().reports("a", "exact", 3.0).reports("b", "state", reason=f"weight {EVIL}")
-    assert run.status().way_back == WayBack(
+    assert run.status().way_back == LastResume(
         level="state", generation=2, total_s=3.0, steps_lost=2, reason=f"weight {EVIL}"
     )
     (found,) = run.incidents()

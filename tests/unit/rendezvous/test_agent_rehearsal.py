@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from lmres.observer.rehearsal import result_of
+from lmres.observer.restarts import rehearsal_result
 from lmres.rendezvous.protocol.pausing import NEXT_BOUNDARY, PAUSE_MS
 from lmres.rendezvous.protocol.planner.fallback import NO_WAY_BACK
 from lmres.rendezvous.protocol.records import Declined, Recovered, Rehearsal
@@ -42,9 +42,9 @@ def test_the_result_is_that_of_the_least_exact_node_in_the_attempt_that_worked()
     held(story.operator_rehearses().stands("a", 7).stands("b", 7)).commits(step=7)
     held(story.forms().raises("b", NO_WAY_BACK, "planted", step=7)).commits()
     recovered(story, "a", 3.0, level="exact")
-    assert result_of(story.view, REQUEST, "run") is None
+    assert rehearsal_result(story.view, REQUEST, "run") is None
     recovered(story, "b", 2.0, level="state", reason="the data order differs")
-    result = result_of(story.view, REQUEST, "run")
+    result = rehearsal_result(story.view, REQUEST, "run")
     assert (result.level, result.step, result.attempts, result.total_s) == ("state", 7, 2, 3.0)
     assert "the data order differs" in result.message
 
@@ -54,12 +54,12 @@ def test_there_is_a_result_also_if_the_workers_report_no_level():
     held(story.operator_rehearses().stands("a", 7).stands("b", 7)).commits(step=7)
     recovered(story, "a", 3.0)
     recovered(story, "b", 2.0)
-    result = result_of(story.view, REQUEST, "run")
+    result = rehearsal_result(story.view, REQUEST, "run")
     assert result.restarted and not result.level
 
 
 def test_a_recovery_that_comes_first_is_no_rehearsal():
     story = started(checkpointing=True)
     held(story.operator_rehearses().exits("b", -9, step=7)).commits()
-    assert not result_of(story.view, REQUEST, "run").restarted
+    assert not rehearsal_result(story.view, REQUEST, "run").restarted
     assert not story.forms().waits(step=9).pause

@@ -29,7 +29,8 @@ class Host:
     ) -> None:
         self.now_s, self.errors, self.tries, self.pauses = 100.0, errors, 0, list[float]()
         self.timeouts_ms: list[int] = []
-        self.keys, self.cache = SimpleNamespace(is_large=True), SimpleNamespace(registered=True)
+        self.settings = SimpleNamespace(config=SimpleNamespace(is_large=True))
+        self.cache = SimpleNamespace(registered=True)
         monkeypatch.setattr(driver.time, "monotonic", lambda: self.now_s)
         self.driver = Driver(
             agent=self,  # type: ignore[arg-type]

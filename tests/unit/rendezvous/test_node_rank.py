@@ -44,7 +44,7 @@ def test_the_wait_for_earlier_nodes_is_short_and_ends_no_agent(
 ) -> None:
     b, c = Node(engine, "b"), Node(engine, "c")
     for node in (b, c):
-        node.agent.timing.settings = replace(node.agent.settings, order_wait_ms=3000)
+        node.agent.decider.timing(None).settings = replace(node.agent.settings, order_wait_ms=3000)
     let(b, ms=alone_ms)
     let(b, c, ms=2500)
     assert b.agent.view.generation == generation

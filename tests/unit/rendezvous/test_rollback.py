@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from lmres.gemini.protocol.inventory import Holdings
-from lmres.observer.rollback import result_of
+from lmres.observer.restarts import rollback_result
 from lmres.rendezvous.protocol.planner.fallback import DAMAGED
 from lmres.rendezvous.protocol.records import Banned, Done, Recovered, Rollback, RollbackDeclined
 from tests.golden.story import started
@@ -46,9 +46,9 @@ def test_one_plan_restores_the_step_sets_the_newest_aside_and_costs_nothing(stor
     plan = held(story).commits(step=26)
     assert (plan.rollback, plan.action, plan.recovery_step, plan.set_aside) == (True, "restart", 10, (25, 1))
     assert (plan.charged, plan.strikes, plan.streak.count) == ((), (), 0)
-    assert story.forms().waits(step=11).is_steady and result_of(story.view, request, "run") is None
+    assert story.forms().waits(step=11).is_steady and rollback_result(story.view, request, "run") is None
     recovers(story)
-    result = result_of(story.view, request, "run")
+    result = rollback_result(story.view, request, "run")
     assert (result.rolled_back, result.step, result.from_step, result.set_aside_step) == (True, 10, 26, 25)
 
 
@@ -70,7 +70,7 @@ def test_a_step_that_is_not_kept_is_declined_with_those_that_are(story, step, mo
     request = asks(story, step)
     reason = held(story, files=f"{FILES} {more}").waits().declined.reason
     assert why in reason and "25, 20, 10" in reason
-    assert story.waits().is_steady and not result_of(story.view, request, "run").restarted
+    assert story.waits().is_steady and not rollback_result(story.view, request, "run").restarted
 
 
 def test_files_that_are_not_read_yet_are_waited_for_but_never_end_the_run(story):
@@ -94,7 +94,7 @@ def test_a_failure_comes_first(story):
     request = asks(story, 10)
     plan = held(story.exits("b", -9, step=26)).commits()
     assert (plan.rollback, plan.recovery_step) == (None, 25)
-    assert not result_of(story.view, request, "run").restarted
+    assert not rollback_result(story.view, request, "run").restarted
 
 
 def test_a_failure_after_a_step_of_as_many_ranks_on_fewer_nodes_does_not_shrink_the_group():
@@ -128,12 +128,12 @@ def test_the_command_fails_if_the_step_turns_out_to_be_damaged(story):
     story.forms().raises("b", DAMAGED, "another digest").holds("a", files=FILES).holds("b", files=FILES)
     assert story.commits().recovery_step == 10
     recovers(story)
-    result = result_of(story.view, request, "run")
+    result = rollback_result(story.view, request, "run")
     assert result.restarted and not result.rolled_back
 
 
 def test_the_command_fails_if_the_program_prefers_a_newer_checkpoint_of_its_own(story):
     request, _ = rolled_back(story)
     recovers(story.forms(), "own_checkpoint")
-    result = result_of(story.view, request, "run")
+    result = rollback_result(story.view, request, "run")
     assert not result.rolled_back and f"checkpoints after step {request.step} away" in result.message

@@ -5,8 +5,10 @@ import json
 import pytest
 
 from lmres.rendezvous.protocol.codec import decode, encode, tag_of
-from lmres.rendezvous.protocol.records import PLACES, Keys, Lease, PeerLoss, PreemptionNotice, RegistrationFence
+from lmres.rendezvous.protocol.records import PLACES, Done, Keys, Lease, PeerLoss, PreemptionNotice, RegistrationFence
+from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.report import HangReport
+from lmres.store.api import StoreEntry
 
 KEYS = {
     "Banned": "reg/banned/{step}/{origin}",
@@ -14,11 +16,11 @@ KEYS = {
     "Call": "ctl/call/{node_id}",
     "Declined": "reg/declined/{number}",
     "Delivery": "ctl/delivery",
-    "Done": "reg/done/{generation}/{node_id}",
+    "Done": "rep/done/{generation}/{node_id}",
     "Door": "reg/door",
     "Epoch": "reg/epoch",
-    "Equipment": "reg/equipment/{node_id}",
-    "Evidence": "reg/evidence/{generation}/{reporter}/{number}",
+    "Equipment": "rep/equipment/{node_id}",
+    "Evidence": "rep/evidence/{generation}/{reporter}/{number}",
     "Finished": "ctl/finished",
     "FirstObservers": "ctl/observers",
     "Formed": "ctl/formed/{generation}",
@@ -28,20 +30,20 @@ KEYS = {
     "Growth": "reg/growth/{generation}/{number}",
     "GrowthDeclined": "reg/no-growth/{generation}/{number}",
     "Hold": "reg/hold/{node_id}",
-    "Holdings": "reg/holdings/{node_id}",
+    "Holdings": "rep/holdings/{node_id}",
     "HostHealth": "reg/health/{node_id}",
     "LastOutput": "reg/output/{generation}/{node_id}",
     "LeaveRequest": "reg/asked/{generation}/{group}",
     "Leaving": "reg/leaving/{node_id}",
     "Member": "reg/member/{node_id}",
-    "PairCheck": "reg/pair-check/{node_id}/{by}",
+    "PairCheck": "rep/pair-check/{node_id}/{by}",
     "Parted": "reg/parted/{node_id}/{by}",
     "OwnCheckpoint": "reg/own-checkpoint/{use}",
-    "Paused": "reg/paused/{generation}/{node_id}",
+    "Paused": "rep/paused/{generation}/{node_id}",
     "Plan": "ctl/plan/{generation}",
     "ProgramImports": "reg/imports/{node_id}",
-    "Ready": "reg/ready/{generation}/{node_id}",
-    "Recovered": "reg/recovered/{generation}/{node_id}",
+    "Ready": "rep/ready/{generation}/{node_id}",
+    "Recovered": "rep/recovered/{generation}/{node_id}",
     "Refused": "reg/refused/{node_id}",
     "Rehearsal": "reg/rehearsal",
     "Removed": "ctl/removed",
@@ -50,9 +52,9 @@ KEYS = {
     "Roster": "ctl/roster",
     "RunConfig": "reg/config",
     "Saved": "reg/saved/{generation}/{node_id}",
-    "Signalled": "reg/signalled/{generation}/{node_id}",
-    "Sighting": "reg/sighting/{generation}/{node_id}",
-    "Stepped": "reg/stepped/{generation}/{node_id}",
+    "Signalled": "rep/signalled/{generation}/{node_id}",
+    "Sighting": "rep/sighting/{generation}/{node_id}",
+    "Stepped": "rep/stepped/{generation}/{node_id}",
     "StopRequest": "reg/stop",
     "Unprotected": "reg/unprotected/{generation}/{node_id}",
     "Unsought": "reg/unsought/{generation}/{node_id}",
@@ -86,3 +88,11 @@ def test_leases_keep_their_tag_and_their_key():
 def test_a_class_with_a_tag_reads_and_writes_that_tag(kind, tag, fields):
     stored = {"record": tag, "node_id": "a", "incarnation": "i", **fields}
     assert json.loads(encode(decode(kind, json.dumps(stored)))) == stored
+
+
+def test_reports_are_read_where_earlier_releases_kept_them_in_a_small_run():
+    view, done = View(keys=Keys(run="r")), Done(generation=1, node_id="a", incarnation="i")
+    view.apply(
+        [StoreEntry(key="/lmres/r/reg/done/00000001/a", value=encode(done), create_revision=1, mod_revision=1)], 1
+    )
+    assert view.get(Done, 1, "a") == done and not view.problems

@@ -132,7 +132,7 @@ class Coverage:
         if keeping.safe_step is not None and keeping.safe_step in made:
             self._seen, view = keeping, self._context.agent.view
             epoch = view.get(Epoch) if self._context.is_replica else None
-            standbys = None if view.keys.is_large else len(candidates(view))
+            standbys = None if self._context.agent.settings.config.is_large else len(candidates(view))
             self._line.safe(keeping.safe_step, keeping, standbys=standbys, replicas=len(epoch.slots) if epoch else 1)
 
     def _absent(self, worker_group: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:

@@ -70,7 +70,7 @@ from lmres.rendezvous.protocol.planner.vacancies import (
     struck,
     without_cleared,
 )
-from lmres.rendezvous.protocol.records import Done, Finished, Member, OwnCheckpoint
+from lmres.rendezvous.protocol.records import Done, Finished, Member, OwnCheckpoint, Rehearsal, Rollback
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
 
@@ -376,15 +376,17 @@ def _run_on(rules: Rules, head: Plan) -> Decision:
     at_step = rehearsal.appointment(rules.view, head, rules.policy.rehearse_at_step)
     request = rehearsal.due(rules.view, head, at_step, rules.observed.step)
     if request is not None:
-        return restarts.rehearse(rules, head, request)
+        return rehearsal.rehearse(rules, head, request)
     view, seen, reason = rules.view, rules.observed, f"generation {head.generation} is running"
     is_small = growth.lacking(view, head) > 0
     if is_small and (attempt := growth.requested(view, head)) is not None:
-        return restarts.grow(rules, head, attempt)
+        return growth.grow(rules, head, attempt)
     may_grow = is_small and candidates(view) and not growth.obstacle(view, head, rules.policy, rules.checkpointing)
     has_stepped = view.formed(head.generation) is not None and seen.step > head.recovery_step
     attempt = growth.due(view, head, rules.policy, seen.standby_ms, seen.silent) if may_grow and has_stepped else None
-    is_open = view.formed(head.generation) is None or at_step is not None or rehearsal.requested(view) is not None
+    is_open = (
+        view.formed(head.generation) is None or at_step is not None or restarts.requested(view, Rehearsal) is not None
+    )
     is_steady = not (is_open or may_grow or view.problems or preemption.told_to_leave(view, head))
     pause_at = at_step if rules.checkpointing.enabled else None
     beyond = pausing.REHEARSED_STEPS if pause_at is not None and head.group is None else 0
@@ -397,9 +399,9 @@ def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
     vacancies = missing(view, head, found)
     needed = [v for v in vacancies if v.node.node_id not in done]
     alarm = hang_reports.alarmed(view, head) if rules.watched else None
-    request = rollback.requested(view) if view.formed(head.generation) is not None else None
+    request = restarts.requested(view, Rollback) if view.formed(head.generation) is not None else None
     if request is not None and not found and alarm is None and not any(v.hard for v in needed):
-        return restarts.roll_back(rules, head, request)
+        return rollback.roll_back(rules, head, request)
     if not found and not needed and alarm is None:
         return _run_on(rules, head)
     first = blame.first_cause(found)

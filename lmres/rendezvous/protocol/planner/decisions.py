@@ -27,6 +27,7 @@ from lmres.rendezvous.protocol.records import (
     Growth,
     GrowthDeclined,
     LeaveRequest,
+    RestartRequest,
     RollbackDeclined,
     RunConfig,
 )
@@ -118,15 +119,13 @@ class Wait:
 class Commit:
     """Commit this plan. ``pause``: workers stay paused until then.
 
-    ``rehearsals``, ``growths``, ``rollbacks``: unless one of these is declined.
+    ``request``: what the plan answers. It is not committed if another agent has declined that.
     """
 
     plan: Plan
     settle: Settle
     pause: bool = False
-    rehearsals: tuple[int, ...] = ()
-    growths: tuple[int, ...] = ()
-    rollbacks: tuple[int, ...] = ()
+    request: RestartRequest | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,8 +3,7 @@
 1. A healthy standby has waited for ``recovery.grow_after_s``. The first agent whose clock says so writes ``Growth``,
    with all standbys that have come meanwhile. From here on the records decide.
 2. All workers pause at one step (``pausing``). One plan restores exactly that step, with the newcomers in new last
-   slots. If that is not possible, an agent writes ``GrowthDeclined``, and the workers continue. The plan and that
-   record exclude each other.
+   slots. If that is not possible, an agent writes ``GrowthDeclined``, and the workers continue.
 3. If the larger group fails before it has a state of its own, the next plan returns to the old size and the same state.
    That failure is not counted: the workers may be unable to reshard, or a newcomer may lack what the program needs.
 
@@ -15,12 +14,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 from lmres.gemini.protocol.inventory import group_shape
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol.plan import ActiveNode, Plan
-from lmres.rendezvous.protocol.planner import rehearsal
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
+from lmres.rendezvous.protocol.planner import restarts
 from lmres.rendezvous.protocol.planner.blame import FaultWitness
+from lmres.rendezvous.protocol.planner.decisions import Decision, Facts, Wait
 from lmres.rendezvous.protocol.planner.fallback import DIRECT_AFTER
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.planner.vacancies import Vacancy, active_node, assign, candidates, empty_slot
@@ -42,8 +43,9 @@ def obstacle(view: View, head: Plan, policy: Recovery, kept: Checkpointing) -> s
         return "the state can not be resharded"
     if head.fallback.failures >= DIRECT_AFTER:
         return "the resume has failed, so a restart might lose the state"
-    exposed = (r.reason for r in view.by_node(Unprotected, head.generation).values() if r.reason)
-    return rehearsal.obstacle(view, head, kept) or next((f"the state is not protected: {r}" for r in exposed), "")
+    exposed = (r for r in view.by_node(Unprotected, head.generation).values() if r.reason)
+    reasons = (f"the state is not protected: {record.reason}" for record in exposed)
+    return restarts.obstacle_to_pause(view, head, kept) or next(reasons, "")
 
 
 def declined(view: View, head: Plan) -> int:
@@ -89,6 +91,24 @@ def _attempts(view: View, head: Plan, policy: Recovery) -> Counter[str]:
         since_ms |= dict.fromkeys(plan.newcomers, plan.run_ms)
     attempts.update(n.node_id for _, request in view.under(Growth, head.generation) for n in request.nodes)
     return attempts
+
+
+def grow(facts: Facts, head: Plan, attempt: Growth) -> Decision:
+    """Start the larger group at the step at which all workers are paused, or decline."""
+    view, seen = facts.view, facts.observed
+    active = larger_group(view, head, attempt, seen.silent | seen.holdings_overdue)
+    newcomers = tuple(n.node_id for n in active[len(head.active) :])
+    why = f"the group grows from {len(head.active)} to {len(active)} nodes, with {some_names(newcomers)}"
+    problem = obstacle(view, head, facts.policy, facts.checkpointing)
+    if not newcomers:
+        problem = f"{some_names([n.node_id for n in attempt.nodes]) or 'the standby'} can not take a slot any more"
+    found = problem or restarts.paused_state(facts, head, active, why)
+    if isinstance(found, str):
+        return restarts.decline(facts, head, attempt, found)
+    if isinstance(found, Wait):
+        return found
+    plan = replace(restarts.calm_plan(facts, head, active, found, why), newcomers=newcomers)
+    return restarts.commit(attempt, plan, found)
 
 
 def larger_group(view: View, head: Plan, request: Growth, but: Collection[str]) -> tuple[ActiveNode, ...]:

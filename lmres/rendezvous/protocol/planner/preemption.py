@@ -333,7 +333,9 @@ def files_result(view: View, head: Plan) -> str:
         return f"; all files are written, and the next run with this --rdzv-id continues from them{_if_few(view, head)}"
     older = _newest_in_files(view, head)
     left = f"from step {older}, which is in files" if older else "from the program's own checkpoint, if it has one"
-    if view.keys.is_large or head.parts:  # no vault may have read the files of all ranks
+    if head.parts or (
+        view.config is not None and view.config.is_large
+    ):  # no vault may have read the files of all ranks
         left = "from the newest step that is complete in files, if there is one"
     if problems:
         return f"; some files are missing ({'; '.join(problems[:_MAX_PROBLEMS])}), so the next run continues {left}"

@@ -1,31 +1,25 @@
-"""Find out whether a rehearsal is due: a restart without a failure, which tests the resume before it is needed.
+"""Decide about a rehearsal: a restart without a failure, which tests the resume before it is needed.
 
 The operator asks for one with a ``Rehearsal`` record, the policy with ``recovery.rehearse_at_step``. All workers save
 one step (``pausing``) and make a few more. The plan restores that step, so the others are repeated and compared. If
-that is not possible, an agent writes ``Declined``, the workers continue, and nothing restarts. The plan and that record
-exclude each other.
+that is not possible, an agent writes ``Declined``, the workers continue, and nothing restarts.
 
 In ``mode: quorum`` one replica leaves and comes back instead (``replicas.py``).
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Declined, Done, Rehearsal
+from lmres.rendezvous.protocol.planner import restarts
+from lmres.rendezvous.protocol.planner.decisions import Decision, Facts, Wait
+from lmres.rendezvous.protocol.records import Declined, Rehearsal
 from lmres.rendezvous.protocol.view import View
 
 BY_POLICY = 0
 """The number of the rehearsal that the policy asks for. Those of the operator count from 1."""
-
-
-def requested(view: View) -> Rehearsal | None:
-    """Return the operator's request, unless it was declined or a plan has followed it."""
-    request = view.get(Rehearsal)
-    if request is None or request.generation != view.generation or view.get(Declined, request.number) is not None:
-        return None
-    return request
 
 
 def appointment(view: View, head: Plan, at_step: int | None) -> int | None:
@@ -43,7 +37,7 @@ def due(view: View, head: Plan, at_step: int | None, step: int) -> Rehearsal | N
     """Return the rehearsal that begins now, or None. ``at_step``: the appointment. ``step``: the newest one made."""
     if view.formed(head.generation) is None and not head.parts:
         return None
-    request = requested(view)
+    request = restarts.requested(view, Rehearsal)
     if request is not None and step > head.recovery_step:
         return request
     if at_step is not None and max(step, pausing.reach(view, head)) >= at_step:
@@ -51,12 +45,15 @@ def due(view: View, head: Plan, at_step: int | None, step: int) -> Rehearsal | N
     return None
 
 
-def obstacle(view: View, head: Plan, kept: Checkpointing) -> str:
-    """Return why these workers can not restart without a loss, or ""."""
-    if not kept.enabled:
-        return "the state is not protected: no policy is given, or it switches checkpoint or workers.resume off"
-    if head.fallback.hands_off:
-        return "the state is not protected: the workers run without lmres, because a failure came again and again"
-    if view.by_node(Done, head.generation):
-        return "the program has already ended on some nodes"
-    return pausing.problem(view, head)
+def rehearse(facts: Facts, head: Plan, request: Rehearsal) -> Decision:
+    """Restart the workers at the step that all of them have saved, a few steps after it, or decline."""
+    why = f"a rehearsal ({request.reason})"
+    obstacle = restarts.obstacle_to_pause(facts.view, head, facts.checkpointing)
+    found = obstacle or restarts.paused_state(facts, head, head.active, why)
+    if isinstance(found, str):
+        return restarts.decline(facts, head, request, found)
+    if isinstance(found, Wait):
+        return replace(found, beyond=pausing.REHEARSED_STEPS)
+    plan = restarts.calm_plan(facts, head, head.active, found, why)
+    plan = replace(plan, rehearsal=True, steps_made=found.step + pausing.REHEARSED_STEPS)
+    return restarts.commit(request, plan, found)

@@ -24,7 +24,7 @@ from lmres.policy.schema import Quorum, Recovery
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, have_all, is_complete, training
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, some_names
-from lmres.rendezvous.protocol.planner import blame, fallback, network, preemption, rehearsal, signals
+from lmres.rendezvous.protocol.planner import blame, fallback, network, preemption, rehearsal, restarts, signals
 from lmres.rendezvous.protocol.planner.decide import (
     Commit,
     Decision,
@@ -45,7 +45,7 @@ from lmres.rendezvous.protocol.planner.decide import (
 from lmres.rendezvous.protocol.planner.planning import Case, active_nodes, calm_case, recovery_plan, run_plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, assign, candidates, empty_slot, missing
-from lmres.rendezvous.protocol.records import Begun, Declined, Done, Epoch, LeaveRequest, Stepped
+from lmres.rendezvous.protocol.records import Begun, Done, Epoch, LeaveRequest, Rehearsal, Stepped
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
 
@@ -69,7 +69,7 @@ def decide_run(
     whole run, so at most one of them can be committed.
     """
     config, head, seen = view.config, view.head(), observed(None)
-    is_over = view.finished is not None or (view.stop_request() is not None if head is None else head.action == "stop")
+    is_over = view.is_over or (head is None and view.stop_request() is not None)
     if quorum is None or config is None or is_over:
         return {None: decide(view, policy, seen, checkpointing, watched=watched)}
     whole = Rules(view=view, config=config, policy=policy, observed=seen, checkpointing=checkpointing, watched=watched)
@@ -440,10 +440,12 @@ def _with_rehearsal(run: _Run, head: Plan, wait: Wait) -> Wait:
     at_step = rehearsal.appointment(view, head, run.whole.policy.rehearse_at_step)
     request = rehearsal.due(view, head, at_step, run.whole.observed.step)
     if request is None or len(staying) < sum(map(is_complete, group_views(view))):
-        return replace(wait, is_steady=wait.is_steady and at_step is None and rehearsal.requested(view) is None)
+        return replace(
+            wait, is_steady=wait.is_steady and at_step is None and restarts.requested(view, Rehearsal) is None
+        )
     if len(staying) <= least:
         reason = f"one replica must leave while {least} go on, but only {len(staying)} train"
-        return Wait(reason=wait.reason, declined=Declined(number=request.number, reason=reason))
+        return Wait(reason=wait.reason, declined=request.declined(reason))
     why, group = f"a rehearsal ({request.reason})", staying[-1]
     return Wait(reason=why, leave=LeaveRequest(generation=head.generations[group], group=group, rehearsal=why))
 

@@ -263,7 +263,7 @@ def resume(
                 words=f"resumes at {found.reason}{silence}",
                 newest=newest_key or (found.step, found.origin),
                 doubts=doubts,
-                holders={str(s): nodes for s, nodes in found.holders.items()} if view.keys.is_large else {},
+                holders={str(s): nodes for s, nodes in found.holders.items()},
                 incomplete=found.incomplete,
                 topology=found.topology,
                 is_finished=any(copy.is_finished for copy in known.stock.copies[Key(found.step, found.origin)]),

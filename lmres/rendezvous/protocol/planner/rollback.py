@@ -2,7 +2,7 @@
 
 The operator writes ``Rollback``. The vaults freeze and report what they hold, while the workers go on. If all ranks can
 restore the step, one plan restarts the workers there. Otherwise an agent writes ``RollbackDeclined``, and nothing
-restarts. The plan and that record exclude each other.
+restarts.
 
 The plan sets the newest state aside, and has a ``Doubt`` about all states after the step. Later plans inherit it. A new
 job has no plans, so the vault of slot 0 marks the files of these states as banned (``gemini.vault.abandon``).
@@ -13,23 +13,42 @@ The workers are not paused first: the steps that they make meanwhile are given u
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 
 from lmres.gemini.protocol.inventory import Copy, Key, newest_first
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.resume import Checkpointing, Known, Resume
-from lmres.rendezvous.protocol.records import Done, Rollback, RollbackDeclined
+from lmres.rendezvous.protocol.planner import restarts
+from lmres.rendezvous.protocol.planner.decisions import Decision, Facts, Wait
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, Known, Resume, resume
+from lmres.rendezvous.protocol.records import Done, Rollback
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
 
 _MAX_LISTED = 20
 
 
-def requested(view: View) -> Rollback | None:
-    """Return the operator's request, unless it was declined or a plan has followed it."""
-    request = view.get(Rollback)
-    if request is None or request.generation != view.generation:
-        return None
-    return request if view.get(RollbackDeclined, request.number) is None else None
+def roll_back(facts: Facts, head: Plan, request: Rollback) -> Decision:
+    """Restart the workers at the step that the operator asks for, or decline."""
+    view, observed, why = facts.view, facts.observed, f"a rollback to step {request.step} ({request.reason})"
+    if problem := obstacle(view, head, facts.checkpointing):
+        return restarts.decline(facts, head, request, problem)
+    waits = facts.wait_for_holdings(head, observed.silent - {n.node_id for n in head.active})
+    if waits is not None:
+        return waits
+    known = facts.known(head)
+    found = candidates(head, known)
+    key, now = target(found, request.step), facts.resume(head, head.active)
+    reshards = facts.reshards(head)
+    state = key and resume(view, facts.config, head, head.active, known, trusted=key, reshards=reshards, is_wanted=True)
+    if key is None or now is None or not state or (state.step, state.from_origin) != key:
+        if (known.is_partial or known.stock.unlisted) and not observed.files_overdue:
+            return Wait(reason=f"{why}; waiting to learn which steps are in files", for_state=True, freeze=True)
+        return restarts.decline(facts, head, request, refusal(found, request.step, known))
+    plan = restarts.calm_plan(facts, head, head.active, state, why)
+    made, aside = max(facts.made(head, None), now.step, key.step), left_behind(now, key)
+    plan = replace(plan, rollback=True, steps_made=made, set_aside=aside)
+    state = replace(state, words=f"resumes at step {key.step}, and abandons all later states{state.silence}")
+    return restarts.commit(request, plan, state)
 
 
 def obstacle(view: View, head: Plan, kept: Checkpointing) -> str:

@@ -1,12 +1,11 @@
-"""How the resume went when a run last tried it: in a recovery, a rehearsal, or a start from files. And what
-the next try could not restore."""
+"""Say how the last resume of a run went: in a recovery, a rehearsal, or a start from files."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from lmres.observer.run import has_made_no_step, recoveries
+from lmres.observer.run import has_made_no_step, most_steps_lost, recoveries, slowest_s
 from lmres.rendezvous.protocol.levels import LEVELS, lowest
 from lmres.rendezvous.protocol.records import Unsought
 from lmres.rendezvous.protocol.view import View
@@ -15,8 +14,10 @@ _WORST_LAST = ("none", "untried", "unknown", *LEVELS, "failed")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WayBack:
-    """``level``: that of the last try, or one of these:
+class LastResume:
+    """The result of a run's last resume, and what the next one could not restore.
+
+    ``level``: that of the last try, or one of these:
 
     - ``untried``; ``none``: the policy keeps no state;
     - ``failed``: the workers made no step; ``unknown``: they did, but have not reported a level.
@@ -39,34 +40,34 @@ class WayBack:
     is_measured: bool = False
 
 
-def way_back(view: View) -> WayBack:
+def last_resume(view: View) -> LastResume:
     """Return the last try that is over, with the first warning of a node about the next one."""
     warnings = (record.warning for _, record in sorted(view.by_node(Unsought, view.generation).items()))
     return replace(_last_try(view), unsought=next(filter(None, warnings), ""))
 
 
-def _last_try(view: View) -> WayBack:
+def _last_try(view: View) -> LastResume:
     """Return the last try that is over."""
     for plan in reversed(view.plans_after(0)):
         reports = recoveries(view, plan.generation)
         worst = lowest(reports)
         if worst is not None and (worst.level or plan.recovery_step):
-            return WayBack(
+            return LastResume(
                 level=worst.level if worst.level in LEVELS else "unknown",
                 generation=plan.generation,
-                total_s=max((t for r in reports if (t := r.phases.get("total_s")) is not None), default=None),
-                steps_lost=max((r.steps_lost for r in reports if r.steps_lost is not None), default=None),
+                total_s=slowest_s(reports),
+                steps_lost=most_steps_lost(reports),
                 reason=worst.reason,
                 proved_by=worst.proved_by or "",
             )
         following = next(iter(view.plans_after(plan.generation)), None)
         if plan.recovery_step and following is not None and has_made_no_step(view, plan.generation):
             reason = following.cause.headline() if following.cause is not None else following.reason
-            return WayBack(level="failed", generation=plan.generation, reason=reason)
-    return WayBack()
+            return LastResume(level="failed", generation=plan.generation, reason=reason)
+    return LastResume()
 
 
-def worst_way_back(replicas: Sequence[WayBack]) -> WayBack:
+def worst_resume(replicas: Sequence[LastResume]) -> LastResume:
     """Return the worst of the replicas' last tries, the newest of equal ones, with the first warning of any."""
     worst = max(replicas, key=lambda tried: (_WORST_LAST.index(tried.level), tried.generation or 0))
     return replace(worst, unsought=next((each.unsought for each in replicas if each.unsought), ""))
