@@ -314,7 +314,7 @@ def _in_one_process(hosts: int, watch_ms: int) -> Iterator[None]:
         mock.patch("lmres.rendezvous.protocol.view.decode", lru_cache(maxsize=4 * hosts)(decode)),
         mock.patch.object(store_watch, "WATCH_MS", watch_ms),
         mock.patch.object(changes, "LATE_MS", REQUEST_MS),
-        mock.patch("lmres.rendezvous.protocol.timing.TELL_MS", REQUEST_MS),
+        mock.patch("lmres.rendezvous.protocol.timing.REPORT_MS", REQUEST_MS),
     ):
         yield
 

@@ -3,7 +3,7 @@
     python -m benchmarks.scale [--hosts 64 1024 4096] [--json FILE]
 
 The store runs in memory, and the clock is simulated. All records have their real size (``real_size.py``). Four agents
-run the real code: two observers, an active node that does not decide, and a standby. The others are played by the
+run the real code: two deciders, an active node that does not decide, and a standby. The others are played by the
 records that they would write. The group forms and trains. Then one rack is lost, and standbys take its slots.
 
 - ``rest``: bytes that the active node reads and writes for one heartbeat
@@ -94,9 +94,9 @@ class Real:
 
 
 class Run:
-    """A run of so many active hosts, and one rack of standbys. ``observers``: how many of them run the real code."""
+    """A run of so many active hosts, and one rack of standbys. ``deciders``: how many of them run the real code."""
 
-    def __init__(self, hosts: int, *, observers: int = 2) -> None:
+    def __init__(self, hosts: int, *, deciders: int = 2) -> None:
         self.config = RunConfig(
             min_nodes=hosts,
             max_nodes=hosts + RACK,
@@ -117,7 +117,7 @@ class Run:
         self._frozen, self._ready = -1, 0
         for number in range(hosts + RACK):
             member = member_of(number)
-            if number < observers or number in (hosts - RACK - 1, hosts + RACK - 1):
+            if number < deciders or number in (hosts - RACK - 1, hosts + RACK - 1):
                 self.reals.append(self._real(member))
                 self.reals[-1].round(self)
                 continue
@@ -142,14 +142,14 @@ class Run:
 
     @property
     def plan(self) -> Plan | None:
-        return self.first.agent.view.head()
+        return self.first.agent.view.newest_plan()
 
     def put(self, records: Iterable[object]) -> None:
         for record in records:
             self.engine.apply(Txn(success=(Put(key=self.keys.of_record(record), value=packed(record)),)))
 
     def tick(self) -> None:
-        """Let one heartbeat pass. The played agents do what the first observer does."""
+        """Let one heartbeat pass. The played agents do what the first decider does."""
         self.now_ms += INTERVAL_MS
         for number, member in self.played.items():
             text = self._leases[number].replace('"counter":0', f'"counter":{self.now_ms}')

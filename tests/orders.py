@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmres.rendezvous.protocol.rounds import Freeze, InspectWorkers, Outcome, Pause, Save, StopWorkers
+from lmres.rendezvous.protocol.rounds import Freeze, InspectWorkers, Outcome, Pause, SaveStep, StopWorkers
 
 
 def freeze(outcome: Outcome) -> int | None:
@@ -23,8 +23,8 @@ def pause(outcome: Outcome) -> int | None:
     return None if order is None else order.step
 
 
-def save(outcome: Outcome) -> Save | None:
-    return outcome.order(Save)
+def save(outcome: Outcome) -> SaveStep | None:
+    return outcome.order(SaveStep)
 
 
 def stops(outcome: Outcome) -> bool:

@@ -14,7 +14,7 @@ from typing import Literal
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
-from lmres.rendezvous.protocol.planner.decide import Commit, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, Wait, decide
 from lmres.rendezvous.protocol.records import Evidence, Gone, HostHealth, Keys, Member, RunConfig
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import FailureClass
@@ -49,7 +49,7 @@ def reaction(
     for number, record in enumerate(records, 1):
         key, value = view.keys.of_record(record), encode(record)
         view.apply([StoreEntry(key=key, value=value, create_revision=number, mod_revision=number)], number)
-    decision = decide(view, policy, Observed(wait_over=wait_over))
+    decision = decide(view, policy, ClockFacts(wait_over=wait_over))
     if isinstance(decision, Wait):
         return Reaction(slot="empty" if decision.for_standby else "trains")
     assert isinstance(decision, Commit), decision

@@ -23,7 +23,7 @@ MAX_NUMBER = 10**11
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Interruption:
+class ChartedIncident:
     """One incident in the chart. ``name`` and ``kind`` are those of ``lmres incidents``. ``time``: of the failure.
 
     ``total_s``: until the first new step; for an attempt without one, until the next failure; if it ``is_open``, until
@@ -47,7 +47,7 @@ class History:
 
     time: float | None = None
     points: tuple[Point, ...] = ()
-    interruptions: tuple[Interruption, ...] = ()
+    interruptions: tuple[ChartedIncident, ...] = ()
     removed: int = 0
 
 
@@ -99,7 +99,7 @@ def _unplanned_s(view: View, incident: Incident) -> float:
     return max(reported, default=min(max(0, detect_ms or 0), MAX_NUMBER) / 1000)
 
 
-def _interruption(incident: Incident, time: float, next_time: float | None, now: float) -> Interruption:
+def _interruption(incident: Incident, time: float, next_time: float | None, now: float) -> ChartedIncident:
     """``next_time``: that of the next incident of the same workers."""
     has_stopped, lost = incident.action == "stop", incident.steps_lost
     is_open = incident.total_s is None and next_time is None and not has_stopped
@@ -112,7 +112,7 @@ def _interruption(incident: Incident, time: float, next_time: float | None, now:
         cost += " so far" if is_open else ", until the next incident"
     elif lost is not None:
         cost += f", {lost_text(lost)}"
-    return Interruption(
+    return ChartedIncident(
         name=incident.name,
         kind=incident.kind,
         time=round(time, 3),
@@ -124,7 +124,7 @@ def _interruption(incident: Incident, time: float, next_time: float | None, now:
     )
 
 
-def _corners(view: View, incident: Incident, found: Interruption) -> list[Point]:
+def _corners(view: View, incident: Incident, found: ChartedIncident) -> list[Point]:
     """Return the points of a restart of all workers: the step at the failure, then the one where training went on."""
     plan = view.get(Plan, incident.id)
     if plan is None or plan.time is None or plan.parts or plan.action == "stop":

@@ -194,7 +194,7 @@ class Incident:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureReport:
-    """What is known about the end of a generation, from records or from events. The fields are those of ``Incident``."""
+    """What records or events say about the end of a generation. The fields are those of ``Incident``."""
 
     evidence: tuple[Observation, ...]
     workers: tuple[WorkerActivity, ...]

@@ -17,14 +17,14 @@ from lmres.rendezvous import phases
 from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Action, Plan
 from lmres.rendezvous.protocol.records import Recovered, Stepped, Unprotected, VaultSummary
-from lmres.rendezvous.protocol.rounds import Inputs, MemberProgress, Outcome
+from lmres.rendezvous.protocol.rounds import Inputs, Outcome, Standing
 from lmres.scout.failures import CLASSES
 
 Values = dict[str, dict[tuple[str, ...], float]]
 """The values of each metric, by its labels."""
 
 ACTIONS = tuple(action for action in get_args(Action) if action not in ("start", "stop"))
-ROLES: tuple[str, ...] = get_args(MemberProgress)
+ROLES: tuple[str, ...] = get_args(Standing)
 PHASES = tuple(name.removesuffix("_s") for name in phases.PHASES if name != "total_s")
 MODES = ("restart", "quorum")
 STEPS = ("new", "repeated")

@@ -16,7 +16,7 @@ from lmres.rendezvous.protocol.view import View
 
 def current_step(view: View, node_id: str, reported: int | None) -> int | None:
     """Return the step of an active node: until its new workers have made one, the one that they restore."""
-    plan = view.head()
+    plan = view.newest_plan()
     if plan is None or plan.action == "stop":
         return max(reported or 0, plan.recovery_step if plan is not None else 0) or reported
     if plan.group is not None:  # the plan of a replica does not know the step at which the others give it their state
@@ -53,7 +53,7 @@ def current_state(
     view: View, run: RunState, role: RoleName, kept: VaultSummary | None, step: int | None
 ) -> VaultSummary | None:
     """Return what a vault has reported, without steps that no longer hold. ``step``: that of the run."""
-    plan = view.head()
+    plan = view.newest_plan()
     if kept is not None and role == "gone":
         return without_steps(kept)
     if kept is None or kept.safe_step is None or plan is None or plan.action == "stop":

@@ -128,12 +128,12 @@ def _heirs(view: View) -> dict[int, str]:
     """Return the standby that takes each slot next. A broken replica is served first, then one that leaves already."""
     found, standbys = dict[int, str](), {m.node_id for m in view.standbys()}
     for own in sorted(group_views(view), key=lambda own: (is_complete(own), not was_asked(own))):
-        head, decision = own.head(), next_decisions(view).get(own.group)
-        if head is not None and isinstance(decision, Commit):
+        plan, decision = own.newest_plan(), next_decisions(view).get(own.group)
+        if plan is not None and isinstance(decision, Commit):
             found |= {n.slot: n.node_id for n in decision.plan.active if n.node_id in standbys}
-        elif head is not None and _leaves(view, own):
-            chosen = assign(own, head, missing(own, head, []), (), taken=set(found.values()), run=view).chosen
-            found |= {head.first_slot + slot: member.node_id for slot, member in chosen.items()}
+        elif plan is not None and _leaves(view, own):
+            chosen = assign(own, plan, missing(own, plan, []), (), taken=set(found.values()), run=view).chosen
+            found |= {plan.first_slot + slot: member.node_id for slot, member in chosen.items()}
     return found
 
 

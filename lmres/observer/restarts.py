@@ -82,7 +82,7 @@ def _obstacle(view: View, run_id: str, rule: Callable[[View, Plan, Checkpointing
     """Return why the run is not asked at all, or "". Raises NoSuchRun if it is over."""
     if view.is_over:
         raise NoSuchRun(f"the run {shown(run_id)} is over: {run_state(view).reason}")
-    plan = view.head()
+    plan = view.newest_plan()
     return rule(view, plan, Checkpointing.of(run_policy(view.config))) if plan else "the run has not started yet"
 
 

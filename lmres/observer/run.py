@@ -11,7 +11,7 @@ import msgspec
 from lmres.policy.schema import Policy, Recovery
 from lmres.rendezvous.protocol.groups import group_views, have_all, training
 from lmres.rendezvous.protocol.plan import Plan, some_names
-from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, Decision, Finish, Wait, decide
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
 from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run, was_asked
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
@@ -86,9 +86,9 @@ def next_decisions(view: View) -> Decisions:
     def decided() -> Decisions:
         policy = run_policy(view.config)
         if policy is None:
-            return {None: decide(view, Recovery(), Observed())}
+            return {None: decide(view, Recovery(), ClockFacts())}
         quorum, watched = policy.quorum if policy.mode == "quorum" else None, policy.detection.enabled
-        return decide_run(view, quorum, policy.recovery, lambda _: Observed(), Checkpointing(), watched=watched)
+        return decide_run(view, quorum, policy.recovery, lambda _: ClockFacts(), Checkpointing(), watched=watched)
 
     return view.derived("forecast", decided)
 
@@ -101,11 +101,11 @@ def reason_of(decision: Decision | None) -> str:
 
 def replica_state(view: View, own: View) -> ReplicaState:
     """Return what the replica with the records ``own`` is doing."""
-    head, epoch, group = own.head(), view.get(Epoch) or Epoch(number=0, members=()), own.group
+    plan, epoch, group = own.newest_plan(), view.get(Epoch) or Epoch(number=0, members=()), own.group
     done = own.by_node(Done, own.generation)
-    missing = [n for n in head.active if not own.is_live(n.node_id, n.incarnation)] if head is not None else []
+    missing = [n for n in plan.active if not own.is_live(n.node_id, n.incarnation)] if plan is not None else []
     rules: dict[ReplicaState, bool] = {  # the first that holds counts
-        "stopped": head is not None and head.action == "stop",
+        "stopped": plan is not None and plan.action == "stop",
         "finished": have_all(own, Done),
         "lost": any(n.node_id and n.node_id not in done for n in missing),
         "empty": any(not n.node_id for n in missing),
@@ -121,19 +121,19 @@ def replica_state(view: View, own: View) -> ReplicaState:
 
 def run_state(view: View) -> RunState:
     """Return the state of the run, with the reason."""
-    finished, head = view.finished, view.head()
+    finished, plan = view.finished, view.newest_plan()
     if finished is not None:
         return _ended(view, finished.exit_code, finished.reason)
-    if head is not None and head.action == "stop":
-        return _ended(view, head.exit_code, head.reason)
+    if plan is not None and plan.action == "stop":
+        return _ended(view, plan.exit_code, plan.reason)
     decision = next_decisions(view)[None]
     match decision:
         case Finish():
             return _ended(view, decision.record.exit_code, decision.record.reason)
         case Commit():
-            return RunState(name="forming" if head is None else "recovering", reason=decision.plan.reason)
+            return RunState(name="forming" if plan is None else "recovering", reason=decision.plan.reason)
         case Wait():
-            return _of_replicas(view, decision) if head and head.generations else _waiting(view, head, decision)
+            return _of_replicas(view, decision) if plan and plan.generations else _waiting(view, plan, decision)
 
 
 def _ended(view: View, code: int | None, reason: str) -> RunState:
@@ -146,7 +146,7 @@ def _of_replicas(view: View, wait: Wait) -> RunState:
     for decision in next_decisions(view).values():
         if isinstance(decision, Wait) and decision.for_standby:
             return RunState(name="waiting_for_standby", reason=decision.reason)
-    used = [own for own in group_views(view) if (head := own.head()) is not None and head.starts]
+    used = [own for own in group_views(view) if (plan := own.newest_plan()) is not None and plan.starts]
     states, policy = [replica_state(view, own) for own in used], run_policy(view.config) or Policy()
     others = {
         state.replace("_", " "): [own.group for own, each in zip(used, states, strict=True) if each == state]
@@ -160,21 +160,21 @@ def _of_replicas(view: View, wait: Wait) -> RunState:
     return RunState(name="running" if goes_on else "recovering", reason=reason)
 
 
-def _waiting(view: View, head: Plan | None, wait: Wait) -> RunState:
-    if head is None:
+def _waiting(view: View, plan: Plan | None, wait: Wait) -> RunState:
+    if plan is None:
         return RunState(name="forming", reason=wait.reason)
     if wait.for_standby:
         return RunState(name="waiting_for_standby", reason=wait.reason)
-    if view.formed(head.generation) is None:
-        ready = view.by_node(Ready, head.generation)
-        missing = ", ".join(n.node_id for n in head.active if n.node_id not in ready)
+    if view.formed(plan.generation) is None:
+        ready = view.by_node(Ready, plan.generation)
+        missing = ", ".join(n.node_id for n in plan.active if n.node_id not in ready)
         reason = f"waiting for these nodes to be ready: {missing}" if missing else "the worker group is forming"
-        return RunState(name="recovering" if head.generation > 1 else "forming", reason=reason)
+        return RunState(name="recovering" if plan.generation > 1 else "forming", reason=reason)
     # Without a policy, steps are not counted.
     counts = view.config is not None and view.config.policy is not None
-    if counts and head.generation > 1 and not recoveries(view, head.generation):
+    if counts and plan.generation > 1 and not recoveries(view, plan.generation):
         return RunState(
-            name="running", reason=f"generation {head.generation} has started, but has not finished a step yet"
+            name="running", reason=f"generation {plan.generation} has started, but has not finished a step yet"
         )
     return RunState(name="running", reason=wait.reason)
 
@@ -204,9 +204,9 @@ def has_made_no_step(view: View, generation: int) -> bool:
 
 def node_role(view: View, member: Member) -> Role:
     """Return what this node is in the run."""
-    head = view.head()
+    plan = view.newest_plan()
     gone = view.get(Gone, member.node_id)
-    slot = head.slot_of(member.node_id, member.incarnation) if head is not None else None
+    slot = plan.slot_of(member.node_id, member.incarnation) if plan is not None else None
     if gone is not None and gone.incarnation == member.incarnation:
         return Role(name="gone", slot=slot, reason=f"{gone.how}: {gone.reason}")
     held, hold = view.quarantine_reason(member.node_id), view.hold(member.node_id)
@@ -214,14 +214,14 @@ def node_role(view: View, member: Member) -> Role:
     unfit = view.unfit_reason(member.node_id)
     if slot is not None:
         why = held if drained else f"unhealthy: {unfit}" if unfit is not None else None
-        when = "its replica can leave" if head is not None and head.generations else "a standby is available"
+        when = "its replica can leave" if plan is not None and plan.generations else "a standby is available"
         return Role(name="active", slot=slot, reason=f"will be replaced when {when} ({why})" if why is not None else "")
     if held is not None:
         return Role(name="drained" if drained else "quarantined", reason=held)
-    if head is not None and member.node_id in head.dismissed and member not in view.standbys():
-        return Role(name="dismissed", reason=head.dismissed[member.node_id])
+    if plan is not None and member.node_id in plan.dismissed and member not in view.standbys():
+        return Role(name="dismissed", reason=plan.dismissed[member.node_id])
     reason = f"not used, because it is unhealthy: {unfit}" if unfit is not None else ""
-    return Role(name="standby" if head is not None else "joined", reason=reason)
+    return Role(name="standby" if plan is not None else "joined", reason=reason)
 
 
 def all_members(view: View) -> tuple[Member, ...]:

@@ -191,7 +191,7 @@ class RunStatus:
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
     """Return the status of the run. ``heartbeats``: by node id, as far as they were watched."""
     view = snapshot.view
-    config, head, state, stop = view.config, view.head(), run_state(view), view.stop_request()
+    config, plan, state, stop = view.config, view.newest_plan(), run_state(view), view.stop_request()
     policy = run_policy(config)
     # The ranks are listed, so an absurd number counts as unknown.
     known = config is not None and 0 < config.local_world_size <= MAX_LOCAL_WORLD_SIZE
@@ -229,8 +229,8 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         reason=state.reason,
         advice=_advice(view, state, nodes) or _growth_advice(view, state, policy),
         generation=view.generation,
-        plan=head,
-        world_size=len(head.active_map() if is_dynamic else head.active) * size if head and size else None,
+        plan=plan,
+        world_size=len(plan.active_map() if is_dynamic else plan.active) * size if plan and size else None,
         min_nodes=config.min_nodes if config is not None else None,
         max_nodes=config.max_nodes if config is not None else None,
         local_world_size=size,
@@ -375,17 +375,17 @@ def _replicas(
     steps, found = {n.node_id: n.step or 0 for n in nodes}, []
     for group, state in states.items():
         own = group_view(view, group)
-        if (head := own.head()) is None or not head.starts:
+        if (plan := own.newest_plan()) is None or not plan.starts:
             continue
-        names = tuple(head.active_map().values())
-        has_news = state == "recovering" or bool(missing(own, head, []))
+        names = tuple(plan.active_map().values())
+        has_news = state == "recovering" or bool(missing(own, plan, []))
         found.append(
             ReplicaStatus(
                 replica=group,
                 state=state,
                 reason=reason_of(next_decisions(view).get(group)) if has_news else "",
-                starts=head.starts,
-                generation=head.generation,
+                starts=plan.starts,
+                generation=plan.generation,
                 nodes=names,
                 step=max((steps.get(name, 0) for name in names), default=0) or None,
                 heals_from=told[group].sender if state == "healing" and group in told else None,
@@ -401,7 +401,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
     if lease is not None and lease.incarnation != member.incarnation:
         lease = None
     own = group_view(view, group_of(view, member.node_id) if role.slot is not None else None)
-    head, ready = own.head(), own.get(Ready, own.generation, member.node_id)
+    plan, ready = own.newest_plan(), own.get(Ready, own.generation, member.node_id)
     exposed = own.get(Unprotected, own.generation, member.node_id) if role.name == "active" else None
     return NodeStatus(
         node_id=member.node_id,
@@ -425,7 +425,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
         warm_workers=lease.warm if lease is not None else None,
         state=lease.keeping if lease is not None else None,
         failure_domain=member.failure_domain,
-        strikes=sum(s.node_id == member.node_id for s in head.strikes) if head is not None else 0,
+        strikes=sum(s.node_id == member.node_id for s in plan.strikes) if plan is not None else 0,
         restarts_left=ready.restarts_left if ready is not None else None,
         state_dir=member.state_dir,
         unprotected=exposed.reason if exposed is not None else "",
@@ -438,7 +438,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
 def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus]) -> str:
     """Return how to bring the node that the run waits for and how long it waits, "" if no node is missing."""
     joined, config = sum(n.role == "joined" for n in nodes), view.config
-    is_short = view.head() is None and config is not None and joined < config.min_nodes
+    is_short = view.newest_plan() is None and config is not None and joined < config.min_nodes
     if state.name != "waiting_for_standby" and not (state.name == "forming" and is_short):
         return ""
     limit_s = min((m.join_timeout_s for m in view.live_members() if m.join_timeout_s > 0), default=None)
@@ -450,15 +450,15 @@ def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus]) -> str:
 
 def _growth_advice(view: View, state: RunState, policy: Policy | None) -> str:
     """Return whether and when a group that has shrunk grows again, "" for any other."""
-    head = view.head()
-    if head is None or policy is None or policy.mode == "quorum" or state.name != "running":
+    plan = view.newest_plan()
+    if plan is None or policy is None or policy.mode == "quorum" or state.name != "running":
         return ""
-    if not (lacking := growth.lacking(view, head)):
+    if not (lacking := growth.lacking(view, plan)):
         return ""
-    size = f"the group has {len(head.active)} of {len(head.active) + lacking} nodes"
-    if why := growth.obstacle(view, head, policy.recovery, Checkpointing.of(policy)):
+    size = f"the group has {len(plan.active)} of {len(plan.active) + lacking} nodes"
+    if why := growth.obstacle(view, plan, policy.recovery, Checkpointing.of(policy)):
         return f"{size}, and does not grow: {why}"
-    if growth.requested(view, head) is not None:
+    if growth.requested(view, plan) is not None:
         return f"{size}; the workers pause at a step, so that it can grow"
     return f"{size}; it grows when a healthy standby has waited at least {policy.recovery.grow_after_s:g} s"
 

@@ -30,10 +30,10 @@ class RunVaults:
     @staticmethod
     def of(run: RunAddress, view: View) -> RunVaults:
         """Raises VaultAway if the run has no workers, ConfigError if the secret can not be read."""
-        head = view.head()
-        group = min(training(view), default=0) if head is not None and head.generations else None
+        newest = view.newest_plan()
+        group = min(training(view), default=0) if newest is not None and newest.generations else None
         own = group_view(view, group)
-        plan = own.head()
+        plan = own.newest_plan()
         if plan is None or view.config is None:
             raise VaultAway("the run has not started yet")
         return RunVaults(

@@ -16,7 +16,7 @@ from lmres.gemini.protocol.inventory import PART_NAMES, Holdings
 from lmres.policy.schema import parse_policy
 from lmres.rendezvous.agent import vault_controller
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.rounds import Save
+from lmres.rendezvous.protocol.rounds import SaveStep
 from lmres.rendezvous.protocol.vault_orders import VaultPlan
 from lmres.system import backoff
 from tests.contract.controller_kit import FIRST, SECOND, Agent
@@ -160,7 +160,7 @@ def test_what_must_outlast_the_host_lies_in_files_below_the_agents_folder(
         worker = agent.begin(VaultPlan(plan=FIRST, slot=0, holdings={}, domains={}))
         worker.reserve(shared_bytes=1 << 20, own_bytes=4096)
         capture(worker, 1)
-        agent.safe.save(Save(step=1, origin=1, ranks=(0,)))
+        agent.safe.save(SaveStep(step=1, origin=1, ranks=(0,)))
         saved = until(lambda: agent.safe.saved, "it is said what became of it")
         assert (saved.step, saved.origin, saved.problem) == (1, 1, "")
         assert [found.key.step for found in layout.scan(tmp_path / "kept", RUN).copies] == [1]
@@ -172,7 +172,7 @@ def test_what_must_outlast_the_host_lies_in_files_below_the_agents_folder(
 def test_a_vault_that_dies_cannot_save_and_that_is_said(agent: Agent) -> None:
     agent.begin(VaultPlan(plan=FIRST, slot=0, holdings={}, domains={})).close()
     agent.kill_vault()
-    agent.safe.save(Save(step=1, origin=1, ranks=(0,)))
+    agent.safe.save(SaveStep(step=1, origin=1, ranks=(0,)))
     assert until(lambda: agent.safe.saved, "it is said what became of it").problem
 
 
@@ -237,8 +237,8 @@ def test_where_no_vault_can_be_had_it_is_said_once_and_tried_again(
 
 def test_the_end_of_an_earlier_order_is_not_that_of_the_newest(agent: Agent) -> None:
     agent.begin(vault_plan(FIRST))
-    agent.safe.save(Save(step=1, origin=1, ranks=(0,)))
-    newest = Save(step=2, origin=1, ranks=(0,))
+    agent.safe.save(SaveStep(step=1, origin=1, ranks=(0,)))
+    newest = SaveStep(step=2, origin=1, ranks=(0,))
     agent.safe.save(newest)
     agent.safe._on_vault_event("saved", {"step": 1, "origin": 1, "problem": ""})
     saved = until(lambda: agent.safe.saved, "the newest order ends")

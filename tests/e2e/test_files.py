@@ -10,7 +10,7 @@ import pytest
 
 from lmres.gemini.files.layout import scan
 from lmres.gemini.protocol.inventory import complete_in_files
-from lmres.rendezvous.protocol.planner.resume import TELL_MS
+from lmres.rendezvous.protocol.planner.resume import REPORT_MS
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
 from tests.e2e.cluster import wait_until
 from tests.e2e.files import assert_continues, assert_refuses, killed_run
@@ -56,7 +56,7 @@ def test_a_slow_directory_is_waited_for(files: Path) -> None:
         slow.enter_context(unanswered(*folder.glob("*.json")))
         with next_job(files) as run:
             wait_until("both agents", lambda: len(run.cluster.all_events("agent_joined")) == 2)
-            time.sleep(TELL_MS / 1000 + 2)  # the slowness of the directory
+            time.sleep(REPORT_MS / 1000 + 2)  # the slowness of the directory
             assert not run.cluster.all_events("plan_committed")
             slow.close()
             assert_continues(run, step)

@@ -9,7 +9,7 @@ from lmres.gemini.protocol.inventory import Holdings
 from lmres.policy.schema import Quorum
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Observed, Wait
+from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.replicas import decide_run
 from lmres.rendezvous.protocol.records import Begun, Epoch, EpochMember, Formed, GroupFormed, Stepped
 from tests.golden.story import Story, told
@@ -26,7 +26,7 @@ class ReplicaStory(Story):
         return self
 
     def head(self) -> Plan:
-        head = group_view(self.view, self.group).head()
+        head = group_view(self.view, self.group).newest_plan()
         assert head is not None
         return head
 
@@ -41,9 +41,9 @@ class ReplicaStory(Story):
         """These replicas form, and make their first step."""
         for group in groups:
             self.of(group).forms()
-            for node in self.head().active:
+            for node in self.newest_plan().active:
                 names = {"node_id": node.node_id, "incarnation": node.incarnation}
-                self.put("", Stepped(generation=self.head().generation, step=1, **names))
+                self.put("", Stepped(generation=self.newest_plan().generation, step=1, **names))
             self.lines[-1] += f" for replica {group}, which makes a step"
         self.put("", Begun(has_begun=True))
         return self
@@ -56,7 +56,7 @@ class ReplicaStory(Story):
 
     def decides(self, **observed: Any) -> Decision:
         """The first decision that does something, else that for the whole run."""
-        seen = Observed(**observed)
+        seen = ClockFacts(**observed)
         found = decide_run(self.view, self.quorum, self.policy, lambda group: seen, self.checkpointing)
         for group, decision in found.items():
             if group is None or not isinstance(decision, Wait) or (decision.reason and not decision.is_steady):

@@ -14,7 +14,7 @@ from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import end_of_run
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
-from lmres.rendezvous.protocol.planner.decide import Commit, Decision, Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, Decision, Finish, Wait, decide
 from lmres.rendezvous.protocol.planner.preemption import unsaved
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import (
@@ -104,7 +104,7 @@ class Story:
         return f"{node}.{self._incarnations[node]}"
 
     def head(self) -> Plan:
-        head = self.view.head()
+        head = self.view.newest_plan()
         assert head is not None
         return head
 
@@ -137,7 +137,7 @@ class Story:
 
     def forms(self, *, restarts_left: dict[str, int] | None = None) -> Story:
         """All nodes of the newest plan are ready and the group has formed."""
-        plan, left = self.head(), restarts_left or {}
+        plan, left = self.newest_plan(), restarts_left or {}
         for node in plan.active:
             ready = Ready(
                 generation=plan.generation,
@@ -182,11 +182,11 @@ class Story:
         who: dict[str, Any] = {"node_id": "", "incarnation": "", "host": ""}
         if node:
             who = {"node_id": node, "incarnation": self.incarnation(node), "host": f"host-{node}", "local_rank": 0}
-            who["rank"] = next(n.slot for n in self.head().active if n.node_id == node)
+            who["rank"] = next(n.slot for n in self.newest_plan().active if n.node_id == node)
         return Cause(failure_class=failure_class, detail=detail, **who, **more)
 
     def sees(self, node: str, cause: Cause, *, weight: Any, at_ms: int = 0, boot: str = "", **more: Any) -> Story:
-        generation = self.head().generation
+        generation = self.newest_plan().generation
         number = len(list(self.view.under(Evidence, generation, node)))
         evidence = Evidence(
             generation=generation,
@@ -226,7 +226,7 @@ class Story:
         topology = topology_text(nodes=nodes or self._nodes, local_world_size=1)
         places = [(i, "memory") for i in images] + [(i, "durable") for i in files.split()]
         copies = tuple(_copy(i, place, topology, ddp=ddp, finite=i != spoilt) for i, place in places)
-        head = self.view.head()
+        head = self.view.newest_plan()
         held = Holdings(
             node_id=node,
             incarnation=incarnation or self.incarnation(node),
@@ -269,7 +269,7 @@ class Story:
 
         ``gpu``: the state of its device, and the operations that this has started.
         """
-        head = self.head()
+        head = self.newest_plan()
         slot = next(n.slot for n in head.active if n.node_id == node)
         said = self.view.by_node(HangReport, head.generation).get(node)
         recent = tuple(
@@ -302,7 +302,7 @@ class Story:
 
     def stands(self, node: str, step: int | None = None, *, reach: int = 0, problem: str = "") -> Story:
         """Its workers stand still at this step, or come no further than ``reach`` without standing still."""
-        generation = self.head().generation
+        generation = self.newest_plan().generation
         record = Paused(
             generation=generation,
             node_id=node,
@@ -327,7 +327,7 @@ class Story:
 
     def has_saved(self, node: str, problem: str = "") -> Story:
         """What the last plan asked of it."""
-        plan = self.head()
+        plan = self.newest_plan()
         record = Saved(
             generation=plan.generation,
             node_id=node,
@@ -342,7 +342,7 @@ class Story:
 
     def last_words(self) -> Story:
         """Of an agent that ends now."""
-        left = unsaved(self.view, self.head())
+        left = unsaved(self.view, self.newest_plan())
         self.lines.append(f"=> end{f' without {chr(44).join(left)}' if left else ''}: {end_of_run(self.view).reason}")
         return self
 
@@ -361,7 +361,7 @@ class Story:
         return self
 
     def succeeds(self, *nodes: str) -> Story:
-        generation = self.head().generation
+        generation = self.newest_plan().generation
         for node in nodes:
             done = Done(generation=generation, node_id=node, incarnation=self.incarnation(node))
             self.put(self.keys.of(Done, generation, node), done)
@@ -369,7 +369,7 @@ class Story:
         return self
 
     def operator(self, kind: Any, node: str) -> Story:
-        head = self.view.head()
+        head = self.view.newest_plan()
         generation = head.generation if head is not None else 0
         self.put(self.keys.of(Hold, node), Hold(node_id=node, kind=kind, generation=generation, reason="maintenance"))
         self.lines.append(f"operator: {kind} {node} (seen generation {generation})")
@@ -399,7 +399,7 @@ class Story:
 
     def decides(self, **observed: Any) -> Decision:
         """The decision, told; a plan is not yet written."""
-        decision = decide(self.view, self.policy, Observed(**observed), self.checkpointing, watched=self.watched)
+        decision = decide(self.view, self.policy, ClockFacts(**observed), self.checkpointing, watched=self.watched)
         if observed:
             self.lines.append("seen: " + ", ".join(f"{k} {_plain(v)}" for k, v in sorted(observed.items())))
         self.lines += told(decision)

@@ -60,7 +60,7 @@ def test_hang_of_everybody_blames_nobody(golden: Golden) -> None:
 def test_hang_and_one_does_not_tell(golden: Golden) -> None:
     story = golden(watched(nodes="abc", standbys="d"))
     story.looks("a", alarm=True).looks("b").waits()
-    story.commits(sightings_overdue=frozenset("c"))
+    story.commits(inspections_overdue=frozenset("c"))
 
 
 def test_hang_alarm_is_withdrawn(golden: Golden) -> None:
@@ -74,7 +74,7 @@ def test_hang_second_alarm_is_not_judged_by_what_was_seen_before(golden: Golden)
     story = golden(watched(nodes="abc", standbys="d"))
     story.looks("a", alarm=True).looks("b", entered=9, phase="user").looks("c").looks("a", quiet_ms=10).waits()
     story.looks("a", alarm=True, entered=30, step=17).waits()
-    story.looks("c", entered=30, step=17).commits(sightings_overdue=frozenset("b"))
+    story.looks("c", entered=30, step=17).commits(inspections_overdue=frozenset("b"))
 
 
 def test_hang_alarm_of_one_that_ended_well(golden: Golden) -> None:
@@ -231,6 +231,6 @@ def test_equal_replicas_prove_nothing_after_a_replay_mismatch(
     story = watched(nodes="ab", checkpointing=True)
     story.finds("a", "silent_corruption", "b", "its computation differs", trusted=trusted)
     story.holds("a", "0@9/1").holds("b", "1@9/1").commits()
-    plan = story.view.head()
+    plan = story.view.newest_plan()
     assert plan is not None
     assert (plan.recovery_step, plan.trust) == (9, trust)

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from lmres.rendezvous.protocol.planner.fallback import DAMAGED, MISMATCH, NO_WAY_BACK, NOT_EXACT
+from lmres.rendezvous.protocol.planner.fallback import DAMAGED, MISMATCH, NOT_EXACT, RESUME_ERROR
 from tests.golden.story import Golden, Story, started
 
-WAY_BACK = (NO_WAY_BACK, "step 7 was reached, but the program does not stand where it stood")
+WAY_BACK = (RESUME_ERROR, "step 7 was reached, but the program does not stand where it stood")
 WIDER = (MISMATCH, "0.weight has the shape (32, 16) in the state and (64, 16) in the program")
 FILES = "0@100/3 1@100/3"
 NO_DATA = ("OSError", "Transport endpoint is not connected: /data")
@@ -109,7 +109,7 @@ def test_a_poison_batch_gets_three_attempts_although_the_snapshots_come_nearer(g
     story = golden(started(checkpointing=True, directory="/files"))
     for key in ("30/1", "36/2", "39/3"):
         _fails(story, 1, "ValueError", "bad sample", step=40, key=key)
-    assert story.head().exit_code == 76
+    assert story.newest_plan().exit_code == 76
 
 
 def test_failure_first_seen_after_a_restore_is_not_taken_for_the_program(golden: Golden) -> None:

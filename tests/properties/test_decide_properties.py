@@ -11,7 +11,7 @@ from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined, Streak, Strike
-from lmres.rendezvous.protocol.planner.decide import Commit, Observed, decide
+from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, decide
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, valid_holdings
 from lmres.rendezvous.protocol.records import (
     Banned,
@@ -195,7 +195,7 @@ POLICIES = st.builds(
     on_no_standby=st.sampled_from(("wait", "shrink", "fail")),
 )
 OBSERVED = st.builds(
-    Observed,
+    ClockFacts,
     unconfirmed=SETS,
     silent=SETS,
     late=SETS,
@@ -222,7 +222,7 @@ def entries_of(config: tuple[str, Any], records: list[tuple[str, Any]]) -> list[
 
 @settings(max_examples=400)
 @given(configs(), RECORDS, POLICIES, OBSERVED, st.booleans(), st.randoms(use_true_random=False))
-def test_decide(config: Any, records: Any, policy: Recovery, observed: Observed, keeps: bool, shuffled: Any) -> None:
+def test_decide(config: Any, records: Any, policy: Recovery, observed: ClockFacts, keeps: bool, shuffled: Any) -> None:
     entries, keeping = entries_of(config, records), Checkpointing(enabled=keeps)
     view = view_of(entries)
     decision = decide(view, policy, observed, keeping)
@@ -234,9 +234,9 @@ def test_decide(config: Any, records: Any, policy: Recovery, observed: Observed,
         check_state(view, decision.plan, observed, keeps)
 
 
-def check_state(view: View, plan: Plan, observed: Observed, keeps: bool) -> None:
+def check_state(view: View, plan: Plan, observed: ClockFacts, keeps: bool) -> None:
     """A plan that starts workers names a step that is there, once everybody has told."""
-    head = view.head()
+    head = view.newest_plan()
     assert plan.origin > (head.origin if head is not None else 0)
     if plan.action == "stop":
         return
@@ -259,7 +259,7 @@ def check_state(view: View, plan: Plan, observed: Observed, keeps: bool) -> None
 
 
 def check_plan(view: View, plan: Plan) -> None:
-    head = view.head()
+    head = view.newest_plan()
     if head is None:
         assert plan.action == "start"
         return

@@ -56,7 +56,7 @@ def kill_agent(world: World) -> None:
 def kill_observers(world: World) -> None:
     """All that watch everybody at once, in a run so large that not everybody does."""
     for process in world.living():
-        if process.agent.cache.observer_index() is not None:
+        if process.agent.cache.decider_index() is not None:
             process.kill()
 
 
@@ -169,7 +169,7 @@ def operator_readmit(world: World) -> None:
 def operator(world: World, kind: str, node_id: str) -> None:
     if world.keys.of(RunConfig) not in world.oracle.records:
         return  # no such run
-    head = world.oracle.head()
+    head = world.oracle.newest_plan()
     generation = head.generation if head is not None else 0
     world.log(f"FAULT operator: {kind} {node_id}")
     hold = Hold(node_id=node_id, kind=kind, generation=generation, reason="maintenance")  # type: ignore[arg-type]
@@ -177,7 +177,7 @@ def operator(world: World, kind: str, node_id: str) -> None:
 
 
 def operator_rehearse(world: World) -> None:
-    head = world.oracle.head()
+    head = world.oracle.newest_plan()
     if head is not None:
         world.log("FAULT operator: rehearse")
         request = Rehearsal(number=world.now_ms, generation=head.generation, reason="a try")
@@ -187,7 +187,7 @@ def operator_rehearse(world: World) -> None:
 
 def operator_roll_back(world: World, chance: random.Random) -> None:
     """Ask for a step that is in files or in memory now. It may be incomplete, or gone when the vaults freeze."""
-    head, states = world.oracle.head(), world.states
+    head, states = world.oracle.newest_plan(), world.states
     steps = sorted({key.step for key in states.keys(states.vaults.values())})
     if head is not None and steps:
         step = chance.choice(steps)
@@ -217,7 +217,7 @@ def garbage(world: World) -> None:
     if not world.oracle.records or not world.processes:
         return
     process = world.rng.choice(world.processes)  # a dead one's records too
-    head, keys, node_id = world.oracle.head(), world.keys, process.node_id
+    head, keys, node_id = world.oracle.newest_plan(), world.keys, process.node_id
     generation = head.generation if head is not None else 0
     key = world.rng.choice(
         (

@@ -139,7 +139,7 @@ def _lost_keep_working(self: Agent, inputs: Any) -> Any:
 
 def _act_on_proposal(self: Decider, timing: Any, decision: Any, now_ms: int) -> bool:
     """Follows its own proposal without committing it."""
-    self._cache.view._head = decision.plan
+    self._cache.view._newest_plan = decision.plan
     return False
 
 
@@ -152,7 +152,7 @@ def _name_always_free(self: Joining, inputs: Any) -> Any:
 
 
 def _finish_early(view: Any, policy: Any, observed: Any, checkpointing: Any, **more: Any) -> Any:
-    head = view.head()
+    head = view.newest_plan()
     if head is not None and head.action != "stop" and view.finished is None and view.by_node(Done, head.generation):
         record = Finished(outcome="succeeded", exit_code=0, reason="one has ended well", generation=head.generation)
         return deciding.Finish(record=record)
@@ -160,7 +160,7 @@ def _finish_early(view: Any, policy: Any, observed: Any, checkpointing: Any, **m
 
 
 def _standby_counts(view: Any, policy: Any, observed: Any, checkpointing: Any, **more: Any) -> Any:
-    decision, head = _decide(view, policy, observed, checkpointing, **more), view.head()
+    decision, head = _decide(view, policy, observed, checkpointing, **more), view.newest_plan()
     if isinstance(decision, deciding.Wait) and head is not None and head.action != "stop" and view.finished is None:
         standby = tuple(m.node_id for m in view.standbys())
         if set(standby) - set(head.standby) and not decision.for_standby:
@@ -330,14 +330,14 @@ MUTANTS: dict[str, Patch] = {
     "lease_is_not_asked": _replaced(peer_loss.PeerLossTracker, "_left_ms", _left_without_lease),
     "witnesses_are_not_heard": _replaced(peer_loss.PeerLossTracker, "find", lambda *_: None),
     "notes_outlive_heartbeats": _replaced(peer_loss, "_standing", _notes_outlive_heartbeats),
-    "holdings_not_waited_for": _replaced(decisions, "untold", lambda view, head, but: ()),
+    "holdings_not_waited_for": _replaced(decisions, "unreported", lambda view, head, but: ()),
     "holdings_of_any_generation": _replaced(resuming, "_is_fresh", lambda member, revision, held, **_: True),
     "newest_state_passed_over": _replaced(resuming, "choose", _choose_the_last_but_one),
     "banned_state_taken": _replaced(resuming, "choose", _choose_banned),
     "state_of_some_ranks": _replaced(resuming, "choose", _choose_half),
     "copies_elsewhere_overlooked": _replaced(resuming, "choose", _give_up_at_once),
     "safe_image_overwritten": _replaced(GroupVerdict, "reusable", _own_buffer_only),
-    "way_back_taken_for_ever": _replaced(fallback, "way_back_failed", lambda *_, **__: False),
+    "way_back_taken_for_ever": _replaced(fallback, "resume_failed", lambda *_, **__: False),
     "state_given_up_at_once": _replaced(fallback, "MAX_FAILURES", 1),
     "state_not_set_aside": _replaced(deciding, "_unless_kept", lambda newest, state: None),
     "silence_means_no_state": _replaced(deciding, "unknown", lambda view, known: {}),

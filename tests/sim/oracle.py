@@ -166,7 +166,7 @@ class Oracle:
         epoch = self.epoch if known_to is None else known_to.round_epoch
         return self.plans.get((epoch, generation))
 
-    def head(self) -> Plan | None:
+    def newest_plan(self) -> Plan | None:
         newest = max((g for e, g in self.plans if e == self.epoch), default=0)
         return self.plan(newest)
 
@@ -239,7 +239,7 @@ class Oracle:
 
     def known(self, process: Process, view: View, generation: int) -> Read:
         leases = process.agent.cache.leases
-        head, members = view.head(), view.live_members()
+        head, members = view.newest_plan(), view.live_members()
         active = {n.node_id: n.incarnation for n in head.active} if head is not None else {}
         told = view.by_node(HangReport, generation)
         health = [r for _, r in view.under(records.HostHealth)]

@@ -26,7 +26,7 @@ from lmres.rendezvous.protocol.records import (
     Saved,
     Stepped,
 )
-from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Leave, Outcome, Save
+from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Leave, Outcome, SaveStep
 from lmres.scout.evidence import Weight, classify_exception, classify_exit
 from lmres.scout.hangs.report import HangReport
 from lmres.store.api import Txn, TxnResult
@@ -79,7 +79,7 @@ class Process:
         self.end_epoch = 0
         self.leave: Leave | None = None
         self.notice: Notice | None = None
-        self.saving: Save | None = None
+        self.saving: SaveStep | None = None
         self.saved: Saved | None = None
         self.left = False
         self.workers: Workers | None = None

@@ -6,7 +6,7 @@ import random
 from typing import TYPE_CHECKING, TypeAlias
 
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.fallback import MISMATCH, NO_WAY_BACK, REFUSED
+from lmres.rendezvous.protocol.planner.fallback import MISMATCH, REFUSED, RESUME_ERROR
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
@@ -90,7 +90,7 @@ class Program:
         if self.flaw == "does not fit":
             return MISMATCH, "a parameter has another shape"
         fails = {"fails": True, "fails at first": is_first, "works only directly": not plan.fallback.direct}
-        return (NO_WAY_BACK, "the program does not stand where it stood") if fails.get(self.flaw) else None
+        return (RESUME_ERROR, "the program does not stand where it stood") if fails.get(self.flaw) else None
 
     def _tick(self, name: Group) -> None:
         group = self._whole(name)

@@ -49,7 +49,7 @@ def play(world: World, schedule: Callable[[Any], None]) -> None:
 
 
 def run_large(seed: int, *, trace: bool = False) -> World:
-    """A run with more members than all of whom are observers; those are killed at once."""
+    """A run with more members than all of whom are deciders; those are killed at once."""
     return run_seed(seed, scenario=large_scenario_of(random.Random(seed)), trace=trace)
 
 
@@ -69,7 +69,7 @@ def as_large(*, is_large: bool = True) -> Iterator[None]:
     with ExitStack() as patches:
         if is_large:
             patches.enter_context(mock.patch.object(records, "FEW_AGENTS", 2))
-            patches.enter_context(mock.patch.multiple(store_cache, FEW_AGENTS=2, OBSERVERS=2, PAGE=2))
+            patches.enter_context(mock.patch.multiple(store_cache, FEW_AGENTS=2, DECIDERS=2, PAGE=2))
         yield
 
 
@@ -92,7 +92,7 @@ def bring(world: World, number: int) -> None:
     """One more node if the run can not go on with those that it has."""
     if not world.living() or world.oracle.finished:
         return
-    head = world.oracle.head()
+    head = world.oracle.newest_plan()
     aside = {q.node_id for q in head.quarantined} if head is not None else set()
     active = {n.node_id for n in head.active} if head is not None else set()
     unfit = {p.node_id for p in world.living() if world.doubts.is_unfit(p)} - active  # who has a slot keeps it

@@ -108,7 +108,7 @@ def resizing_scenario_of(rng: random.Random) -> Scenario:
 
 
 def large_scenario_of(rng: random.Random) -> Scenario:
-    """More members than all of whom are observers, more agents than MAX, and no faults but those of the test."""
+    """More members than all of whom are deciders, more agents than MAX, and no faults but those of the test."""
     drawn = scenario_of(rng)
     return replace(
         drawn,

@@ -21,7 +21,7 @@ from lmres.gemini.protocol.retention import Retention
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Saved
-from lmres.rendezvous.protocol.rounds import Save
+from lmres.rendezvous.protocol.rounds import SaveStep
 from tests.sim.disk import RUN, removed_by
 
 if TYPE_CHECKING:
@@ -332,7 +332,7 @@ class States:
 
     # -- what an agent does with its vault ----------------------------------------------------------------------------
 
-    def save(self, process: Process, order: Save | None) -> None:
+    def save(self, process: Process, order: SaveStep | None) -> None:
         """Images go to files before the host does, or wait for copies elsewhere. A disk may be slow, or full."""
         if order is None or order == process.saving:
             return

@@ -15,7 +15,7 @@ def test_seed(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2), ids=lambda seed: f"large{seed}")
-def test_large_run_survives_the_loss_of_all_observers(seed: int) -> None:
+def test_large_run_survives_the_loss_of_all_deciders(seed: int) -> None:
     world = run_large(seed)
     assert any(f.outcome == "succeeded" for f in world.oracle.finished)
     refused = [p for p in world.processes if p.exit_code == 64]

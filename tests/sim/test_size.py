@@ -1,6 +1,6 @@
 """4,096 hosts lose a rack.
 
-The memory of one process is too small for so many agents. So three agents are the shipped ones: two observers, and one
+The memory of one process is too small for so many agents. So three agents are the shipped ones: two deciders, and one
 that only follows. Every other host writes what that one writes, under its own name and with its own rank.
 """
 
@@ -19,7 +19,7 @@ from tests import orders
 from tests.unit.rendezvous.kit import INTERVAL, Node
 
 ACTIVE, RACK, HOSTS = 4096, 32, 4096 + 2 * 32
-OBSERVERS, FOLLOWER = (0, 1), 100
+DECIDERS, FOLLOWER = (0, 1), 100
 LOST_RACK, STEP = 50, 7
 
 
@@ -53,10 +53,10 @@ class Fleet(StoreEngine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.played = [n for n in range(HOSTS) if n not in (*OBSERVERS, FOLLOWER)]
+        self.played = [n for n in range(HOSTS) if n not in (*DECIDERS, FOLLOWER)]
         random.Random(0).shuffle(self.played)
         self.ranks: dict[str, list[int]] = {}
-        self.nodes = [self._node(number) for number in (*OBSERVERS, FOLLOWER)]
+        self.nodes = [self._node(number) for number in (*DECIDERS, FOLLOWER)]
 
     def _node(self, number: int) -> Node:
         node = Node(self, name(number), min_nodes=ACTIVE, max_nodes=HOSTS, checkpointing=Checkpointing(enabled=True))

@@ -33,15 +33,15 @@ class StoreWatch:
         self._read = threading.Condition()
         self._revision = 0
         self._members = 0
-        self._observes: bool | None = None if agent.settings.config.is_large else True
+        self._decides: bool | None = None if agent.settings.config.is_large else True
         """None until the first round has shown the part of this agent in a large run."""
         self._is_over = False
 
     def follow(self, agent: Agent) -> None:
         """Note what the agent has read. Call it after each round."""
         with self._read:
-            is_observer = agent.cache.observer_index() is not None
-            self._observes = (is_observer and agent.cache.registered) or not agent.settings.config.is_large
+            is_decider = agent.cache.decider_index() is not None
+            self._decides = (is_decider and agent.cache.registered) or not agent.settings.config.is_large
             self._members, self._revision = len(agent.view.live_members()), agent.view.revision
             self._read.notify_all()
 
@@ -54,7 +54,7 @@ class StoreWatch:
 
     def run(self) -> None:
         with self._read:
-            self._read.wait_for(lambda: self._is_over or self._observes is not None)
+            self._read.wait_for(lambda: self._is_over or self._decides is not None)
         while not self._is_over:
             revision = self._revision
             try:
@@ -75,7 +75,7 @@ class StoreWatch:
         So does an agent that joins a large run, or etcd would send each registration to each of them.
         """
         keys = self._keys
-        return (keys.ctl, keys.reg, keys.reports) if self._observes else (keys.ctl,)
+        return (keys.ctl, keys.reg, keys.reports) if self._decides else (keys.ctl,)
 
     def _pause(self, seconds: float) -> None:
         with self._read:

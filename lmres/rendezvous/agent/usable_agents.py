@@ -21,7 +21,7 @@ class UsableAgents:
         if self._version is view.version:
             return None
         self._version, before = view.version, self._usable
-        head, is_over = view.head(), view.finished is not None or view.stop_request() is not None
+        head, is_over = view.newest_plan(), view.finished is not None or view.stop_request() is not None
         if head is None or head.action == "stop" or is_over or told_to_leave(view, head):
             self._usable = ()
         else:

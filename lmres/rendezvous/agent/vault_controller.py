@@ -37,7 +37,7 @@ from lmres.rendezvous.agent.vault_supervisor import (
 )
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Saved, VaultSummary
-from lmres.rendezvous.protocol.rounds import Freeze, Order, Save, Thaw
+from lmres.rendezvous.protocol.rounds import Freeze, Order, SaveStep, Thaw
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, assignment, preparation, setting_aside
 from lmres.scout.consensus import ranks
 from lmres.scout.failures import traits_of
@@ -98,7 +98,7 @@ class VaultController:
         self._vault_plan: VaultPlan | None = None
         """The newest view of the plan for which the vault keeps states."""
         self._plans = _PlanOrders(context, self._supervisor)
-        self._save_order: Save | None = None
+        self._save_order: SaveStep | None = None
         self.saved: Saved | None = None
         """Result of the last order to save; None while it is not finished."""
         self._orders: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
@@ -206,10 +206,10 @@ class VaultController:
                 self.freeze(order.generation, lists_all=order.lists_all)
             case Thaw():
                 self.thaw()
-            case Save():
+            case SaveStep():
                 self.save(order)
 
-    def save(self, order: Save) -> None:
+    def save(self, order: SaveStep) -> None:
         """Save these snapshots outside this host, in files or in other vaults. ``saved`` holds the result."""
         if order != self._save_order:
             self._save_order, self.saved = order, None
@@ -384,7 +384,7 @@ class VaultController:
             how = f"a job with --rdzv-id={context.run_id} continues from it if that is its checkpoint.durable.directory"
             log.warning("%s is set aside in %s (%s)", what, directory, how)
 
-    def _save(self, order: Save) -> None:
+    def _save(self, order: SaveStep) -> None:
         try:
             vault = self._supervisor.vault
             if vault is None:

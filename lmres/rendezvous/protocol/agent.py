@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
-from lmres.rendezvous.protocol.decider import Decider, must_look
+from lmres.rendezvous.protocol.decider import Decider, must_inspect
 from lmres.rendezvous.protocol.events import EventDeriver
 from lmres.rendezvous.protocol.groups import all_start_again, cleared, group_of, group_view
 from lmres.rendezvous.protocol.joining import Joining
@@ -51,17 +51,17 @@ from lmres.rendezvous.protocol.rounds import (
     AgentSettings,
     Asked,
     End,
+    EventNote,
     Freeze,
     Inputs,
     InspectWorkers,
     Leave,
-    MemberProgress,
-    Note,
     Order,
     Outcome,
     Pause,
     Requests,
     ShowSuccess,
+    Standing,
     StopWorkers,
     Thaw,
 )
@@ -72,7 +72,7 @@ from lmres.scout.health.pairs import PairCheck
 from lmres.store.api import Txn, TxnResult
 
 READY_POLL_MS = 100
-"""The reports of others do not wake an agent that is no observer."""
+"""The reports of others do not wake an agent that is no decider."""
 
 
 @dataclass(slots=True)
@@ -136,11 +136,11 @@ class Agent:
     def group(self) -> int | None:
         """In ``mode: quorum``, the group of this node. One without a slot stays with its last group, or else with the
         first, until another group takes it."""
-        head = self.view.head()
-        if head is None or not head.generations:
+        plan = self.view.newest_plan()
+        if plan is None or not plan.generations:
             return self._kept_group
         held = group_of(self.view, self.me.node_id)
-        return held if held is not None else (self._kept_group or 0) % len(head.generations)
+        return held if held is not None else (self._kept_group or 0) % len(plan.generations)
 
     @property
     def own(self) -> View:
@@ -149,10 +149,10 @@ class Agent:
     @property
     def generation(self) -> int:
         """The newest generation of this node's group. Any thread may read it."""
-        head, group = self.view.head(), self._kept_group
-        if head is None or group is None or group >= len(head.generations):
-            return head.generation if head is not None else 0
-        return head.generations[group]
+        plan, group = self.view.newest_plan(), self._kept_group
+        if plan is None or group is None or group >= len(plan.generations):
+            return plan.generation if plan is not None else 0
+        return plan.generations[group]
 
     # -- the round ----------------------------------------------------------------------------------------------------
 
@@ -185,14 +185,14 @@ class Agent:
         elif not cache.registered:
             yield from self._join(inputs)
         if self.end is None and cache.registered:
-            yield from self.preemption.tell(inputs, self._slot(), self.own.head())
+            yield from self.preemption.tell(inputs, self._slot(), self.own.newest_plan())
             yield from self._report(inputs)
             if inputs.checked is not None and not cache.reads_reports:
                 yield from cache.fetch([self.keys.of(PairCheck, *parts) for parts in inputs.checked.wanted])
             yield from self._take_back_pause(inputs)
             yield from self.cache.restore_lasting()
             yield from self._declare_lost(inputs)
-            yield from self.cache.name_observers()
+            yield from self.cache.name_deciders()
             yield from self._advance(inputs)
             yield from self._report_holdings(inputs)
             yield from self.removal.follow()
@@ -208,7 +208,7 @@ class Agent:
         self.end = self.end or self.joining.end
         if self.cache.registered:
             fields = {"address": self.me.address, "reason": "registered"}
-            self.event_deriver.add(Note(event="agent_joined", fields=fields))
+            self.event_deriver.add(EventNote(event="agent_joined", fields=fields))
             yield from self.cache.catch_up()
 
     def _displaced(self) -> None:
@@ -321,21 +321,21 @@ class Agent:
     def _slot(self) -> int | None:
         """Return this node's slot within its group."""
         own, me = self.own, self.me
-        head = own.head()
-        if head is None or head.action == "stop" or not self.cache.registered:
+        plan = own.newest_plan()
+        if plan is None or plan.action == "stop" or not self.cache.registered:
             return None
-        return own.derived(("slot", me.incarnation), lambda: head.slot_of(me.node_id, me.incarnation))
+        return own.derived(("slot", me.incarnation), lambda: plan.slot_of(me.node_id, me.incarnation))
 
     def _advance(self, inputs: Inputs) -> Requests:
         """Publish that this node is ready, that the group has formed, or that the local workers succeeded."""
-        head, slot, me = self.own.head(), self._slot(), self.me
-        if head is None or slot is None:
+        plan, slot, me = self.own.newest_plan(), self._slot(), self.me
+        if plan is None or slot is None:
             return
-        generation = head.generation
-        is_held = head.outage is not None and self.decider.timing(head.group).is_pausing(inputs.now_ms)
-        is_held = is_held or (inputs.checked is not None and not inputs.checked.allows(head))
+        generation = plan.generation
+        is_held = plan.outage is not None and self.decider.timing(plan.group).is_pausing(inputs.now_ms)
+        is_held = is_held or (inputs.checked is not None and not inputs.checked.allows(plan))
         if inputs.waiting and not is_held and not inputs.workers_alive and inputs.workers_generation < generation:
-            if head.group is not None and not (yield from self._clear_epoch(head)):
+            if plan.group is not None and not (yield from self._clear_epoch(plan)):
                 return
             ready = Ready(
                 generation=generation,
@@ -346,35 +346,37 @@ class Agent:
                 restarts_left=inputs.restarts_left,
             )
             yield from self.cache.publish(ready)
-        if slot == 0 and group_view(self.view, head.group).formed(generation) is None:
-            yield from self._say_formed(head)
+        if slot == 0 and group_view(self.view, plan.group).formed(generation) is None:
+            yield from self._say_formed(plan)
         if inputs.succeeded == generation:
             done = Done(generation=generation, node_id=me.node_id, incarnation=me.incarnation, step=inputs.lease.step)
             yield from self.cache.publish(replace(done, has_stopped_itself=inputs.has_stopped_itself or None))
 
-    def _clear_epoch(self, head: Plan) -> Asked:
+    def _clear_epoch(self, newest: Plan) -> Asked:
         """Remove what the last workers of the groups that this plan starts have left. Return whether that is done."""
-        view, plan = self.view, self.view.get(Plan, head.generation)
+        view, plan = self.view, self.view.get(Plan, newest.generation)
         parts = plan.parts if plan is not None else ()
         views = [group_view(view, part.group) for part in parts]
-        groups = [own.group for own in views if own.generation == head.generation and not own.formed(head.generation)]
+        groups = [
+            own.group for own in views if own.generation == newest.generation and not own.formed(newest.generation)
+        ]
         epoch, changes = view.get(Epoch), list[object]()
         if epoch is not None and (without := cleared(epoch, groups)) is not None:
             changes.append(without)
-        is_together = head.group in groups and (len(parts) > 1 or all_start_again(view))
+        is_together = newest.group in groups and (len(parts) > 1 or all_start_again(view))
         if is_together and view.get(Begun) == Begun(has_begun=True):
             changes.append(Begun(has_begun=False))  # all wait for each other, so the newest stored state counts
         return not changes or (yield from self.cache.compare_and_set(*changes))
 
-    def _say_formed(self, head: Plan) -> Requests:
+    def _say_formed(self, plan: Plan) -> Requests:
         if not self.cache.reads_reports:  # slot 0 of a replica need not be a decider
-            yield from self.cache.fetch([self.keys.of(Ready, head.generation, n.node_id) for n in head.active[1:]])
+            yield from self.cache.fetch([self.keys.of(Ready, plan.generation, n.node_id) for n in plan.active[1:]])
             self._round.due_ms = READY_POLL_MS
-        ready = self.view.by_node(Ready, head.generation)
-        if any(n.node_id not in ready or ready[n.node_id].incarnation != n.incarnation for n in head.active):
+        ready = self.view.by_node(Ready, plan.generation)
+        if any(n.node_id not in ready or ready[n.node_id].incarnation != n.incarnation for n in plan.active):
             return
-        first = ready[head.active[0].node_id]
-        yield from self.cache.compare_and_set(_formed(head.group, head.generation, first.address, first.master_port))
+        first = ready[plan.active[0].node_id]
+        yield from self.cache.compare_and_set(_formed(plan.group, plan.generation, first.address, first.master_port))
 
     # -- deciding -----------------------------------------------------------------------------------------------------
 
@@ -383,14 +385,14 @@ class Agent:
         now_ms, decider = inputs.now_ms, self.decider
         for timing in decider.timings():
             timing.mark_plan(now_ms)
-        if self.cache.observer_index() is None:
+        if self.cache.decider_index() is None:
             self._obey(now_ms)
             return
         decisions = decider.decide(now_ms)
         of_run = decisions[None]
-        needs_files = self.view.head() is None or (isinstance(of_run, Wait) and of_run.for_state)
+        needs_files = self.view.newest_plan() is None or (isinstance(of_run, Wait) and of_run.for_state)
         is_asked = any(self.me.node_id in decider.timing(group).awaited_reports for group in decisions)
-        self._answer_call(inspect=is_asked, is_lister=needs_files and self.cache.observer_index() == 0)
+        self._answer_call(inspect=is_asked, is_lister=needs_files and self.cache.decider_index() == 0)
         self._show(decisions)
         yield from decider.carry_out(decisions, now_ms, inputs.lease.clock_s)
         if decider.gave_up:
@@ -410,10 +412,10 @@ class Agent:
     def _obey(self, now_ms: int) -> None:
         """Order what the deciders ask for."""
         self.decider.obey(now_ms)
-        call, part = self._own_call(), self.own.head()
+        call, part = self._own_call(), self.own.newest_plan()
         state = f"generation {call.generation} is running" if part and not call.freeze else "waiting for a plan"
         self.reason = self._quarantine() or state
-        is_asked = part is not None and self._slot() is not None and must_look(self.own, part, self.me, call)
+        is_asked = part is not None and self._slot() is not None and must_inspect(self.own, part, self.me, call)
         self._answer_call(inspect=is_asked, is_lister=False)
 
     def _own_call(self) -> Call:
@@ -458,7 +460,7 @@ class Agent:
         me, quarantine, dismissed = self.me.node_id, self._quarantine(), None
         if self._slot() is None:
             dismissed = next((p for p in self._unseen_plans(inputs) if me in p.dismissed), None)
-        self.end = self.end or self.preemption.follow(inputs, self._slot(), self.decider.call, self.own.head())
+        self.end = self.end or self.preemption.follow(inputs, self._slot(), self.decider.call, self.own.newest_plan())
         self.reason = self.preemption.reason or self.reason
         if self.end is not None or self.view.is_over:
             return
@@ -491,7 +493,7 @@ class Agent:
             yield from self.joining.settle(inputs)
             if self.cache.registered:
                 yield from self.cache.resign("left", leave.reason, planned=leave.planned)
-            if self.joining.tried and not self.cache.observers():
+            if self.joining.tried and not self.cache.deciders():
                 yield from self.cache.read_registrations()
                 if not self.view.live_members() and not self.view.unreadable_members():
                     yield from self.cache.clear()
@@ -502,15 +504,15 @@ class Agent:
 
     def _outcome(self, inputs: Inputs) -> Outcome:
         self._kept_group = self.group
-        head, slot = self.own.head(), self._slot()
+        plan, slot = self.own.newest_plan(), self._slot()
         charges = [p.generation for p in self._unseen_plans(inputs) if self.me.node_id in p.charged]
         self._charged_in = max([self._charged_in, *charges])
         return Outcome(
             standing=self._standing(),
             waiting_for=self.end.reason if self.end is not None else self.reason,
             next_ms=self._next_ms(inputs.now_ms),
-            plan=head if self.cache.registered else None,
-            formed=self.own.formed(head.generation) if head is not None and slot is not None else None,
+            plan=plan if self.cache.registered else None,
+            formed=self.own.formed(plan.generation) if plan is not None and slot is not None else None,
             slot=slot,
             group=self.group,
             charged=slot is not None and self._charged_in > inputs.workers_generation,
@@ -533,14 +535,14 @@ class Agent:
         is_behind = inputs.workers_generation < (self.view if self._slot() is None else self.own).generation
         is_replaced = not self.cache.registered and not self._left
         if is_behind or self.end is not None or is_replaced:
-            part = self.own.head()  # other replicas wait as long as a hung one lives
+            part = self.own.newest_plan()  # other replicas wait as long as a hung one lives
             holds_up = part is not None and part.group is not None and traits_of(part.failure_class).workers == "stuck"
             return (
                 StopWorkers(generation=inputs.workers_generation, at_once=is_replaced or (holds_up and not self.end)),
             )
         return ()
 
-    def _standing(self) -> MemberProgress:
+    def _standing(self) -> Standing:
         if self.end is not None or self.view.is_over:
             return "ended"
         if not self.cache.registered or not self.joining.is_admitted:

@@ -14,7 +14,7 @@ from functools import partial
 from lmres.rendezvous.protocol.groups import asked_to_leave
 from lmres.rendezvous.protocol.pausing import target
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Finish, Observed, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Finish, Wait
 from lmres.rendezvous.protocol.planner.hang_reports import wanted_since
 from lmres.rendezvous.protocol.planner.preemption import Notices, Phase, told_to_leave
 from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run
@@ -55,17 +55,17 @@ class Decider:
 
     def timings(self) -> list[Timing]:
         """Return the timing of the run, and that of each group if this agent decides."""
-        head = self._cache.view.head()
-        groups = len(head.generations) if head is not None and self._cache.observer_index() is not None else 0
+        plan = self._cache.view.newest_plan()
+        groups = len(plan.generations) if plan is not None and self._cache.decider_index() is not None else 0
         return [self.timing(group) for group in (None, *range(groups))]
 
     def obey(self, now_ms: int) -> None:
         """Take over what the deciders ask for."""
-        view, head = self._cache.view, self._cache.view.head()
-        self.call = view.derived("call", lambda: merged_call(view, self._cache.observers()))
+        view, plan = self._cache.view, self._cache.view.newest_plan()
+        self.call = view.derived("call", lambda: merged_call(view, self._cache.deciders()))
         self.timing(None).note_pause(now_ms, wanted=self.call.pause)
-        if head is not None and (view.stop_request() or view.derived("leaving", lambda: told_to_leave(view, head))):
-            self._notices.phase(view, head, now_ms)  # the grace runs already if the deciders go first
+        if plan is not None and (view.stop_request() or view.derived("leaving", lambda: told_to_leave(view, plan))):
+            self._notices.phase(view, plan, now_ms)  # the grace runs already if the deciders go first
 
     def decide(self, now_ms: int) -> Decisions:
         """Return the decisions for the run and its groups, and set ``call``."""
@@ -74,7 +74,7 @@ class Decider:
             view,
             settings.quorum,
             settings.recovery,
-            partial(self._observed, now_ms, self._notices.phase(view, view.head(), now_ms)),
+            partial(self._observed, now_ms, self._notices.phase(view, view.newest_plan(), now_ms)),
             settings.checkpointing,
             watched=settings.watched,
         )
@@ -83,15 +83,15 @@ class Decider:
         self.call = self._call_for_run(decisions, now_ms)
         return decisions
 
-    def _observed(self, now_ms: int, leaving: Phase, group: int | None) -> Observed:
+    def _observed(self, now_ms: int, leaving: Phase, group: int | None) -> ClockFacts:
         return self.timing(group).observed(now_ms, leaving)
 
     def _call_for_run(self, decisions: Decisions, now_ms: int) -> Call:
         """Return what the decisions need from the hosts, also if another agent commits the plan."""
-        view, head, me, of_run = self._cache.view, self._cache.view.head(), self._cache.me, decisions[None]
+        view, plan, me, of_run = self._cache.view, self._cache.view.newest_plan(), self._cache.me, decisions[None]
         wait = of_run if isinstance(of_run, Wait) else Wait(reason="")
-        is_paused = head is not None and not isinstance(of_run, Finish) and of_run.pause
-        for timing in self.timings() if head is not None else ():
+        is_paused = plan is not None and not isinstance(of_run, Finish) and of_run.pause
+        for timing in self.timings() if plan is not None else ():
             timing.note_pause(now_ms, wanted=is_paused, beyond=wait.beyond)
         calls = {group: self._call_for_group(group, decision, now_ms) for group, decision in decisions.items()}
         return replace(
@@ -99,7 +99,7 @@ class Decider:
             node_id=me.node_id,
             incarnation=me.incarnation,
             pause=is_paused,
-            target=target(view, head) if head is not None and (is_paused or wait.going) else 0,
+            target=target(view, plan) if plan is not None and (is_paused or wait.going) else 0,
             pause_at=wait.pause_at,
             beyond=wait.beyond or None,
             going=wait.going,
@@ -108,13 +108,13 @@ class Decider:
 
     def _call_for_group(self, group: int | None, decision: Decision, now_ms: int) -> Call:
         timing, wait = self.timing(group), decision if isinstance(decision, Wait) else Wait(reason="")
-        timing.note_asked(wait.unseen, now_ms)
-        view, head = timing.view, timing.view.head()
+        timing.note_asked(wait.uninspected, now_ms)
+        view, plan = timing.view, timing.view.newest_plan()
         needs_vaults = wait.freeze or (isinstance(decision, Commit) and decision.plan.action != "stop")
         return Call(
             generation=view.generation,
             freeze=needs_vaults and self._settings.checkpointing.enabled,
-            look_since=wanted_since(view, head) if head is not None and timing.awaited_reports else 0,
+            look_since=wanted_since(view, plan) if plan is not None and timing.awaited_reports else 0,
             group=group,
             takes=wait.takes,
         )
@@ -140,7 +140,7 @@ class Decider:
                 case Finish():
                     yield from cache.compare_and_set(decision.record, unless_changed=next_plan)
         view = cache.view
-        has_followers = len(view.live_members()) > len(cache.observers())
+        has_followers = len(view.live_members()) > len(cache.deciders())
         is_current = self.call.generation == view.generation and not view.is_over
         if has_followers and is_current and self.call != standing_call(view, cache.me.node_id):
             yield from cache.publish(self.call)
@@ -174,7 +174,7 @@ class Decider:
 
 
 def standing_call(view: View, node_id: str) -> Call:
-    """Return what this observer asks for now. Without a valid record, that is nothing."""
+    """Return what this decider asks for now. Without a valid record, that is nothing."""
     call, member = view.get(Call, node_id), view.member(node_id)
     incarnation = member.incarnation if member is not None else ""
     if call is not None and (call.generation, call.incarnation) == (view.generation, incarnation):
@@ -182,9 +182,9 @@ def standing_call(view: View, node_id: str) -> Call:
     return Call(node_id=node_id, incarnation=incarnation, generation=view.generation)
 
 
-def merged_call(view: View, observers: Iterable[str]) -> Call:
-    """Return all that these observers ask for."""
-    return _merged([standing_call(view, node_id) for node_id in observers], view.generation)
+def merged_call(view: View, deciders: Iterable[str]) -> Call:
+    """Return all that these deciders ask for."""
+    return _merged([standing_call(view, node_id) for node_id in deciders], view.generation)
 
 
 def _merged(calls: Sequence[Call], generation: int, group: int | None = None) -> Call:
@@ -206,9 +206,9 @@ def _merged(calls: Sequence[Call], generation: int, group: int | None = None) ->
     )
 
 
-def must_look(view: View, head: Plan, me: Member, call: Call) -> bool:
+def must_inspect(view: View, plan: Plan, me: Member, call: Call) -> bool:
     """Return whether this active node still owes the report on its workers."""
-    report = view.get(HangReport, head.generation, me.node_id)
+    report = view.get(HangReport, plan.generation, me.node_id)
     is_mine = report is not None and report.incarnation == me.incarnation
-    has_reported = is_mine and view.revision_of(HangReport, head.generation, me.node_id) >= call.look_since
-    return call.look_since > 0 and not has_reported and view.get(Done, head.generation, me.node_id) is None
+    has_reported = is_mine and view.revision_of(HangReport, plan.generation, me.node_id) >= call.look_since
+    return call.look_since > 0 and not has_reported and view.get(Done, plan.generation, me.node_id) is None

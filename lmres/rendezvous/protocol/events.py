@@ -15,11 +15,11 @@ from lmres.rendezvous.protocol.planner.hang_reports import (
     localized,
     reported_workers,
     timed_out,
-    unseen,
+    uninspected,
     witness,
 )
 from lmres.rendezvous.protocol.records import Done, Epoch, GrowthDeclined
-from lmres.rendezvous.protocol.rounds import Note
+from lmres.rendezvous.protocol.rounds import EventNote
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import traits_of
 from lmres.scout.hangs.localize import Localized
@@ -37,7 +37,7 @@ def fault_note(
     *,
     attributed: bool = True,
     seen: Iterable[HangReport] = (),
-) -> Note:
+) -> EventNote:
     """Return a ``fault_detected`` event. A broken connection alone names no suspect.
 
     ``seen``: the reports on all workers, with their stacks, if the cause was found in them.
@@ -47,7 +47,7 @@ def fault_note(
     if cause.suspects:
         suspects = [{"node_id": s.node_id, "rank": s.rank} for s in cause.suspects]
     evidence = evidence_fields(cause, weight, reporter)
-    return Note(
+    return EventNote(
         event="fault_detected",
         fields={
             "generation": generation,
@@ -75,14 +75,14 @@ def evidence_fields(cause: Cause, weight: str, reporter: str) -> dict[str, objec
     }
 
 
-def plan_note(plan: Plan) -> Note:
+def plan_note(plan: Plan) -> EventNote:
     """Return a ``plan_committed`` event. A plan for one replica follows the last plan for that replica."""
     parts = [
         {"replica": p.group, "from_generation": p.from_generation, "starts": p.starts}
         | {"slots": [p.first_slot + node.slot for node in p.active]}
         for p in plan.parts
     ]
-    return Note(
+    return EventNote(
         event="plan_committed",
         fields={
             "generation": plan.generation,
@@ -113,9 +113,9 @@ def plan_note(plan: Plan) -> Note:
     )
 
 
-def _awaits_reports(view: View, head: Plan) -> bool:
-    done = frozenset(view.by_node(Done, head.generation))
-    return not view.plans_after(head.generation) and bool(unseen(view, head, done))
+def _awaits_reports(view: View, plan: Plan) -> bool:
+    done = frozenset(view.by_node(Done, plan.generation))
+    return not view.plans_after(plan.generation) and bool(uninspected(view, plan, done))
 
 
 @dataclass(slots=True)
@@ -129,7 +129,7 @@ class EventDeriver:
     """
 
     watched: bool
-    _notes: list[Note] = field(default_factory=list)
+    _notes: list[EventNote] = field(default_factory=list)
     _told_generation: int = 0
     _joined: dict[int | None, int] = field(default_factory=dict)
     """The generation of the run, and of each group, when this agent joined."""
@@ -138,10 +138,10 @@ class EventDeriver:
     _version: object = None
     _group_versions: dict[int | None, object] = field(default_factory=dict)
 
-    def add(self, note: Note) -> None:
+    def add(self, note: EventNote) -> None:
         self._notes.append(note)
 
-    def take(self) -> tuple[Note, ...]:
+    def take(self) -> tuple[EventNote, ...]:
         """Return the new events and forget them."""
         notes, self._notes = tuple(self._notes), []
         return notes
@@ -152,21 +152,21 @@ class EventDeriver:
             return
         self._version = view.version
         self._read_refused(view)
-        head = view.head()
-        if head is None:
+        newest = view.newest_plan()
+        if newest is None:
             return
-        self._joined = self._joined or {None: head.generation, **dict(enumerate(head.generations))}
+        self._joined = self._joined or {None: newest.generation, **dict(enumerate(newest.generations))}
         for plan in view.plans_after(self._told_generation or view.removed_generation):
             for part in plan.parts or (plan,):
                 self._read_causes(group_view(view, part.group), part, has_reports=has_reports)
             self._notes.append(plan_note(plan))
             self._told_generation = plan.generation
         self._read_epoch(view)
-        self._read_declined(view, head)
+        self._read_declined(view, newest)
         for own in group_views(view) if has_reports else ():
-            if self._group_versions.get(own.group) is not own.version and (newest := own.head()) is not None:
+            if self._group_versions.get(own.group) is not own.version and (part := own.newest_plan()) is not None:
                 self._group_versions[own.group] = own.version
-                self._read_present(own, newest)
+                self._read_present(own, part)
 
     def _read_causes(self, view: View, plan: Plan, *, has_reports: bool) -> None:
         if has_reports:
@@ -176,15 +176,15 @@ class EventDeriver:
             note = fault_note(plan.cause, "primary", "", plan.from_generation, attributed=plan.verdict == "attributed")
             self._once(view, f"cause {plan.generation}", note)
 
-    def _read_present(self, view: View, head: Plan) -> None:
-        self._read_faults(view, head.generation)
-        self._read_unfit(view, head)
-        done = view.by_node(Done, head.generation)
-        for node in head.active:
+    def _read_present(self, view: View, plan: Plan) -> None:
+        self._read_faults(view, plan.generation)
+        self._read_unfit(view, plan)
+        done = view.by_node(Done, plan.generation)
+        for node in plan.active:
             gone = view.gone(node.node_id)
             left = gone is not None and gone.incarnation == node.incarnation and node.node_id not in done
-            if gone is not None and left and head.action != "stop":
-                note = fault_note(view.gone_cause(gone), "primary", gone.by, head.generation)
+            if gone is not None and left and plan.action != "stop":
+                note = fault_note(view.gone_cause(gone), "primary", gone.by, plan.generation)
                 self._once(view, f"gone {node.incarnation}", note)
 
     def _read_epoch(self, view: View) -> None:
@@ -196,19 +196,19 @@ class EventDeriver:
         changes = (("joined", now - set(before.slots)), ("left", set(before.slots) - now))
         reason = "; ".join(f"replica {', '.join(map(str, sorted(slots)))} {what}" for what, slots in changes if slots)
         fields = {"quorum_id": epoch.number, "members": sorted(now), "reason": reason or "the members connect again"}
-        self._notes.append(Note(event="quorum_changed", fields=fields))
+        self._notes.append(EventNote(event="quorum_changed", fields=fields))
 
-    def _read_declined(self, view: View, head: Plan) -> None:
-        for _, declined in view.under(GrowthDeclined, head.generation):
+    def _read_declined(self, view: View, plan: Plan) -> None:
+        for _, declined in view.under(GrowthDeclined, plan.generation):
             reason = plain_text(declined.reason[:MAX_REASON])
-            note = Note(event="growth_declined", fields={"generation": head.generation, "reason": reason})
-            self._once(view, f"no growth {head.generation} {declined.number}", note)
+            note = EventNote(event="growth_declined", fields={"generation": plan.generation, "reason": reason})
+            self._once(view, f"no growth {plan.generation} {declined.number}", note)
 
     def _read_refused(self, view: View) -> None:
         for refused in view.refused():
             texts = {"refused": refused.node_id, "host": refused.host, "reason": refused.reason}
             fields = {name: plain_text(text[:MAX_REASON]) for name, text in texts.items()}
-            note = Note(event="agent_refused", fields={"generation": view.generation, **fields})
+            note = EventNote(event="agent_refused", fields={"generation": view.generation, **fields})
             self._once(view, f"refused {refused.node_id} {refused.reason}", note)
 
     def _read_gone(self, view: View, plan: Plan) -> None:
@@ -229,40 +229,40 @@ class EventDeriver:
         These count when all agents have sent theirs, or when a plan was made. An abort without a known reason waits for
         them, because NCCL's watchdog aborts healthy ranks.
         """
-        head = view.get(Plan, generation)
-        if head is not None and not (self.watched and head.action != "stop" and is_wanted(view, head)):
-            head = None
-        is_early = head is not None and _awaits_reports(view, head)
-        timeout = timed_out(view, head) if head is not None and not is_early else None
+        plan = view.get(Plan, generation)
+        if plan is not None and not (self.watched and plan.action != "stop" and is_wanted(view, plan)):
+            plan = None
+        is_early = plan is not None and _awaits_reports(view, plan)
+        timeout = timed_out(view, plan) if plan is not None and not is_early else None
         for e in view.evidence(generation):
             if is_early and e.weight == "ambiguous" and e.cause.exit_status in ABORTED:
                 continue
             key = f"evidence {generation} {e.reporter} {e.cause.pid} {e.cause.node_id} {e.at_ms}"
             attributed = e.attributed and (timeout is None or e.reaction != "recover")
             self._once(view, key, fault_note(e.cause, e.weight, e.reporter, generation, attributed=attributed))
-        if head is not None and not is_early:
-            self._read_hang_reports(view, head, timeout)
+        if plan is not None and not is_early:
+            self._read_hang_reports(view, plan, timeout)
 
-    def _read_hang_reports(self, view: View, head: Plan, timeout: Localized | None) -> None:
+    def _read_hang_reports(self, view: View, plan: Plan, timeout: Localized | None) -> None:
         """Report the result of an alarm, or why ranks failed: for a desync, or for the ``timeout`` of their backend."""
-        found = localized(view, head)
+        found = localized(view, plan)
         is_desync = found.failure_class == "collective_desync" and not found.excused
         if timeout is not None and not is_desync:
             found = timeout
-        elif found.excused or (alarmed(view, head) is None and not is_desync):
+        elif found.excused or (alarmed(view, plan) is None and not is_desync):
             return
-        blamed, seen = witness(view, head, found), reported_workers(view, head).values()
-        note = fault_note(blamed.cause, "primary", "", head.generation, attributed=blamed.attributed, seen=seen)
-        self._once(view, f"seen {head.generation}", note)
+        blamed, seen = witness(view, plan, found), reported_workers(view, plan).values()
+        note = fault_note(blamed.cause, "primary", "", plan.generation, attributed=blamed.attributed, seen=seen)
+        self._once(view, f"seen {plan.generation}", note)
 
-    def _read_unfit(self, view: View, head: Plan) -> None:
-        for node in head.active:
+    def _read_unfit(self, view: View, plan: Plan) -> None:
+        for node in plan.active:
             reason = view.unfit_reason(node.node_id)
-            if reason is not None and head.action != "stop":
-                note = fault_note(view.cause(node, "node_unhealthy", reason), "primary", node.node_id, head.generation)
+            if reason is not None and plan.action != "stop":
+                note = fault_note(view.cause(node, "node_unhealthy", reason), "primary", node.node_id, plan.generation)
                 self._once(view, f"unfit {node.incarnation} {reason}", note)
 
-    def _once(self, view: View, key: str, note: Note) -> None:
+    def _once(self, view: View, key: str, note: EventNote) -> None:
         key = key if view.group is None else f"{view.group} {key}"
         if key not in self._told and note.fields["generation"] >= self._joined.get(view.group, 0):
             self._told.add(key)

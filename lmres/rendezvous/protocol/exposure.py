@@ -26,7 +26,7 @@ STEP_MS = 5_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Change:
+class ProtectionChange:
     """Protection has ended or is back. ``step``: where it ended, or the first restorable step since."""
 
     is_protected: bool
@@ -60,12 +60,12 @@ class Exposure:
         """Note a problem that may explain a later alarm."""
         self._problem = problem
 
-    def end(self, reason: str, step: int = 0) -> Change | None:
+    def end(self, reason: str, step: int = 0) -> ProtectionChange | None:
         """Note that no capture will come for now. Returns None if the node is known to be unprotected already."""
         if self.reason:
             return None
         self.reason, self._off_step = reason, None
-        return Change(is_protected=False, step=step or self._step, reason=reason)
+        return ProtectionChange(is_protected=False, step=step or self._step, reason=reason)
 
     def resume(self) -> None:
         """Note that captures are back, and that this was reported."""
@@ -79,7 +79,7 @@ class Exposure:
         own: Iterable[int],
         *,
         is_explained: bool = False,
-    ) -> Change | None:
+    ) -> ProtectionChange | None:
         """Apply the rule. ``step``: the newest completed one, None before the first. ``own``: the ranks of this node.
 
         ``is_explained``: another node has reported that it is not protected, which holds up all others too.
@@ -91,7 +91,9 @@ class Exposure:
             self._safe, self._since, self._overdue_ms, self._problem = safe, None, 0, ""
             if self.reason and safe > self._off_step:
                 self.reason = ""
-                return Change(is_protected=True, step=safe, reason=f"the state of step {safe} can be restored")
+                return ProtectionChange(
+                    is_protected=True, step=safe, reason=f"the state of step {safe} can be restored"
+                )
         if step is None or step <= self._step:
             return None
         took_ms, self._step, self._stepped_ms = now_ms - self._stepped_ms, step, now_ms

@@ -46,11 +46,11 @@ _Entries = list[tuple[str, Stored]]
 
 def group_of(view: View, node_id: str) -> int | None:
     """Return the group in which the newest plan gives this node a slot, whether or not its agent still lives."""
-    head = view.head()
-    if head is None or not head.generations:
+    plan = view.newest_plan()
+    if plan is None or not plan.generations:
         return None
-    size = len(head.active) // len(head.generations)
-    groups = view.derived("groups", lambda: {n.node_id: n.slot // size for n in head.active if n.node_id})
+    size = len(plan.active) // len(plan.generations)
+    groups = view.derived("groups", lambda: {n.node_id: n.slot // size for n in plan.active if n.node_id})
     return groups.get(node_id)
 
 
@@ -65,17 +65,17 @@ def group_view(view: View, group: int | None) -> View:
 
 def group_views(view: View) -> list[View]:
     """Return the view of each group. A run in ``mode: restart`` is its own only group."""
-    head = view.head()
-    return [group_view(view, n) for n in range(len(head.generations))] if head and head.generations else [view]
+    plan = view.newest_plan()
+    return [group_view(view, n) for n in range(len(plan.generations))] if plan and plan.generations else [view]
 
 
 def _group_view(view: View, group: int) -> View:
-    head, sorted_out = view.head(), view.derived("by group", lambda: _sort_out(view))
+    plan, sorted_out = view.newest_plan(), view.derived("by group", lambda: _sort_out(view))
     entries = [*sorted_out.get(None, ()), *sorted_out.get(group, ())]
-    basis = (entries, head.quarantined if head is not None else ())
+    basis = (entries, plan.quarantined if plan is not None else ())
     if group in view.parts and view.parts[group][0] == basis:
         return view.parts[group][1]
-    own, newest = View(keys=view.keys, group=group), head.generations[group] if head and head.generations else 0
+    own, newest = View(keys=view.keys, group=group), plan.generations[group] if plan and plan.generations else 0
     for key, stored in entries:
         record = stored.record
         if isinstance(record, GroupFormed):
@@ -110,7 +110,7 @@ def _sort_out(view: View) -> dict[int | None, _Entries]:
 def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | None]]) -> Collection[int | None]:
     if isinstance(record, _OF_ALL):
         return (None,)
-    if isinstance(record, _OF_NODE) and view.head() is None:  # else each group would have all nodes
+    if isinstance(record, _OF_NODE) and view.newest_plan() is None:  # else each group would have all nodes
         return _groups_of(view, view.get(Holdings, record.node_id), owners)
     if isinstance(record, _OF_NODE):
         return (group_of(view, record.node_id),)
@@ -135,14 +135,14 @@ def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | Non
 
 def is_complete(own: View) -> bool:
     """Return whether a live node holds each slot of this group."""
-    head = own.head()
-    return head is not None and all(own.is_live(n.node_id, n.incarnation) for n in head.active)
+    plan = own.newest_plan()
+    return plan is not None and all(own.is_live(n.node_id, n.incarnation) for n in plan.active)
 
 
 def have_all(own: View, kind: type[Done] | type[Stepped]) -> bool:
     """Return whether each node of this group has written this record since its workers were started."""
-    head = own.head()
-    return head is not None and all(own.get(kind, head.generation, n.node_id) is not None for n in head.active)
+    plan = own.newest_plan()
+    return plan is not None and all(own.get(kind, plan.generation, n.node_id) is not None for n in plan.active)
 
 
 def training(view: View) -> tuple[int, ...]:
@@ -152,8 +152,8 @@ def training(view: View) -> tuple[int, ...]:
         is_over = own.by_node(Done, own.generation) or own.has_failed()
         return not is_over and is_complete(own) and have_all(own, Stepped)
 
-    epoch, head = view.get(Epoch), view.head()
-    members = [n for n in epoch.slots if 0 <= n < len(head.generations)] if epoch and head else []
+    epoch, plan = view.get(Epoch), view.newest_plan()
+    members = [n for n in epoch.slots if 0 <= n < len(plan.generations)] if epoch and plan else []
     return view.derived("training", lambda: tuple(n for n in members if trains(group_view(view, n))))
 
 

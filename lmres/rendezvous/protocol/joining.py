@@ -204,11 +204,11 @@ class Joining:
         if self.is_admitted:
             return
         view, me = self.cache.view, self.cache.me
-        head = view.head()
+        plan = view.newest_plan()
         counted = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
         ahead = list(takewhile(lambda member: member.node_id != me.node_id, counted))
         limit = self.config.max_nodes
-        active = head is not None and head.slot_of(me.node_id, me.incarnation) is not None
+        active = plan is not None and plan.slot_of(me.node_id, me.incarnation) is not None
         watched = {m.node_id for m in self.cache.watched()}
         alive = [m for m in ahead if m.node_id not in watched or self._watch_heartbeat(m)]
         if active or len(ahead) < limit:
@@ -222,16 +222,16 @@ class Joining:
 
 def end_of_run(view: View) -> End:
     """Return how every agent of a finished or stopped run ends."""
-    finished, head = view.finished, view.head()
+    finished, plan = view.finished, view.newest_plan()
     if finished is not None:
         result = files_result(view, finished.files) if finished.files is not None else ""
         return End(exit_code=finished.exit_code, reason=finished.reason + result, run_over=True)
-    assert head is not None and head.action == "stop"
+    assert plan is not None and plan.action == "stop"
     stop = view.stop_request()
     return End(
-        exit_code=head.exit_code or 1,
-        reason=head.reason + files_result(view, head),
-        cause=head.cause,
+        exit_code=plan.exit_code or 1,
+        reason=plan.reason + files_result(view, plan),
+        cause=plan.cause,
         run_over=True,
         by_signal=was_told_to_end(view) and (stop is None or bool(stop.store_host)),
     )

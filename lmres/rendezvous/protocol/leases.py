@@ -1,7 +1,7 @@
-"""Judge which agents are alive, by the observer's own clock.
+"""Judge which agents are alive, by this agent's own clock.
 
-A lease is a counter that its owner increases with each heartbeat. An observer remembers when it last saw the counter
-change, on its own monotonic clock, so clocks of different hosts are never compared. The time in which the observer
+A lease is a counter that its owner increases with each heartbeat. An agent remembers when it last saw the counter
+change, on its own monotonic clock, so clocks of different hosts are never compared. The time in which this agent
 could not read the store (it was stopped, or the store did not answer) does not count against other agents.
 ``attended_ms`` is the clock without that time; all waits for other agents use it.
 """
@@ -36,7 +36,7 @@ _NOTHING = SeenLease()
 
 @dataclass(slots=True)
 class LeaseTable:
-    """``interval_ms``: how often the observer reads. ``timeout_ms``: a lease expires after this time without a
+    """``interval_ms``: how often this agent reads. ``timeout_ms``: a lease expires after this time without a
     change."""
 
     interval_ms: int
@@ -85,7 +85,7 @@ class LeaseTable:
         self._looked_ms = now_ms
 
     def attended_ms(self, now_ms: int) -> int:
-        """Return the local time without the time in which this observer could not read."""
+        """Return the local time without the time in which this agent could not read."""
         return now_ms - self._missed_ms
 
     def seen(self, node_id: str) -> SeenLease:
@@ -96,9 +96,9 @@ class LeaseTable:
         return [found for node_id in node_ids if (found := self.seen(node_id).lease.keeping) is not None]
 
     def heard_since_gap(self, node_id: str) -> bool:
-        """Return whether the node has sent a heartbeat since this observer could read again.
+        """Return whether the node has sent a heartbeat since this agent could read again.
 
-        The outage that stopped the observer may delay the heartbeats of others a little longer.
+        The outage that stopped this agent may delay the heartbeats of others a little longer.
         """
         return node_id in self._seen and self._seen[node_id].heard_ms > self._resumed_ms
 

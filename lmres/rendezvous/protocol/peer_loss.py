@@ -16,7 +16,7 @@ keeps a connection to the next two members of a ring, and the two members before
    store give the order, so no clocks are compared. The lease must then stay unchanged for one more interval, and be
    late (``needed_quiet_ms``).
 4. *An outage of the store is not silence.* It delays all heartbeats, and they may arrive late for a while after it. An
-   agent that has sent none since the observer could read again is left to its lease, unless its port refuses the
+   agent that has sent none since the decider could read again is left to its lease, unless its port refuses the
    witnesses. With etcd both often come together: the lost host had the leader of its members.
 5. A witness withdraws its report when the connection works again.
 
@@ -96,7 +96,7 @@ class LostMember:
 
 @dataclass(slots=True)
 class PeerLossTracker:
-    """An observer's memory of the witnesses' reports. ``interval_ms``: the time between two heartbeats.
+    """A decider's memory of the witnesses' reports. ``interval_ms``: the time between two heartbeats.
 
     ``_since``: when each valid report, named by its revision, was first seen.
     """

@@ -16,7 +16,7 @@ from lmres.rendezvous.protocol.joining import end_of_run
 from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, last_orders, store_request, unsaved
 from lmres.rendezvous.protocol.records import Call, Paused, PreemptionNotice
-from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, Save
+from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, SaveStep
 from lmres.rendezvous.protocol.store_cache import StoreCache
 
 
@@ -30,12 +30,12 @@ class PreemptionState:
     cache: StoreCache
     ends_store: bool = False
     dismissal: str = ""
-    save: Save | None = None
+    save: SaveStep | None = None
     reason: str = ""
     _over_ms: int | None = None
 
-    def tell(self, inputs: Inputs, slot: int | None, head: Plan | None) -> Requests:
-        """Publish the signal's notice and the result of saving. ``head``: the newest plan of this node's group.
+    def tell(self, inputs: Inputs, slot: int | None, plan: Plan | None) -> Requests:
+        """Publish the signal's notice and the result of saving. ``plan``: the newest plan of this node's group.
 
         The notice comes before any evidence: the workers may have got the signal too, and then their end is no failure.
         """
@@ -48,18 +48,18 @@ class PreemptionState:
             )
         if self.ends_store and (notice is not None or self.dismissal):
             yield from self._ask_to_stop(inputs)
-        head = self._part(head)
-        if head is None or saved is None or me.node_id not in head.writers.values():
+        plan = self._part(plan)
+        if plan is None or saved is None or me.node_id not in plan.writers.values():
             return
-        if (saved.step, saved.origin) == (head.recovery_step, head.recovery_origin):
-            yield from cache.publish(cache.signed(replace(saved, generation=head.generation)))
+        if (saved.step, saved.origin) == (plan.recovery_step, plan.recovery_origin):
+            yield from cache.publish(cache.signed(replace(saved, generation=plan.generation)))
 
-    def _part(self, head: Plan | None) -> Plan | None:
-        """Return the plan that may order this node to write. ``head``: the newest plan of its group."""
+    def _part(self, plan: Plan | None) -> Plan | None:
+        """Return the plan that may order this node to write. ``plan``: the newest plan of its group."""
         finished = self.cache.view.finished
-        if finished is None or finished.files is None or head is None:
-            return head
-        return next((part for part in finished.files.parts if part.group == head.group), finished.files)
+        if finished is None or finished.files is None or plan is None:
+            return plan
+        return next((part for part in finished.files.parts if part.group == plan.group), finished.files)
 
     def _ask_to_stop(self, inputs: Inputs) -> Requests:
         """Ask the run to stop before the store ends. The operator's request is never replaced."""
@@ -69,7 +69,7 @@ class PreemptionState:
         if not cache.view.is_over and (known is None or (known.store_host == me and known != wanted)):
             yield from cache.compare_and_set(wanted)
 
-    def follow(self, inputs: Inputs, slot: int | None, call: Call, head: Plan | None) -> End | None:
+    def follow(self, inputs: Inputs, slot: int | None, call: Call, plan: Plan | None) -> End | None:
         """Return how this agent ends, or None if it must stay.
 
         ``call`` names the nodes that may leave although the run continues.
@@ -78,16 +78,16 @@ class PreemptionState:
         self.save, self.reason = None, ""
         is_late = notice is not None and notice.is_over(inputs.now_ms)
         if view.is_over:
-            return self._after_the_run(last_orders(view), self._part(head), inputs, is_late=is_late)
+            return self._after_the_run(last_orders(view), self._part(plan), inputs, is_late=is_late)
         if self.ends_store and not is_late:
             return None
-        if notice is None or head is None or slot is None:
+        if notice is None or plan is None or slot is None:
             return None if notice is None else _end(notice.reason)
         if is_late:
             return _end(f"{notice.reason}; no time is left to wait for the others")
         if self.cache.me.node_id not in call.going:
             return None
-        self.save = self._own_images(head, slot, call.target)
+        self.save = self._own_images(plan, slot, call.target)
         if self.save is None or _is_done(inputs, self.save):
             return _end(f"{notice.reason}; the others wait for a standby")
         self.reason = (
@@ -95,22 +95,22 @@ class PreemptionState:
         )
         return None
 
-    def _after_the_run(self, head: Plan | None, part: Plan | None, inputs: Inputs, *, is_late: bool) -> End | None:
+    def _after_the_run(self, plan: Plan | None, part: Plan | None, inputs: Inputs, *, is_late: bool) -> End | None:
         view, me = self.cache.view, self.cache.me.node_id
-        left = unsaved(view, head) if head is not None else ()
+        left = unsaved(view, plan) if plan is not None else ()
         if self._over_ms is None:
             self._over_ms = inputs.now_ms
         # An agent that does not decide sees only some leases, and perhaps none of those that still write.
-        active = (node.node_id for node in head.active) if head is not None else ()
+        active = (node.node_id for node in plan.active) if plan is not None else ()
         size = max((kept.state_bytes for kept in self.cache.leases.kept(active)), default=0)
         limit_ms = max(UNHURRIED_MS, 1000 * write_limit_s(size))
-        if head is None or not left or is_late or inputs.now_ms - self._over_ms >= limit_ms:
+        if plan is None or not left or is_late or inputs.now_ms - self._over_ms >= limit_ms:
             return end_of_run(view)
         if me in left and part is not None:
             ranks = tuple(sorted(int(rank) for rank, node in part.writers.items() if node == me))
             sharing = tuple(rank for rank in ranks if rank in part.sharing)
             named = writers_by_rank(part.sharing, part.shared_by)
-            self.save = Save(
+            self.save = SaveStep(
                 step=part.recovery_step,
                 origin=part.recovery_origin,
                 ranks=ranks,
@@ -118,20 +118,20 @@ class PreemptionState:
                 shared_by=tuple(named[rank] for rank in sharing if rank in named),
                 is_finished=bool(part.is_finished),
             )
-        self.reason = f"{(view.finished or head).reason}; still writing: {some_names(left)}"
+        self.reason = f"{(view.finished or plan).reason}; still writing: {some_names(left)}"
         return None
 
-    def _own_images(self, head: Plan, slot: int, step: int) -> Save | None:
+    def _own_images(self, plan: Plan, slot: int, step: int) -> SaveStep | None:
         """Return the order to save the step at which the local workers are paused, None if they are not."""
         view, me = self.cache.view, self.cache.me
-        paused, config = view.get(Paused, head.generation, me.node_id), view.config
+        paused, config = view.get(Paused, plan.generation, me.node_id), view.config
         if paused is None or config is None or paused.incarnation != me.incarnation or paused.step != step:
             return None
         size = config.local_world_size
-        return Save(step=step, origin=head.origin, ranks=tuple(range(slot * size, (slot + 1) * size)))
+        return SaveStep(step=step, origin=plan.origin, ranks=tuple(range(slot * size, (slot + 1) * size)))
 
 
-def _is_done(inputs: Inputs, save: Save) -> bool:
+def _is_done(inputs: Inputs, save: SaveStep) -> bool:
     saved = inputs.saved
     return saved is not None and (saved.step, saved.origin) == (save.step, save.origin)
 

@@ -194,7 +194,7 @@ class GroupFormed(Formed):
 @stored("ctl/call/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
-    """What the decision of an observer asks of the agents that do not decide (``decider.py``).
+    """What the decision of a decider asks of the agents that do not decide (``decider.py``).
 
     - ``freeze``: vaults must report what they hold.
     - ``look_since``: active nodes must report on their workers, unless they have since this revision. 0: they need not.
@@ -354,7 +354,7 @@ class Member:
 
 @stored("ctl/observers")
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FirstObservers:
+class FirstDeciders:
     """The deciding agents until the first plan. The other agents read no registrations but theirs."""
 
     TAG = "FirstObservers"
@@ -467,7 +467,7 @@ class Lease:
 @stored("reg/gone/{node_id}")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gone:
-    """The final record of an incarnation that left or was declared lost. Written by its own agent or by an observer.
+    """The final record of an incarnation that left or was declared lost. Written by its own agent or by a decider.
 
     ``how``: ``left`` by itself, declared ``lost`` by another agent, or ``refused`` when it joined. ``planned``: it was
     told to leave. ``quiet_ms``: how long its lease had not changed when it was declared lost. ``step``: the last step

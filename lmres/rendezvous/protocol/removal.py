@@ -1,6 +1,6 @@
 """Remove old records, so that the store and the agents' views do not grow with the age of a run.
 
-When a group has formed, the first observer deletes
+When a group has formed, the first decider deletes
 
 - the plans and details of all but the newest ``KEPT_GENERATIONS`` generations, except plans that rules still ask for;
 - the records of nodes that have been gone since before these generations. The operator's holds stay, and so does the
@@ -90,11 +90,11 @@ class RecordRemoval:
         self._view, self._revision, self._number = view, stored.revision, removed.number
 
     def remove(self) -> Requests:
-        """Delete old records, once in each generation, if this agent is the first observer."""
+        """Delete old records, once in each generation, if this agent is the first decider."""
         cache, view = self.cache, self.cache.view
         newest = view.generation
         is_formed = any(own.formed(newest) for own in group_views(view)) if self._tidied != newest else False
-        if not is_formed or cache.observer_index() != 0:
+        if not is_formed or cache.decider_index() != 0:
             return
         yield from self.follow()
         generation = _newest_old(view)
@@ -170,9 +170,9 @@ def _needed_plans(view: View) -> set[int]:
 
 def _old_nodes(cache: StoreCache, generation: int) -> Iterator[list[str]]:
     """Yield the keys of each node that was gone before this generation began, or that was refused before it."""
-    view, keys, head = cache.view, cache.keys, cache.view.head()
+    view, keys, plan = cache.view, cache.keys, cache.view.newest_plan()
     before = view.revision_of(Plan, generation)
-    active = {node.node_id for node in head.active} if head is not None else set()
+    active = {node.node_id for node in plan.active} if plan is not None else set()
     by_node: dict[str, list[str]] = {}
     for key, stored in view.stored.items():
         place = PLACES.get(type(stored.record))

@@ -1,6 +1,6 @@
 """The members of a run in one record, so that not every agent reads every registration.
 
-The observer that commits the first plan writes ``Roster`` with it. An agent that does not decide reads that in place of
+The decider that commits the first plan writes ``Roster`` with it. An agent that does not decide reads that in place of
 all ``Member`` and ``VaultAddress`` records, and from then on follows their changes like any other agent. The roster has
 only what such an agent needs: where a node is, its failure domain, and the order of registration.
 """

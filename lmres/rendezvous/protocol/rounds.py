@@ -21,7 +21,8 @@ from lmres.store.api import Txn, TxnResult
 
 Requests: TypeAlias = Generator[Txn, TxnResult, None]
 Asked: TypeAlias = Generator[Txn, TxnResult, bool]
-MemberProgress = Literal["joining", "standby", "quarantined", "active", "ended"]
+Standing = Literal["joining", "standby", "quarantined", "active", "ended"]
+"""The state of an agent in its run. ``README.md`` has the transitions."""
 T = TypeVar("T")
 
 
@@ -89,7 +90,7 @@ class Inputs:
     - ``succeeded``: the generation in which all local workers ended with exit code 0. ``has_stopped_itself``: see
       ``Done``.
     - ``holdings``: what the vault held when ``Freeze`` stopped it; None again after workers of that generation start.
-    - ``saved``: the result of the last ``Save``, None until it is known.
+    - ``saved``: the result of the last ``SaveStep``, None until it is known.
     - ``checked``: None if hosts are not checked with each other.
     - ``notice``: a signal told this agent to end.
     """
@@ -166,7 +167,7 @@ class Pause:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Save:
+class SaveStep:
     """Let the vault save the state of one step and these ranks outside this host, before the agent ends.
 
     ``sharing``: ranks whose shared part is in the file of another rank. ``shared_by``, ``is_finished``: see ``Plan``.
@@ -180,7 +181,7 @@ class Save:
     is_finished: bool = False
 
 
-Order: TypeAlias = StopWorkers | ShowSuccess | Freeze | Thaw | InspectWorkers | Pause | Save
+Order: TypeAlias = StopWorkers | ShowSuccess | Freeze | Thaw | InspectWorkers | Pause | SaveStep
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,7 +199,7 @@ class End:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Note:
+class EventNote:
     """An event to report, with its name and its fields."""
 
     event: str
@@ -216,7 +217,7 @@ class Outcome:
     ``plan`` is then the group's part, and ``slot`` counts within it.
     """
 
-    standing: MemberProgress
+    standing: Standing
     waiting_for: str
     next_ms: int
     plan: Plan | None = None
@@ -227,7 +228,7 @@ class Outcome:
     alert: bool = False
     end: End | None = None
     orders: tuple[Order, ...] = ()
-    notes: tuple[Note, ...] = ()
+    notes: tuple[EventNote, ...] = ()
 
     def order(self, kind: type[T]) -> T | None:
         """Return the order of this class, or None."""

@@ -32,7 +32,7 @@ from lmres.rendezvous.protocol.records import (
     PLACES,
     Banned,
     Finished,
-    FirstObservers,
+    FirstDeciders,
     Formed,
     Gone,
     Hold,
@@ -51,7 +51,7 @@ from lmres.rendezvous.protocol.vault_orders import nodes_needed
 from lmres.rendezvous.protocol.view import Stored, View
 from lmres.store.api import Compare, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
 
-OBSERVERS = 8
+DECIDERS = 8
 PAGE = 256
 _MAX_GETS = 64
 Record = TypeVar("Record")
@@ -73,7 +73,7 @@ class StoreCache:
     wants_all_leases: bool = False
     _counter: int = 0
     _order: tuple[object, object, tuple[str, ...]] | None = None
-    """The observers, with the records that they follow from. Kept because a round needs them several times."""
+    """The deciders, with the records that they follow from. Kept because a round needs them several times."""
     _inputs: Inputs | None = None
     """Those of this round, for heartbeats between two pages."""
     has_all_leases: bool = False
@@ -85,7 +85,7 @@ class StoreCache:
     _members: Literal["few", "roster", "all"] = "few"
     """What the view has of the registrations."""
     _looked_up: object = None
-    """``_observer_marks`` when the registrations of the first observers were read."""
+    """``_decider_marks`` when the registrations of the first deciders were read."""
     _leases_revision: int = 0
     """The revision up to which all leases were read, 0 if they must be read again."""
     _reports_read: int = 0
@@ -107,7 +107,7 @@ class StoreCache:
         When the run is over, each agent that leaves makes another one a decider. That one does not begin to read.
         """
         is_needed = self._reports_read > 0 or not self.view.is_over
-        return self.registered and is_needed and self.observer_index() is not None
+        return self.registered and is_needed and self.decider_index() is not None
 
     @property
     def has_all_reports(self) -> bool:
@@ -115,35 +115,37 @@ class StoreCache:
 
     @property
     def knows_members(self) -> bool:
-        """Whether the view has all members. Otherwise it has only this agent and the first observers."""
+        """Whether the view has all members. Otherwise it has only this agent and the first deciders."""
         return self._members != "few"
 
     def _needs_registrations(self) -> bool:
         """Return whether the next request must read the whole of ``reg``."""
         if self._members == "all":
             return False
-        lacks_roster = not self.knows_members and self.view.head() is not None and usable_roster(self.view) is None
-        return lacks_roster or self.wants_all_leases or (self.registered and self.observer_index() is not None)
+        lacks_roster = (
+            not self.knows_members and self.view.newest_plan() is not None and usable_roster(self.view) is None
+        )
+        return lacks_roster or self.wants_all_leases or (self.registered and self.decider_index() is not None)
 
     def _lacks_members(self) -> bool:
         """Return whether the next request brings registrations that this agent needs."""
         if self.knows_members or self._needs_registrations():
             return self._needs_registrations()
-        return self.view.head() is not None or (self.registered and self._looked_up != self._observer_marks())
+        return self.view.newest_plan() is not None or (self.registered and self._looked_up != self._decider_marks())
 
-    def _first_observers(self) -> tuple[str, ...]:
-        named = self.view.get(FirstObservers)
-        return named.node_ids[:OBSERVERS] if named is not None else ()
+    def _first_deciders(self) -> tuple[str, ...]:
+        named = self.view.get(FirstDeciders)
+        return named.node_ids[:DECIDERS] if named is not None else ()
 
-    def _observer_marks(self) -> tuple[int, ...]:
-        """Return revisions of which one changes if a first observer has another registration."""
-        return self.view.revision_of(FirstObservers), *(self.view.revision_of(Gone, n) for n in self._first_observers())
+    def _decider_marks(self) -> tuple[int, ...]:
+        """Return revisions of which one changes if a first decider has another registration."""
+        return self.view.revision_of(FirstDeciders), *(self.view.revision_of(Gone, n) for n in self._first_deciders())
 
     def _single_keys(self, touched: Iterable[str]) -> list[str]:
         """Return what an agent that does not know all members reads of ``reg``. ``touched``: by the same request."""
-        keys, named = self.keys, self._first_observers()
+        keys, named = self.keys, self._first_deciders()
         found = [keys.of(kind, self.me.node_id) for kind in (Member, Gone, Hold, HostHealth, VaultAddress)]
-        kinds = (Gone,) if self._looked_up == self._observer_marks() else (Gone, Member)
+        kinds = (Gone,) if self._looked_up == self._decider_marks() else (Gone, Member)
         found += [keys.of(kind, node_id) for node_id in named for kind in kinds]
         return list(dict.fromkeys((*found, *(key for key in touched if key.startswith(keys.reg)))))
 
@@ -159,7 +161,7 @@ class StoreCache:
         else:
             touched = (each.key for each in (*puts, *compares) if isinstance(each, Put | Compare))
             reads += [Get(key=key) for key in self._single_keys(touched)]
-            roster, marks = usable_roster(self.view), self._observer_marks()
+            roster, marks = usable_roster(self.view), self._decider_marks()
         if roster is not None:
             reads += [Range(prefix=keys.of(kind)) for kind in OTHER_KINDS]
             reads.append(Range(prefix=keys.reg, min_mod_revision=roster.revision + 1))
@@ -188,7 +190,7 @@ class StoreCache:
         """Read what the agent's part in the run needs and the last request has not brought."""
         while self.registered and self._inputs is not None:
             if self.reads_reports and (not self.has_all_reports or self._lacks_members()):
-                # A new observer has not followed the leases either. Many pages take longer than a heartbeat.
+                # A new decider has not followed the leases either. Many pages take longer than a heartbeat.
                 beat, leases = (self.beat(self._inputs),), (Range(prefix=self.keys.leases),)
                 more = leases if not self.has_all_leases else ()
                 _, read = yield from self._ask(beat, (self._registration(),), more=more)
@@ -275,13 +277,13 @@ class StoreCache:
             yield from self._read_to_join(inputs.now_ms)
             return
         self._basis = None
-        known, has_all = self.view.revision, self.observer_index() is not None
+        known, has_all = self.view.revision, self.decider_index() is not None
         self._unsure = {key: when for key, when in self._unsure.items() if when >= self.view.generation - 1}
         result, leases = yield from self._ask(
             (self.beat(inputs),),
             (self._registration(),),
             gets=sorted(self._unsure)[:_MAX_GETS],
-            more=self._lease_reads(None if has_all else self.observers(), after=self._leases_revision),
+            more=self._lease_reads(None if has_all else self.deciders(), after=self._leases_revision),
         )
         if result.revision < known:
             raise StoreReset
@@ -299,7 +301,7 @@ class StoreCache:
         if not is_kept:
             self._forget()
         known, has_all = self.view.revision, self.wants_all_leases
-        leases = self._lease_reads(None if has_all else (self.me.node_id, *self.observers()))
+        leases = self._lease_reads(None if has_all else (self.me.node_id, *self.deciders()))
         result, (config, *read) = yield from self._ask((), (), more=(Get(key=self.keys.of(RunConfig)), *leases))
         self.view.apply(config, result.revision)  # a store that was restarted may use the same revision again
         self._basis = self._basis if is_kept else self._deletion_marks()
@@ -404,40 +406,40 @@ class StoreCache:
         yield Txn(compares=compares, success=(DeletePrefix(prefix=self.keys.base),))
         self._forget()
 
-    # -- observers ----------------------------------------------------------------------------------------------------
+    # -- deciders ----------------------------------------------------------------------------------------------------
 
-    def observers(self) -> tuple[str, ...]:
+    def deciders(self) -> tuple[str, ...]:
         """Return the node ids of the agents that watch all members and decide: active nodes in slot order, then
         standbys."""
         if not self.knows_members:
-            return tuple(m.node_id for m in self.view.live_among(self._first_observers()))
-        members, head = self.view.live_members(), self.view.head()
-        if self._order is None or self._order[0] is not members or self._order[1] is not head:
+            return tuple(m.node_id for m in self.view.live_among(self._first_deciders()))
+        members, plan = self.view.live_members(), self.view.newest_plan()
+        if self._order is None or self._order[0] is not members or self._order[1] is not plan:
             order = self.view.deciding_order()
-            all_observe = len(order) <= FEW_AGENTS and not self._is_gathering()
-            self._order = members, head, order if all_observe else order[:OBSERVERS]
+            all_decide = len(order) <= FEW_AGENTS and not self._is_gathering()
+            self._order = members, plan, order if all_decide else order[:DECIDERS]
         return self._order[2]
 
     def _is_gathering(self) -> bool:
-        return self.view.head() is None
+        return self.view.newest_plan() is None
 
-    def name_observers(self) -> Requests:
-        """Keep ``FirstObservers`` up to date. If none of them lives, this agent names itself. One such write wins, and
-        only the winner reads all registrations to find the true observers."""
-        while self._is_gathering() and self.registered and (self.knows_members or not self.observers()):
-            named = FirstObservers(node_ids=self.observers() or (self.me.node_id,))
+    def name_deciders(self) -> Requests:
+        """Keep ``FirstDeciders`` up to date. If none of them lives, this agent names itself. One such write wins, and
+        only the winner reads all registrations to find the true deciders."""
+        while self._is_gathering() and self.registered and (self.knows_members or not self.deciders()):
+            named = FirstDeciders(node_ids=self.deciders() or (self.me.node_id,))
             if self.view.holds(named) or not (yield from self.compare_and_set(named)):
                 return
 
     def peers(self) -> tuple[Member, ...]:
-        """Return the live members that know of each other: all, or the observers before the first plan."""
+        """Return the live members that know of each other: all, or the deciders before the first plan."""
         if not self._is_gathering():
             return self.view.live_members()
-        return self.view.derived("peers", lambda: self.view.live_among(self.observers()))
+        return self.view.derived("peers", lambda: self.view.live_among(self.deciders()))
 
-    def observer_index(self) -> int | None:
-        observers = self.observers()
-        return observers.index(self.me.node_id) if self.me.node_id in observers else None
+    def decider_index(self) -> int | None:
+        deciders = self.deciders()
+        return deciders.index(self.me.node_id) if self.me.node_id in deciders else None
 
     def watched(self) -> tuple[Member, ...]:
         """Return the other members whose leases this agent watches."""
@@ -445,9 +447,9 @@ class StoreCache:
 
     def _watched(self) -> tuple[Member, ...]:
         live = self.view.live_members()
-        if self.observer_index() is None:
-            observers = set(self.observers())
-            live = tuple(m for m in live if m.node_id in observers)
+        if self.decider_index() is None:
+            deciders = set(self.deciders())
+            live = tuple(m for m in live if m.node_id in deciders)
         return tuple(m for m in live if m.node_id != self.me.node_id)
 
     def give_up_silent(self, member: Member, now_ms: int) -> Asked:

@@ -1,7 +1,7 @@
 """What depends on this agent's own clock: how long something has lasted, and how long the agent has waited.
 
-``decide`` receives these times as facts (``Observed``). Waits for other nodes do not count the time in which this agent
-could not read the store (``LeaseTable.attended_ms``).
+``decide`` receives these times as facts (``ClockFacts``). Waits for other nodes do not count the time in which
+this agent could not read the store (``LeaseTable.attended_ms``).
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.pausing import allowed_ms
 from lmres.rendezvous.protocol.plan import Outage
 from lmres.rendezvous.protocol.planner import growth, network
-from lmres.rendezvous.protocol.planner.decide import Commit, Observed, Wait
-from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS, is_wanted, unseen
+from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, Wait
+from lmres.rendezvous.protocol.planner.hang_reports import INSPECT_MS, is_wanted, uninspected
 from lmres.rendezvous.protocol.planner.preemption import Phase
-from lmres.rendezvous.protocol.planner.resume import TELL_MS, untold
+from lmres.rendezvous.protocol.planner.resume import REPORT_MS, unreported
 from lmres.rendezvous.protocol.planner.vacancies import candidates
 from lmres.rendezvous.protocol.records import Done, Epoch, Ready
 from lmres.rendezvous.protocol.rounds import AgentSettings
@@ -116,20 +116,20 @@ class Timing:
     def is_pausing(self, now_ms: int) -> bool:
         """Return whether the newest plan still waits for the network to recover."""
         self.mark_plan(now_ms)
-        head, waited_ms = self.view.head(), self.cache.leases.attended_ms(now_ms) - self._seen.plan_ms
-        return head is not None and head.outage is not None and waited_ms < head.outage.pause_ms
+        plan, waited_ms = self.view.newest_plan(), self.cache.leases.attended_ms(now_ms) - self._seen.plan_ms
+        return plan is not None and plan.outage is not None and waited_ms < plan.outage.pause_ms
 
     # -- before a decision --------------------------------------------------------------------------------------------
 
-    def observed(self, now_ms: int, leaving: Phase) -> Observed:
-        """Return the times as the facts of a decision. ``leaving``: as in ``Observed``."""
+    def observed(self, now_ms: int, leaving: Phase) -> ClockFacts:
+        """Return the times as the facts of a decision. ``leaving``: as in ``ClockFacts``."""
         cache, leases, settings, seen = self.cache, self.cache.leases, self.settings, self._seen
         attended_ms = leases.attended_ms(now_ms)
         generation_ms = now_ms - seen.formed_ms if seen.formed_ms is not None else 0
         waited_ms = attended_ms - seen.no_standby_ms if seen.no_standby_ms is not None else 0
         watched = cache.watched() if self.group is None else self.view.live_members()
         self._note_enough_nodes(attended_ms)
-        return Observed(
+        return ClockFacts(
             unconfirmed=self._unconfirmed(),
             late=self._late(attended_ms),
             silent=frozenset(m.node_id for m in watched if leases.is_silent(m.node_id, now_ms)),
@@ -140,11 +140,11 @@ class Timing:
             step=self._newest_step(),
             abandoned=seen.abandoned[0] if attended_ms - seen.abandoned[1] < ABANDONED_MS else "",
             leaving=leaving,
-            sightings_overdue=frozenset(n for n, ms in seen.reports_ms.items() if attended_ms - ms >= LOOK_MS),
+            inspections_overdue=frozenset(n for n, ms in seen.reports_ms.items() if attended_ms - ms >= INSPECT_MS),
             holdings_overdue=frozenset(
                 who[0]
                 for who, ms in seen.holdings_ms.items()
-                if attended_ms - ms >= TELL_MS and cache.view.is_live(*who)
+                if attended_ms - ms >= REPORT_MS and cache.view.is_live(*who)
             ),
             state_overdue=self._is_state_overdue(attended_ms),
             files_overdue=seen.files_ms is not None and attended_ms - seen.files_ms >= settings.files_timeout_ms,
@@ -173,10 +173,10 @@ class Timing:
 
     def _standby_ms(self, attended_ms: int) -> dict[str, int]:
         """Return how long each standby of a group that has shrunk has waited. A declined growth starts that anew."""
-        view, head, seen = self.view, self.view.head(), self._standbys_seen_ms
+        view, plan, seen = self.view, self.view.newest_plan(), self._standbys_seen_ms
         keys = {}
-        if head is not None and growth.lacking(view, head):
-            keys = {m.node_id: (m.incarnation, growth.declined(view, head)) for m in candidates(view)}
+        if plan is not None and growth.lacking(view, plan):
+            keys = {m.node_id: (m.incarnation, growth.declined(view, plan)) for m in candidates(view)}
         self._standbys_seen_ms = {key: seen.get(key, attended_ms) for key in keys.values()}
         return {node_id: attended_ms - self._standbys_seen_ms[key] for node_id, key in keys.items()}
 
@@ -185,14 +185,14 @@ class Timing:
 
         A run that has trained waits longer than a new job, because its end would lose what is in memory.
         """
-        settings, is_new = self.settings, self.view.head() is None
+        settings, is_new = self.settings, self.view.newest_plan() is None
         limit_ms = settings.files_timeout_ms if is_new else settings.join_timeout_ms
         return self._seen.unknown_ms is not None and attended_ms - self._seen.unknown_ms >= limit_ms
 
     def _note_enough_nodes(self, attended_ms: int) -> None:
         """Remember since when there are enough nodes for the first start, whatever their health."""
         view = self.view
-        if view.head() is not None:
+        if view.newest_plan() is not None:
             return
         there = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
         if len(there) < self.settings.config.min_nodes:
@@ -202,7 +202,7 @@ class Timing:
 
     def _is_healthy_overdue(self, attended_ms: int) -> bool:
         """Return whether enough nodes for a start have been there for a while, whatever their health."""
-        if self.view.head() is not None or self._enough_ms is None:
+        if self.view.newest_plan() is not None or self._enough_ms is None:
             return False
         return attended_ms - self._enough_ms >= min(HEALTHY_MS, self.settings.join_timeout_ms // 2)
 
@@ -218,37 +218,37 @@ class Timing:
 
     def _unconfirmed(self) -> frozenset[str]:
         """Return the active nodes that have sent no heartbeat since the evidence arrived."""
-        head, leases, since_ms = self.view.head(), self.cache.leases, self._seen.evidence_ms
-        if head is None:
+        plan, leases, since_ms = self.view.newest_plan(), self.cache.leases, self._seen.evidence_ms
+        if plan is None:
             return frozenset()
-        others = [n.node_id for n in head.active if n.node_id not in (self.cache.me.node_id, "")]
+        others = [n.node_id for n in plan.active if n.node_id not in (self.cache.me.node_id, "")]
         return frozenset(n for n in others if since_ms is None or leases.seen(n).heard_ms <= since_ms)
 
     def _late(self, attended_ms: int) -> frozenset[str]:
         """Return nodes that are alive but do not become ready, for example because their old workers can not be
         killed."""
         view = self.view
-        head = view.head()
-        if head is None or head.action == "stop" or view.formed(head.generation) is not None:
+        plan = view.newest_plan()
+        if plan is None or plan.action == "stop" or view.formed(plan.generation) is not None:
             return frozenset()
-        if attended_ms - self._seen.plan_ms < self.settings.form_timeout_ms + network.delay_ms(head):
+        if attended_ms - self._seen.plan_ms < self.settings.form_timeout_ms + network.delay_ms(plan):
             return frozenset()
-        ready = view.by_node(Ready, head.generation)
-        return frozenset(n.node_id for n in head.active if n.node_id not in ready)
+        ready = view.by_node(Ready, plan.generation)
+        return frozenset(n.node_id for n in plan.active if n.node_id not in ready)
 
     def _pause_overdue(self, attended_ms: int, generation_ms: int) -> bool:
         """Return whether the time limit for pausing the workers is over."""
-        head = self.view.head()
-        if head is None or self._seen.pausing_ms is None:
+        plan = self.view.newest_plan()
+        if plan is None or self._seen.pausing_ms is None:
             return False
-        steps, kept = self._newest_step() - head.recovery_step, self.cache.leases.kept(n.node_id for n in head.active)
+        steps, kept = self._newest_step() - plan.recovery_step, self.cache.leases.kept(n.node_id for n in plan.active)
         paused_ms = attended_ms - self._seen.pausing_ms
         return paused_ms >= allowed_ms(max(0, generation_ms - paused_ms), steps, kept, self._seen.beyond)
 
     def _newest_step(self) -> int:
         """Return the newest step in the leases of the active nodes, 0 if none reports one."""
-        head, leases = self.view.head(), self.cache.leases
-        active = head.active if head is not None else ()
+        plan, leases = self.view.newest_plan(), self.cache.leases
+        active = plan.active if plan is not None else ()
         return max((leases.seen(n.node_id).lease.step or 0 for n in active), default=0)
 
     # -- after a decision ---------------------------------------------------------------------------------------------
@@ -269,9 +269,11 @@ class Timing:
 
         An agent that missed the deadline is skipped until it reports, even if new alarms arrive.
         """
-        view, head, seen = self.view, self.view.head(), self._seen
-        if head is not None and seen.reports_ms:
-            left = unseen(view, head, frozenset(view.by_node(Done, head.generation))) if is_wanted(view, head) else ()
+        view, plan, seen = self.view, self.view.newest_plan(), self._seen
+        if plan is not None and seen.reports_ms:
+            left = (
+                uninspected(view, plan, frozenset(view.by_node(Done, plan.generation))) if is_wanted(view, plan) else ()
+            )
             seen.reports_ms = {n: seen.reports_ms[n] for n in left if n in seen.reports_ms}
         for node_id in asked:
             seen.reports_ms.setdefault(node_id, self.cache.leases.attended_ms(now_ms))
@@ -286,11 +288,11 @@ class Timing:
         long."""
         view, seen, attended_ms = self.view, self._seen, self.cache.leases.attended_ms(now_ms)
         seen.proposed_ms = None
-        if not wait.for_standby and not wait.untold:
+        if not wait.for_standby and not wait.unreported:
             seen.no_standby_ms = None
         elif wait.for_standby and seen.no_standby_ms is None:
             seen.no_standby_ms = attended_ms
-        if not wait.for_state and not wait.untold:
+        if not wait.for_state and not wait.unreported:
             seen.unknown_ms = None
         elif seen.unknown_ms is None:
             seen.unknown_ms = attended_ms
@@ -299,11 +301,14 @@ class Timing:
         elif wait.for_state and seen.files_ms is None:
             seen.files_ms = attended_ms
         # Without a freeze no node has to report.
-        left, whole = {*(untold(view, view.head(), frozenset()) if wait.freeze else ()), *wait.takes}, self.cache.view
+        left, whole = (
+            {*(unreported(view, view.newest_plan(), frozenset()) if wait.freeze else ()), *wait.takes},
+            self.cache.view,
+        )
         seen.holdings_ms = {who: ms for who, ms in seen.holdings_ms.items() if who[0] in left}
-        for member in whole.live_among(wait.untold):
+        for member in whole.live_among(wait.unreported):
             seen.holdings_ms.setdefault((member.node_id, member.incarnation), attended_ms)
-        return view.head() is None and self._lasted_ms(attended_ms) >= self.settings.join_timeout_ms
+        return view.newest_plan() is None and self._lasted_ms(attended_ms) >= self.settings.join_timeout_ms
 
     def left_ms(self, decision: Commit, now_ms: int) -> int:
         """Return how long this agent waits for more evidence before it commits the plan; 0 or less means that it
@@ -311,7 +316,7 @@ class Timing:
 
         The time starts with the first proposal for this generation, so that new evidence can not delay a plan for ever.
         After a clear cause it starts with the first evidence, because the wait for the vaults' reports counts too.
-        Observers that are earlier in the order commit first.
+        Deciders that are earlier in the order commit first.
         """
         seen = self._seen
         since_ms = seen.proposed_ms = now_ms if seen.proposed_ms is None else seen.proposed_ms
@@ -319,5 +324,5 @@ class Timing:
         listen_ms = {"now": 0, "brief": min(BRIEF_MS, window_ms), "window": window_ms}[decision.settle]
         if decision.settle == "brief" and seen.evidence_ms is not None:
             listen_ms = max(0, listen_ms - max(0, since_ms - seen.evidence_ms))
-        index = self.cache.observer_index() or 0
+        index = self.cache.decider_index() or 0
         return listen_ms + STAGGER_MS * min(index, MAX_STAGGER) - (now_ms - since_ms)

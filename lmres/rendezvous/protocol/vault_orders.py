@@ -240,7 +240,7 @@ def nodes_needed(view: View, me: Member) -> tuple[str, ...]:
     To set a state aside, these are the nodes for which it holds copies, and slot 0, with which replicas share files.
     """
     view = group_view(view, group_of(view, me.node_id))
-    plan, config, own = view.head(), view.config, view.get(Holdings, me.node_id)
+    plan, config, own = view.newest_plan(), view.config, view.get(Holdings, me.node_id)
     if plan is None or config is None:
         return ()
     nodes = _holders_for(plan, plan.slot_of(me.node_id, me.incarnation), config.local_world_size)

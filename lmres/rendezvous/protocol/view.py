@@ -70,7 +70,7 @@ class View:
     parts: dict[int, tuple[object, View]] = field(default_factory=dict)
     _more_keepers: tuple[Member, ...] = ()
     _sections: dict[type, dict[str, Stored]] = field(default_factory=dict)
-    _head: Plan | None = None
+    _newest_plan: Plan | None = None
     _live: tuple[Member, ...] | None = None
     _live_lives: frozenset[tuple[str, str]] = frozenset()
     """Node id and incarnation of each one in ``_live``."""
@@ -130,8 +130,10 @@ class View:
             self._live = self._peer_losses = None
         elif kind is PeerLoss:
             self._peer_losses = None
-        if isinstance(record, Plan) and (self._head is None or record.generation >= self._head.generation):
-            self._head = record
+        if isinstance(record, Plan) and (
+            self._newest_plan is None or record.generation >= self._newest_plan.generation
+        ):
+            self._newest_plan = record
 
     def _belongs(self, record: object, key: str) -> bool:
         return self.keys.of_record(record) == key
@@ -208,20 +210,20 @@ class View:
     def finished(self) -> Finished | None:
         return self.get(Finished)
 
-    def head(self) -> Plan | None:
-        """Return the plan of the newest generation."""
-        return self._head
+    def newest_plan(self) -> Plan | None:
+        """Return the plan of the newest generation, None before the first."""
+        return self._newest_plan
 
     @property
     def generation(self) -> int:
         """Return the newest generation, 0 before the first plan."""
-        return self._head.generation if self._head is not None else 0
+        return self._newest_plan.generation if self._newest_plan is not None else 0
 
     @property
     def in_force(self) -> frozenset[int]:
         """Return the generations whose workers may still run: the newest one of each group."""
         return self.derived(
-            "in force", lambda: frozenset((self._head and self._head.generations) or (self.generation,))
+            "in force", lambda: frozenset((self._newest_plan and self._newest_plan.generations) or (self.generation,))
         )
 
     @property
@@ -283,7 +285,7 @@ class View:
         """Return the live members whose vaults keep the states of this group, and so must report before its plan."""
         if self.group is None:
             return self.live_members()
-        names = {n.node_id for n in (self._head.active if self._head is not None else ())}
+        names = {n.node_id for n in (self._newest_plan.active if self._newest_plan is not None else ())}
         names |= {h.node_id for _, h in self.under(Holdings) if self.is_live(h.node_id, h.incarnation)}
         return (*self.live_among(sorted(names)), *(m for m in self._more_keepers if m.node_id not in names))
 
@@ -295,8 +297,8 @@ class View:
 
     def deciding_order(self) -> tuple[str, ...]:
         """Return the node ids of the live members: active nodes in slot order, then standbys."""
-        live, head = dict.fromkeys(m.node_id for m in self.live_members()), self.head()
-        active = dict.fromkeys(n.node_id for n in head.active if n.node_id in live) if head is not None else {}
+        live, plan = dict.fromkeys(m.node_id for m in self.live_members()), self.newest_plan()
+        active = dict.fromkeys(n.node_id for n in plan.active if n.node_id in live) if plan is not None else {}
         return (*active, *(n for n in live if n not in active))
 
     def peer_losses(self) -> dict[str, tuple[tuple[int, PeerLoss], ...]]:
@@ -355,7 +357,7 @@ class View:
     @property
     def is_over(self) -> bool:
         """Whether the run has finished, or its newest plan stops it."""
-        return self.finished is not None or (self._head is not None and self._head.action == "stop")
+        return self.finished is not None or (self._newest_plan is not None and self._newest_plan.action == "stop")
 
     def stop_request(self) -> StopRequest | None:
         return self.get(StopRequest)
@@ -365,10 +367,10 @@ class View:
 
     def quarantine_reason(self, node_id: str) -> str | None:
         """Return why this node may not be used now, or None."""
-        hold, head = self.hold(node_id), self.head()
+        hold, plan = self.hold(node_id), self.newest_plan()
         if hold is not None and hold.kind == "drain":
             return f"drained by the operator: {hold.reason}"
-        for item in head.quarantined if head is not None else ():
+        for item in plan.quarantined if plan is not None else ():
             if item.node_id == node_id and not (hold is not None and hold.generation >= item.generation):
                 return item.reason
         return None
@@ -378,8 +380,8 @@ class View:
 
         They are not quarantined, and the newest plan neither uses nor dismisses them.
         """
-        head = self.head()
-        busy = {(s.node_id, s.incarnation) for s in head.active} if head is not None else set()
+        plan = self.newest_plan()
+        busy = {(s.node_id, s.incarnation) for s in plan.active} if plan is not None else set()
         return tuple(
             m
             for m in self.live_members()
@@ -390,7 +392,7 @@ class View:
 
     def _is_dismissed(self, node_id: str) -> bool:
         """Return whether the newest plan dismisses this node. An agent that registered after the plan is a new one."""
-        head = self.head()
-        if head is None or node_id not in head.dismissed:
+        plan = self.newest_plan()
+        if plan is None or node_id not in plan.dismissed:
             return False
-        return self.revision_of(Member, node_id) < self.revision_of(Plan, head.generation)
+        return self.revision_of(Member, node_id) < self.revision_of(Plan, plan.generation)

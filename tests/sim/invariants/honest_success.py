@@ -24,7 +24,7 @@ class HonestSuccess(Invariant):
             ]
             if plan is None or missing:
                 self.fail(f"the run is said to have succeeded, but not on {missing}")
-            head = oracle.head()
+            head = oracle.newest_plan()
             if head is not None and head.generation != record.generation:
                 self.fail(f"generation {record.generation} succeeded after {head.plan_id} had been committed")
 

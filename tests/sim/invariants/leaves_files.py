@@ -66,7 +66,7 @@ class LeavesFiles(Invariant):
 
     def ends(self, process: Process, end: End) -> None:
         """Nobody goes before the files are there, but for want of time or of a writer."""
-        plan = process.agent.view.head()
+        plan = process.agent.view.newest_plan()
         if plan is None or not plan.writers or not end.run_over or "is over already" in end.reason:
             return  # an agent that came after the end has nothing to wait for
         key = Key(plan.recovery_step, plan.recovery_origin)

@@ -1,7 +1,7 @@
 """An agent is declared lost only if its lease really stood still for the timeout while the store was in reach, or if
 its process has ended.
 
-An observer counts from the moment it asked, so a heartbeat may be younger by one request's time; and of each outage it
+A decider counts from the moment it asked, so a heartbeat may be younger by one request's time; and of each outage it
 counts up to two intervals. Where no request gets lost, an outage of the store alone makes nobody lost, if the timeout
 is at least five intervals.
 """

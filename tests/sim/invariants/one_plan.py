@@ -14,7 +14,7 @@ class OnePlan(Invariant):
         known = self.oracle.plan(plan.generation)
         if known is not None and known != plan:
             self.fail(f"generation {plan.generation} has two plans: {known.plan_id} and {plan.plan_id}")
-        head = self.oracle.head()
+        head = self.oracle.newest_plan()
         newest = head.generation if head is not None else 0
         if known is None and plan.generation != newest + 1:
             self.fail(f"plan {plan.plan_id} follows generation {newest}")

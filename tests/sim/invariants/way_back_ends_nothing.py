@@ -2,17 +2,17 @@
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.fallback import MISMATCH, NO_WAY_BACK, REFUSED
+from lmres.rendezvous.protocol.planner.fallback import MISMATCH, REFUSED, RESUME_ERROR
 from tests.sim.oracle import Invariant
 
 
 class WayBackEndsNothing(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
         exception = plan.cause.exception if plan.cause is not None else None
-        if previous is None or exception is None or exception.type_name not in (NO_WAY_BACK, MISMATCH, REFUSED):
+        if previous is None or exception is None or exception.type_name not in (RESUME_ERROR, MISMATCH, REFUSED):
             return
         is_refused = plan.exit_code == ExitCode.BAD_CONFIGURATION and self.oracle.is_new_job()
-        is_last = previous.fallback.direct or exception.type_name != NO_WAY_BACK
+        is_last = previous.fallback.direct or exception.type_name != RESUME_ERROR
         if plan.action == "stop" and "no standby" not in plan.reason and not (is_refused or is_last):
             self.fail(f"{plan.plan_id} ends the run, because its resume has failed")
         if plan.charged:

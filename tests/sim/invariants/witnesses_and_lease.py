@@ -4,7 +4,7 @@ had a connection, and a lease that has stood still since.
 Nobody whose lease moves is declared so, whatever breaks; where nothing goes wrong with requests, nobody who lives and
 was not stopped. And it works: a dead agent of which two have noted the loss is declared within three intervals.
 
-An observer counts from the moment it asked, so what it read may be younger by one request's time.
+A decider counts from the moment it asked, so what it read may be younger by one request's time.
 """
 
 from lmres.rendezvous.protocol.records import Gone, PeerLoss
@@ -16,7 +16,7 @@ INTERVALS = 3
 SLACK_MS = 300
 SLOWEST_MS = 1_000
 SETTLED_MS = 5_000
-"""After an outage an observer must have heard from a member before its silence says anything."""
+"""After an outage a decider must have heard from a member before its silence says anything."""
 
 
 class WitnessesAndLease(Invariant):
@@ -76,7 +76,7 @@ class WitnessesAndLease(Invariant):
         if not s.clean_network:
             return
         since_ms = self.world.now_ms
-        observers = [
+        deciders = [
             p
             for p in self.world.living()
             if p.agent.cache.registered and p.node_id != loss.node_id and p.started_ms < died_ms - 3 * s.interval_ms
@@ -92,7 +92,7 @@ class WitnessesAndLease(Invariant):
                 or beat_ms > died_ms
                 or self.oracle.torn
             )
-            calm = [p for p in observers if p.alive and p.paused_ms is None and p.leave is None and not p.end_epoch]
+            calm = [p for p in deciders if p.alive and p.paused_ms is None and p.leave is None and not p.end_epoch]
             if disturbed or len(calm) < 2 or not self.oracle.is_live(loss.node_id, loss.incarnation):
                 return
             if len(self._since_last_beat(loss) & {p.node_id for p in calm}) < 2:

@@ -56,7 +56,7 @@ class GroupOracle(Oracle):
         active = tuple(replace(n, incarnation=n.incarnation or f"empty {n.slot}") for n in part.active)
         part = replace(part, active=active, plan_id=plan.plan_id, standby=plan.standby, quarantined=plan.quarantined)
         part = replace(part, action="replace") if part.action == "shrink" else part  # a group keeps its size
-        previous, read = self.head(), self.reads[plan.plan_id]
+        previous, read = self.newest_plan(), self.reads[plan.plan_id]
         if previous is not None and before is not None:
             previous = replace(previous, quarantined=before.quarantined)
             empty = {n.incarnation for n in previous.active if not n.node_id}

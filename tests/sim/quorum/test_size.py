@@ -31,7 +31,7 @@ def world_of(seed: int, *, nodes: int, standbys: int, size: int, steps: int) -> 
 
 
 @pytest.mark.parametrize(("seed", "size"), [(0, 1), (1, 2)])
-def test_a_large_run_loses_all_observers_and_drains_a_node(seed: int, size: int) -> None:
+def test_a_large_run_loses_all_deciders_and_drains_a_node(seed: int, size: int) -> None:
     world = world_of(seed, nodes=FEW_AGENTS + 2, standbys=9, size=size, steps=100)
     world.after(10_000, lambda: known.kill_observers(world))
     world.after(12_000, lambda: faults.drain_active(world))

@@ -21,7 +21,7 @@ from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.events import EventDeriver, fault_note, plan_note
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.rendezvous.protocol.planner.decide import Commit, Observed, decide
+from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, decide
 from lmres.rendezvous.protocol.planner.replicas import decide_run
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import (
@@ -122,7 +122,7 @@ class Run:
     def fail(
         self, cause: Cause = CRASH, weight: Any = "primary", reporter: str = "b", at_ms: int = 1000, **more: Any
     ) -> None:
-        head = self.observer.read().view.head()
+        head = self.observer.read().view.newest_plan()
         assert head is not None
         evidence = Evidence(
             generation=head.generation,
@@ -140,7 +140,7 @@ class Run:
     def settle(self) -> Plan:
         """Commit the plan that the agents would decide now, and form its group."""
         view = self.observer.read().view
-        decision = decide(view, Recovery(), Observed())
+        decision = decide(view, Recovery(), ClockFacts())
         assert isinstance(decision, Commit), decision
         self.plan(decision.plan)
         self.form(decision.plan.generation)
@@ -210,7 +210,7 @@ class Protected(Run):
         super().__init__("a", "b", policy="{}")
 
     def restarts(self, step=10):
-        head = self.observer.read().view.head()
+        head = self.observer.read().view.newest_plan()
         number = head.generation + 1
         plan = replace(head, generation=number, from_generation=number - 1, action="restart", recovery_step=step)
         self.plan(replace(plan, cause=CRASH, failure_class="process_crash", plan_id=f"g{number}"))
@@ -255,7 +255,7 @@ class Replicas(Run):
 
     def settle(self, **seen):
         view = self.view
-        policy, observed = run_policy(view.config), Observed(step=STEP, **seen)
+        policy, observed = run_policy(view.config), ClockFacts(step=STEP, **seen)
         found = decide_run(view, policy.quorum, policy.recovery, lambda _: observed, Checkpointing())
         plan = next(decision.plan for decision in found.values() if isinstance(decision, Commit))
         self.write(plan)
@@ -264,7 +264,7 @@ class Replicas(Run):
         return plan
 
     def nodes(self, group):
-        head = self.view.head()
+        head = self.view.newest_plan()
         size = len(head.active) // len(head.generations)
         return head.generations[group], [n.node_id for n in head.active[group * size : (group + 1) * size]]
 

@@ -31,7 +31,7 @@ class Healthy(Run):
         return self
 
     def restarts(self, level=None):
-        first = self.observer.read().view.head()
+        first = self.observer.read().view.newest_plan()
         self.plan(replace(first, generation=2, from_generation=1, action="restart", recovery_step=10))
         self.form(2)
         return self.write(Recovered(generation=2, node_id="a", cause="x", phases={}, level=level)) if level else self

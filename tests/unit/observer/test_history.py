@@ -33,7 +33,7 @@ class Timed(Run):
 
     def __init__(self):
         super().__init__("a", "b", policy="{}")
-        self.plan(replace(self.observer.read().view.head(), time=NOON))
+        self.plan(replace(self.observer.read().view.newest_plan(), time=NOON))
 
     def beats(self, at_s, step, *trail, nodes="ab"):
         points = tuple((NOON + t, s) for t, s in trail)
@@ -42,7 +42,7 @@ class Timed(Run):
         return self
 
     def restarts(self, at_s, made, restored):
-        head = self.observer.read().view.head()
+        head = self.observer.read().view.newest_plan()
         plan = replace(head, generation=head.generation + 1, from_generation=head.generation, time=NOON + at_s)
         plan = replace(plan, action="restart", cause=replace(CRASH, detect_ms=1000), failure_class="process_crash")
         self.plan(replace(plan, steps_made=made, recovery_step=restored))
@@ -101,7 +101,7 @@ def test_the_wait_for_a_standby_counts_from_the_last_step():
 
 def test_the_line_does_not_drop_while_other_replicas_train():
     run = Replicas("ab")
-    run.plan(replace(run.view.head(), time=NOON))
+    run.plan(replace(run.view.newest_plan(), time=NOON))
     run.plan(replace(run.crashes(1).settle(), time=NOON + 50))
     history = run.trains(0, 1).beats("a", STEP, clock_s=NOON + 60).status().history
     assert history.points == ((NOON, 0), (NOON + 60, STEP))

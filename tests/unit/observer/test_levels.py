@@ -117,7 +117,7 @@ def test_incidents_from_events(told, expected):
 
 @pytest.mark.parametrize(("kind", "mark"), [("rehearsal", {"rehearsal": True}), ("growth", {"newcomers": ("d",)})])
 def test_a_restart_without_a_failure_is_named_and_counts_as_no_recovery(kind, mark):
-    first = Protected().observer.read().view.head()
+    first = Protected().observer.read().view.newest_plan()
     plan = replace(first, generation=2, from_generation=1, action="restart", **mark)
     event = {"event": "plan_committed", "time": 1.0, "run_id": "r", "node_id": "a", **plan_note(plan).fields}
     (found,) = incidents_of_events([parse_event(json.dumps(event).encode())])

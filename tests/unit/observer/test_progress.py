@@ -45,14 +45,14 @@ def test_copies_are_not_counted_during_a_recovery():
     run = beats(Protected(), 52, 31)
     assert shows_copies()
     run.fail()
-    run.plan(replace(run.observer.read().view.head(), generation=2, from_generation=1, recovery_step=31))
+    run.plan(replace(run.observer.read().view.newest_plan(), generation=2, from_generation=1, recovery_step=31))
     assert run.status().state == "recovering" and shown(run)[1] == 31 and not shows_copies()
 
 
 @pytest.mark.parametrize("restored", [20, None])
 def test_a_state_that_was_given_up_is_not_restorable(restored):
     run = beats(Protected(), 0, 50).restarts(restored or 0)
-    run.plan(replace(run.observer.read().view.head(), steps_made=52))
+    run.plan(replace(run.observer.read().view.newest_plan(), steps_made=52))
     assert shown(run) == (restored, restored, None)
     run.reports("a", "exact").reports("b", "exact")
     assert shown(beats(run, 22, 50)) == (22, restored, None)
@@ -60,7 +60,7 @@ def test_a_state_that_was_given_up_is_not_restorable(restored):
 
 def test_steps_count_although_a_worker_without_an_optimizer_holds_up_the_report():
     run = beats(Protected(), 60, 58).restarts(50)
-    run.plan(replace(run.observer.read().view.head(), steps_made=52))
+    run.plan(replace(run.observer.read().view.newest_plan(), steps_made=52))
     assert shown(run) == (60, 58, 58)
 
 

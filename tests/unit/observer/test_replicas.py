@@ -67,7 +67,7 @@ def test_who_heals_from_whom_and_the_batches_that_were_not_trained():
 
     def metrics(told, *facts):
         figures, lease = Figures(), Lease(incarnation="", counter=0, step=100, participation=told)
-        outcome = Outcome(standing="active", waiting_for="", next_ms=500, plan=run.view.head().parts[0])
+        outcome = Outcome(standing="active", waiting_for="", next_ms=500, plan=run.view.newest_plan().parts[0])
         figures.add_round(outcome, Inputs(now_ms=1, waiting=False, workers_generation=2, lease=lease, facts=facts), 1)
         assert figures.values(1)["lmres_mode"] == {("restart",): 0, ("quorum",): 1}
         names = (f"lmres_quorum_{name}" for name in ("starts", "heals_from", "untrained_ratio"))

@@ -12,7 +12,7 @@ from lmres.observer.live import live_view
 from lmres.observer.requests import stop_run
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import ExceptionInfo
-from lmres.rendezvous.protocol.planner.decide import Observed, decide
+from lmres.rendezvous.protocol.planner.decide import ClockFacts, decide
 from lmres.rendezvous.protocol.records import Done, Gone, PreemptionNotice, Saved, StopRequest
 from tests.repository import ROOT
 from tests.unit.observer.kit import CRASH, KEPT, Replicas, Run
@@ -23,7 +23,7 @@ OURS = [f"/venv/lib/python3.11/site-packages/lmres/quorum/manager.py:{n} wait" f
 
 
 def decided(run, policy=None, **observed):
-    return decide(run.observer.read().view, policy or Recovery(), Observed(**observed))
+    return decide(run.observer.read().view, policy or Recovery(), ClockFacts(**observed))
 
 
 def stopped(**orders):

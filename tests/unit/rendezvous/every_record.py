@@ -43,7 +43,7 @@ PLAN = Plan(
 RECORDS: tuple[Any, ...] = (
     records.Signalled(generation=1, node_id="a", incarnation="a.1", number=1, name="SIGTERM"),
     records.Delivery(revision=7),
-    records.FirstObservers(node_ids=("a", "b")),
+    records.FirstDeciders(node_ids=("a", "b")),
     records.Roster(revision=9, others=(("s", "s.1"),), rows=(records.RosterRow(3, "10.0.0.1", 1, "", ("", 2, None)),)),
     PairCheck(node_id="s", by="a", token="t", ring=("s", "a"), results={"s": PairResult(seconds=0.5)}),
     records.OwnCheckpoint(use="saved"),

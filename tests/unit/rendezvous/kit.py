@@ -185,14 +185,14 @@ def evidence(node: Node, *, generation: int, weight: Any = "primary", status: in
 
 def head(node: Node) -> Plan:
     """Return the newest plan that the node has read."""
-    plan = node.agent.view.head()
+    plan = node.agent.view.newest_plan()
     assert plan is not None
     return plan
 
 
 def generation(node: Node) -> int:
     """Return the newest generation that the node has read, or 0."""
-    head = node.agent.view.head()
+    head = node.agent.view.newest_plan()
     return head.generation if head is not None else 0
 
 

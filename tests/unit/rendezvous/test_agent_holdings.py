@@ -3,7 +3,7 @@
 import pytest
 
 from lmres.gemini.protocol.inventory import Holdings
-from lmres.rendezvous.protocol.planner.resume import TELL_MS, Checkpointing, valid_holdings
+from lmres.rendezvous.protocol.planner.resume import REPORT_MS, Checkpointing, valid_holdings
 from lmres.rendezvous.protocol.records import Banned, Evidence, Formed, Hold, Ready, StopRequest
 from lmres.store.api import Put, Range, Txn
 from lmres.store.tcp.engine import StoreEngine
@@ -51,11 +51,11 @@ def test_a_failure_freezes_every_vault(engine: StoreEngine) -> None:
 def test_a_node_that_sends_heartbeats_but_no_report_is_skipped(engine: StoreEngine) -> None:
     a, b = keeping(engine, "ab")
     crash(b)
-    let_tell([b, a], ms=TELL_MS - 1500, deaf="b")
+    let_tell([b, a], ms=REPORT_MS - 1500, deaf="b")
     assert generation(a) == 1 and mentions(a.outcome.waiting_for, "saved state", "from b")
     let_tell([b, a], ms=3500, deaf="b")
     assert generation(a) == 2
-    assert mentions(a.agent.view.head().reason, "without", "report", "from b")
+    assert mentions(a.agent.view.newest_plan().reason, "without", "report", "from b")
 
 
 def test_an_outage_of_the_store_does_not_shorten_the_time_to_report(engine: StoreEngine) -> None:
@@ -63,7 +63,7 @@ def test_an_outage_of_the_store_does_not_shorten_the_time_to_report(engine: Stor
     crash(b)
     let_tell([b, a], ms=2000, deaf="b")
     for node in (a, b):
-        node.now_ms += 5 * TELL_MS  # nobody could look
+        node.now_ms += 5 * REPORT_MS  # nobody could look
     let_tell([b, a], ms=1000, deaf="b")
     assert generation(a) == 1
 
@@ -74,7 +74,7 @@ def test_a_silent_standby_is_not_waited_for(engine: StoreEngine) -> None:
     crash(b)
     let_tell([b, a], ms=750)
     assert 4 * INTERVAL < TIMEOUT and generation(a) == 2
-    assert mentions(a.agent.view.head().reason, "without", "report", "from c")
+    assert mentions(a.agent.view.newest_plan().reason, "without", "report", "from c")
 
 
 def test_a_silent_active_node_is_waited_for_until_it_is_lost(engine: StoreEngine) -> None:
@@ -84,7 +84,7 @@ def test_a_silent_active_node_is_waited_for_until_it_is_lost(engine: StoreEngine
     let_tell([a, c], ms=750)
     assert generation(a) == 1 and mentions(a.outcome.waiting_for, "saved state", "from b")
     let_tell([a, c], ms=TIMEOUT)
-    assert generation(a) == 2 and a.agent.view.head().active_map() == {"0": "a", "1": "c"}
+    assert generation(a) == 2 and a.agent.view.newest_plan().active_map() == {"0": "a", "1": "c"}
 
 
 def test_a_state_is_banned_before_the_failure_is_published(engine: StoreEngine) -> None:
@@ -145,14 +145,14 @@ def test_in_a_large_run_agents_that_do_not_decide_freeze_too(engine: StoreEngine
     nodes = nodes_of(engine, "ABCDEFGHIJabcdefghijklmnopqrstuvwxyz", min_nodes=34)
     let_tell(nodes, ms=3000)
     assert generation(nodes[0]) == 1
-    far = next(n for n in nodes if n.agent.cache.observer_index() is None)
+    far = next(n for n in nodes if n.agent.cache.decider_index() is None)
     for node in nodes[:34]:
         node.starts()
         node.see(holdings=None)
     let_tell(nodes, ms=500)
     crash(far)
     let_tell(nodes, ms=500)  # an observer reads the evidence, and calls the others
-    assert {orders.freeze(n.outcome) for n in nodes if n.agent.cache.observer_index() is None} == {1}
+    assert {orders.freeze(n.outcome) for n in nodes if n.agent.cache.decider_index() is None} == {1}
     let_tell(nodes, ms=1500)
     assert generation(far) == 2
 

@@ -11,7 +11,7 @@ from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.planner.preemption import GATHER_MS, UNHURRIED_MS, Notice, with_files
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.records import Hold, Paused, Saved, StopRequest
-from lmres.rendezvous.protocol.rounds import Leave, Outcome, Save
+from lmres.rendezvous.protocol.rounds import Leave, Outcome, SaveStep
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
@@ -106,8 +106,10 @@ def test_a_job_that_is_told_to_end_writes_the_step_at_which_all_ranks_pause(engi
     holds(a, b)
     let(a, b, ms=500)
     assert (head(a).action, head(a).recovery_step, head(a).writers) == ("stop", 9, {"0": "a", "1": "b"})
-    assert orders.save(outcome(a)) == Save(step=9, origin=1, ranks=(0,))
-    assert orders.save(outcome(b)) == Save(step=9, origin=1, ranks=(1,), sharing=(1,)), "replicas have one shared part"
+    assert orders.save(outcome(a)) == SaveStep(step=9, origin=1, ranks=(0,))
+    assert orders.save(outcome(b)) == SaveStep(step=9, origin=1, ranks=(1,), sharing=(1,)), (
+        "replicas have one shared part"
+    )
     assert orders.stops(outcome(a)) and ends(a, b) == [None, None]
     saves(a)
     let(a, b, ms=500)
@@ -201,7 +203,7 @@ def test_without_a_standby_a_node_saves_its_state_before_it_leaves(engine: Store
     let(a, b, ms=GATHER_MS + 500)
     stands(a, b)
     let(a, b, ms=500)
-    assert orders.save(outcome(b)) == Save(step=9, origin=1, ranks=(1,)) and orders.save(outcome(a)) is None
+    assert orders.save(outcome(b)) == SaveStep(step=9, origin=1, ranks=(1,)) and orders.save(outcome(a)) is None
     assert ends(a, b) == [None, None]
     saves(b)
     let(b, a, ms=250)

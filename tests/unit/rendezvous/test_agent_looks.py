@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.planner.hang_reports import LOOK_MS
+from lmres.rendezvous.protocol.planner.hang_reports import INSPECT_MS
 from lmres.rendezvous.protocol.records import HostHealth
 from lmres.scout.hangs.report import OpMark
 from lmres.store.tcp.engine import StoreEngine
@@ -47,7 +47,7 @@ def test_every_agent_is_asked_exactly_once() -> None:
     sees(c, 2, alarm=False, entered=9, phase="user")
     let(c, a, b, ms=1_000)
     assert generation(a) == 2
-    assert a.agent.view.head().cause.node_id == "c"
+    assert a.agent.view.newest_plan().cause.node_id == "c"
 
 
 def test_an_alarm_that_is_withdrawn_is_forgotten() -> None:
@@ -55,7 +55,7 @@ def test_an_alarm_that_is_withdrawn_is_forgotten() -> None:
     sees(a, 0, alarm=True)
     let(a, b, c, ms=500)
     sees(a, 0, alarm=False, entered=12)
-    let(a, b, c, ms=LOOK_MS + 1_000)
+    let(a, b, c, ms=INSPECT_MS + 1_000)
     assert generation(a) == 1 and orders.look(b.outcome) is None
     sees(a, 0, alarm=True, entered=20)
     let(a, b, c, ms=500)
@@ -73,7 +73,7 @@ def test_an_agent_that_missed_the_deadline_is_skipped_despite_new_alarms() -> No
         if generation(a) > 1:
             break
     assert generation(a) == 2
-    assert mentions(a.agent.view.head().reason, "no report", "c")
+    assert mentions(a.agent.view.newest_plan().reason, "no report", "c")
 
 
 def test_an_ambiguous_failure_needs_reports_that_are_newer_than_it() -> None:
@@ -94,7 +94,7 @@ def test_unhealthy_nodes_start_if_no_healthy_ones_join_in_time(engine: StoreEngi
     assert generation(a) == 0 and mentions(a.outcome.waiting_for, "b", "unhealthy", "disk: 40 MB free")
     let(a, b, ms=8_000)
     assert generation(a) == 1
-    assert "b is unhealthy" in a.agent.view.head().reason
+    assert "b is unhealthy" in a.agent.view.newest_plan().reason
 
 
 def test_an_unhealthy_node_is_reported_once_for_each_reason() -> None:

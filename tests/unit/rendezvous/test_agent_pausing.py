@@ -39,7 +39,7 @@ def test_the_workers_pause_in_two_moves(engine: StoreEngine) -> None:
     assert [orders.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [1, 1]
     assert asked(a, b) == [9, 9], "they stand until they are stopped"
     let_tell((a, b, c), ms=2_000)
-    plan = a.agent.view.head()
+    plan = a.agent.view.newest_plan()
     assert plan is not None and plan.active_map() == {"0": "a", "1": "c"}
 
 
@@ -113,7 +113,7 @@ def test_a_replacement_that_would_lose_all_steps_is_abandoned_for_a_while(engine
             if orders.freeze(outcome) is None:
                 node.see(holdings=None)  # as the edge, when the vault is thawed
         frozen += [n.outcome is not None and orders.freeze(n.outcome) is not None for n in (a, b, c)]
-    plan = a.agent.view.head()
+    plan = a.agent.view.newest_plan()
     assert plan is not None and plan.generation == 1
     assert True in frozen, "the vaults were asked"
     assert True not in frozen[30:], "once, and not over and over"

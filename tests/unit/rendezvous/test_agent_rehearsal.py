@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from lmres.observer.restarts import rehearsal_result
 from lmres.rendezvous.protocol.pausing import NEXT_BOUNDARY, PAUSE_MS
-from lmres.rendezvous.protocol.planner.fallback import NO_WAY_BACK
+from lmres.rendezvous.protocol.planner.fallback import RESUME_ERROR
 from lmres.rendezvous.protocol.records import Declined, Recovered, Rehearsal
 from lmres.store.tcp.engine import StoreEngine
 from tests.golden.story import started
@@ -40,7 +40,7 @@ def recovered(story, node_id, total_s, **more):
 def test_the_result_is_that_of_the_least_exact_node_in_the_attempt_that_worked():
     story = started(checkpointing=True)
     held(story.operator_rehearses().stands("a", 7).stands("b", 7)).commits(step=7)
-    held(story.forms().raises("b", NO_WAY_BACK, "planted", step=7)).commits()
+    held(story.forms().raises("b", RESUME_ERROR, "planted", step=7)).commits()
     recovered(story, "a", 3.0, level="exact")
     assert rehearsal_result(story.view, REQUEST, "run") is None
     recovered(story, "b", 2.0, level="state", reason="the data order differs")

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.planner.decide import Finish, Observed, Wait, decide
+from lmres.rendezvous.protocol.planner.decide import ClockFacts, Finish, Wait, decide
 from tests.golden.story import Story, started
 from tests.messages import mentions
 
@@ -184,7 +184,7 @@ def test_the_same_records_give_the_same_plan_id() -> None:
 
 def test_observed_nodes_that_are_not_members_are_ignored() -> None:
     story = started()
-    observed = Observed(unconfirmed=frozenset({"x"}), silent=frozenset({"y"}), late=frozenset({"z"}))
+    observed = ClockFacts(unconfirmed=frozenset({"x"}), silent=frozenset({"y"}), late=frozenset({"z"}))
     assert isinstance(decide(story.view, story.policy, observed), Wait)
 
 
@@ -198,7 +198,7 @@ def test_a_node_that_is_late_freezes_nothing_while_it_may_still_become_ready() -
 
 def test_a_lost_node_freezes_the_others_even_if_no_standby_is_there() -> None:
     story = started(checkpointing=True).goes("a")
-    assert story.waits().untold == ("b",)
+    assert story.waits().unreported == ("b",)
     story.holds("b", "0@7/1", "1@7/1")
     wait = story.waits()
     assert wait.for_standby and wait.freeze
@@ -221,17 +221,17 @@ def test_origins_are_higher_than_those_of_an_earlier_run() -> None:
 def test_a_silent_standby_must_report_if_the_plan_uses_it() -> None:
     story = started(standbys="c", checkpointing=True).goes("b")
     story.holds("a", "0@7/1", "1@7/1")
-    assert story.waits(silent=frozenset("c")).untold == ("c",)
+    assert story.waits(silent=frozenset("c")).unreported == ("c",)
 
 
 def test_no_run_ends_while_a_silent_standby_may_have_the_state() -> None:
     story = started(standbys="cd", checkpointing=True).goes("b")
     story.holds("a", "0@7/1").holds("c")
-    assert story.waits(silent=frozenset("d")).untold == ("d",)
+    assert story.waits(silent=frozenset("d")).unreported == ("d",)
     story.holds("d", "1@7/1")
     assert story.commits().recovery_step == 7
 
 
 def test_the_start_waits_for_silent_nodes() -> None:
     story = Story(min_nodes=2, checkpointing=True).joins("a", "b").holds("a")
-    assert story.waits(silent=frozenset("b")).untold == ("b",)
+    assert story.waits(silent=frozenset("b")).unreported == ("b",)

@@ -6,7 +6,7 @@ import pytest
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Fallback, Plan, Streak
-from lmres.rendezvous.protocol.planner.fallback import NO_WAY_BACK, code_for
+from lmres.rendezvous.protocol.planner.fallback import RESUME_ERROR, code_for
 from tests.golden.story import Story, started
 from tests.unit.rendezvous.fallback_kit import after, cause
 from tests.unit.scout.device_messages import MESSAGES, WATCHDOG, cublas
@@ -94,5 +94,5 @@ def test_a_broken_gpu_does_not_end_the_run_as_the_programs_fault() -> None:
 
 
 def test_a_broken_gpu_that_our_restore_meets_counts_against_its_node() -> None:
-    choice = after(cause(exception=ExceptionInfo(type_name=NO_WAY_BACK, message=ECC), on_way_back=True))
+    choice = after(cause(exception=ExceptionInfo(type_name=RESUME_ERROR, message=ECC), on_way_back=True))
     assert (choice.is_counted, choice.fallback) == (True, Fallback())

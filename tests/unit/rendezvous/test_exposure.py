@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from lmres.rendezvous.protocol.exposure import PATIENCE_MS, Change, Exposure
+from lmres.rendezvous.protocol.exposure import PATIENCE_MS, Exposure, ProtectionChange
 from lmres.rendezvous.protocol.records import VaultSummary
 
 
@@ -24,7 +24,7 @@ class Training:
         self.now_ms = 0
         self.capturing, self.is_copied, self.is_explained = (0, 1), True, False
         self.keeping = None
-        self.changes: list[Change] = []
+        self.changes: list[ProtectionChange] = []
 
     def wait(self, ms):
         for _ in range((self.now_ms + ms) // 500 - self.now_ms // 500):

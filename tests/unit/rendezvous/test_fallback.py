@@ -9,15 +9,15 @@ from lmres.rendezvous.protocol.plan import ExceptionInfo, Fallback, Streak
 from lmres.rendezvous.protocol.planner.fallback import (
     DAMAGED,
     MISMATCH,
-    NO_WAY_BACK,
     NOT_EXACT,
+    RESUME_ERROR,
     ending_code,
     has_no_progress,
 )
 from tests.unit.rendezvous.fallback_kit import HEAD, NEW, after, cause
 
 FAILED_WAYS = {
-    "ours": cause(NO_WAY_BACK, on_way_back=True),
+    "ours": cause(RESUME_ERROR, on_way_back=True),
     "exception": cause(on_way_back=True),
     "memory": cause(failure_class="out_of_memory", exception=None, exit_status=-9, on_way_back=True),
     "hang": cause(failure_class="hang", exception=None, exit_status=None, on_way_back=True),
@@ -66,13 +66,13 @@ def test_useless_attempts_are_skipped_and_the_reason_has_the_whole_message(type_
 
 
 def test_the_policy_exact_has_no_direct_restore():
-    assert after(cause(NO_WAY_BACK), Fallback(failures=1), exact=True).fallback == Fallback(failures=2)
+    assert after(cause(RESUME_ERROR), Fallback(failures=1), exact=True).fallback == Fallback(failures=2)
 
 
 def test_a_replica_that_finds_no_way_to_the_others_comes_to_an_end():
     head, choice, counted = replace(HEAD, recovery_step=0, recovery_origin=0), None, []
     for _ in range(5):
-        choice = after(cause(NO_WAY_BACK, step=0), choice and choice.fallback, head=head, state=(0, 0))
+        choice = after(cause(RESUME_ERROR, step=0), choice and choice.fallback, head=head, state=(0, 0))
         counted.append(choice.is_counted)
     assert counted == [False, False, False, True, True]
 
@@ -80,8 +80,8 @@ def test_a_replica_that_finds_no_way_to_the_others_comes_to_an_end():
 @pytest.mark.parametrize(
     ("failure", "exact", "is_new_job", "code"),
     [
-        (cause(NO_WAY_BACK), False, False, None),
-        (cause(NO_WAY_BACK), True, False, ExitCode.TRAINING_FAILED),
+        (cause(RESUME_ERROR), False, False, None),
+        (cause(RESUME_ERROR), True, False, ExitCode.TRAINING_FAILED),
         (cause(NOT_EXACT), True, True, ExitCode.TRAINING_FAILED),
         (cause(MISMATCH), True, True, ExitCode.BAD_CONFIGURATION),
         (None, False, True, ExitCode.BAD_CONFIGURATION),

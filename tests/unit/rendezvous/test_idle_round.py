@@ -12,7 +12,7 @@ def lines_of_a_round(hosts: int) -> int:
     nodes = [Node(engine, f"n{number:03}", min_nodes=hosts, max_nodes=hosts) for number in range(hosts)]
     let(*nodes, ms=4 * INTERVAL, step_ms=INTERVAL)
     last = nodes[-1]
-    assert last.outcome.formed is not None and last.agent.cache.observer_index() is None
+    assert last.outcome.formed is not None and last.agent.cache.decider_index() is None
     assert usable.changed(last.agent.view) is not None
     let(*nodes[:-1], ms=INTERVAL, step_ms=INTERVAL)
     before = sys.gettrace()

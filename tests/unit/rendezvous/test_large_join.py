@@ -9,9 +9,9 @@ from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import FirstObservers, Member, Removed, Roster
+from lmres.rendezvous.protocol.records import FirstDeciders, Member, Removed, Roster
 from lmres.rendezvous.protocol.rounds import Leave
-from lmres.rendezvous.protocol.store_cache import OBSERVERS
+from lmres.rendezvous.protocol.store_cache import DECIDERS
 from lmres.rendezvous.protocol.vault_orders import vault_plan_of
 from lmres.store.api import Delete, DeletePrefix, Range, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
@@ -79,7 +79,7 @@ def test_every_agent_knows_where_all_others_are(roster: str) -> None:
     let(*nodes, ms=1000, step_ms=500)
 
     def known(node: Node) -> object:
-        vaults = vault_plan_of(first.view.head(), None, node.agent.view)
+        vaults = vault_plan_of(first.view.newest_plan(), None, node.agent.view)
         ring = [(m.node_id, m.incarnation, m.address, m.pulse_port) for m in node.agent.cache.peers()]
         return ring, vaults.places, vaults.domains, vaults.standbys
 
@@ -87,21 +87,21 @@ def test_every_agent_knows_where_all_others_are(roster: str) -> None:
     assert roster != "whole" or not engine.read[KEYS.of(Member, nodes[21].name)]
 
 
-def test_before_the_first_plan_one_agent_finds_the_successors_of_all_observers() -> None:
+def test_before_the_first_plan_one_agent_finds_the_successors_of_all_deciders() -> None:
     engine = Counting()
-    nodes = joined(engine, 59)[OBSERVERS:]
+    nodes = joined(engine, 59)[DECIDERS:]
     engine.read.clear()
     let(*reversed(nodes), ms=TIMEOUT + 1500, step_ms=500)
-    assert all(node.agent.cache.observers() == tuple(n.name for n in nodes[:OBSERVERS]) for node in nodes)
-    assert sum(node.agent.cache.knows_members for node in nodes) == OBSERVERS + 1
-    nodes += [Node(engine, f"new{i}", **SIZE) for i in range(OBSERVERS + 1)]
+    assert all(node.agent.cache.deciders() == tuple(n.name for n in nodes[:DECIDERS]) for node in nodes)
+    assert sum(node.agent.cache.knows_members for node in nodes) == DECIDERS + 1
+    nodes += [Node(engine, f"new{i}", **SIZE) for i in range(DECIDERS + 1)]
     let(*nodes, ms=2000, step_ms=500)
     assert all(node.outcome.formed for node in nodes)
 
 
 def test_only_the_last_agent_that_leaves_before_the_first_plan_deletes_the_records(engine: StoreEngine) -> None:
     for node in joined(engine):
-        assert engine.apply(Txn(success=(Range(prefix=KEYS.of(FirstObservers)),))).reads[0]
+        assert engine.apply(Txn(success=(Range(prefix=KEYS.of(FirstDeciders)),))).reads[0]
         node.see(leave=Leave(reason="SIGTERM received", planned=True)).round()
     assert not engine.apply(Txn(success=(Range(prefix=KEYS.base),))).reads[0]
 
@@ -118,8 +118,8 @@ def test_only_the_observers_are_read_however_many_tries_fail() -> None:
     late.round()
     assert late.agent.cache.registered
     others = Counter({key: n for key, n in engine.read.items() if not key.endswith("/late")})
-    assert [n for key, n in others.items() if key.startswith(KEYS.of(Member))] == [1] * OBSERVERS
-    assert len([key for key in others if key.startswith(KEYS.leases)]) == OBSERVERS
+    assert [n for key, n in others.items() if key.startswith(KEYS.of(Member))] == [1] * DECIDERS
+    assert len([key for key in others if key.startswith(KEYS.leases)]) == DECIDERS
 
 
 def test_an_agent_that_was_too_slow_to_begin_the_run_registers_in_the_same_round(engine: StoreEngine) -> None:

@@ -1,4 +1,4 @@
-"""What an agent of a large run reads and writes does not grow with the run. Only the observers read all reports."""
+"""What an agent of a large run reads and writes does not grow with the run. Only the deciders read all reports."""
 
 import base64
 import json
@@ -19,7 +19,7 @@ from lmres.rendezvous.protocol.planner.preemption import GATHER_MS, Notice
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Done, Hold, Keys, Paused, Ready
 from lmres.rendezvous.protocol.rounds import Freeze, Leave
-from lmres.rendezvous.protocol.store_cache import OBSERVERS
+from lmres.rendezvous.protocol.store_cache import DECIDERS
 from lmres.rendezvous.protocol.vault_orders import assignment, preparation, setting_aside, vault_plan_of
 from lmres.store.api import MAX_VALUE_BYTES, Put, Txn
 from lmres.store.tcp.engine import StoreEngine
@@ -27,7 +27,7 @@ from tests.unit.rendezvous.kit import Node, let, put, running
 
 
 def test_the_bytes_of_an_agent_are_the_same_at_64_and_1024_hosts() -> None:
-    small, large = measure(Run(64, observers=1)), measure(Run(1024, observers=1))
+    small, large = measure(Run(64, deciders=1)), measure(Run(1024, deciders=1))
     assert small["plans"] == large["plans"] == 1
     assert large["rest B"] <= 1.05 * small["rest B"]
     assert large["recovery B"] <= 1.1 * small["recovery B"]
@@ -143,14 +143,14 @@ def test_a_packed_text_that_is_damaged_is_no_record(data: bytes) -> None:
 
 def test_agents_that_take_over_from_leaving_observers_do_not_gather_again() -> None:
     nodes = running(StoreEngine(), *(f"n{i:02d}" for i in range(44)))
-    observers, last, others = nodes[:OBSERVERS], nodes[-1], nodes[OBSERVERS:-1]
-    for node in (*observers, last):
+    deciders, last, others = nodes[:DECIDERS], nodes[-1], nodes[DECIDERS:-1]
+    for node in (*deciders, last):
         node.see(notice=Notice(reason="SIGTERM received", at_ms=node.now_ms, within_ms=30_000))
-    let(*observers, *others, last, ms=GATHER_MS, step_ms=500)
+    let(*deciders, *others, last, ms=GATHER_MS, step_ms=500)
     for _ in range(2):  # the last one is still saving
-        let(*observers, *others, ms=500, step_ms=500)
-    assert all(node.outcome.end is not None for node in observers)
-    for node in observers:
+        let(*deciders, *others, ms=500, step_ms=500)
+    assert all(node.outcome.end is not None for node in deciders)
+    for node in deciders:
         node.see(leave=Leave(reason="SIGTERM received", planned=True)).round()
     let(*others, ms=500, step_ms=500)
     assert last.round(after_ms=500).end is not None, others[0].outcome.waiting_for

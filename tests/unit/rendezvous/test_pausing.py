@@ -24,49 +24,49 @@ def group() -> Story:
 
 def test_the_target_is_the_next_boundary_until_all_have_reported() -> None:
     story = group().stands("a", reach=9).stands("b", reach=7)
-    assert target(story.view, story.head()) == NEXT_BOUNDARY
-    assert moving(story.view, story.head()) == ("a", "b", "c")
+    assert target(story.view, story.newest_plan()) == NEXT_BOUNDARY
+    assert moving(story.view, story.newest_plan()) == ("a", "b", "c")
 
 
 def test_then_the_target_is_the_highest_limit() -> None:
     story = group().stands("a", reach=9).stands("b", reach=7).stands("c", 8)
-    assert target(story.view, story.head()) == 9
-    assert moving(story.view, story.head()) == ("a", "b", "c"), "to stand at another step is not enough"
+    assert target(story.view, story.newest_plan()) == 9
+    assert moving(story.view, story.newest_plan()) == ("a", "b", "c"), "to stand at another step is not enough"
     story.stands("a", 9).stands("c", 9, reach=8)
-    assert moving(story.view, story.head()) == ("b",)
+    assert moving(story.view, story.newest_plan()) == ("b",)
 
 
 def test_the_target_rises_if_a_rank_can_not_capture_earlier() -> None:
     story = group().stands("a", 9).stands("b", 9).stands("c", 9)
-    assert moving(story.view, story.head()) == ()
+    assert moving(story.view, story.newest_plan()) == ()
     story.stands("b", reach=12)
-    assert target(story.view, story.head()) == 12
-    assert moving(story.view, story.head()) == ("a", "b", "c")
+    assert target(story.view, story.newest_plan()) == 12
+    assert moving(story.view, story.newest_plan()) == ("a", "b", "c")
 
 
 def test_nodes_that_left_or_finished_are_not_waited_for() -> None:
     story = group().stands("a", 9).stands("b", 9)
     story.succeeds("c")
-    assert (target(story.view, story.head()), moving(story.view, story.head())) == (9, ())
+    assert (target(story.view, story.newest_plan()), moving(story.view, story.newest_plan())) == (9, ())
     other = group().stands("a", 9).stands("b", 9).goes("c")
-    assert moving(other.view, other.head()) == ()
+    assert moving(other.view, other.newest_plan()) == ()
 
 
 def test_reports_of_an_earlier_incarnation_do_not_count() -> None:
     story = group().stands("a", 9).stands("b", 9).stands("c", 9)
     story.joins("c")
-    assert moving(story.view, story.head()) == ()
-    assert target(story.view, story.head()) == 9, "its workers are gone with it"
+    assert moving(story.view, story.newest_plan()) == ()
+    assert target(story.view, story.newest_plan()) == 9, "its workers are gone with it"
 
 
 def test_no_worker_pauses_before_the_group_forms_or_if_one_can_not() -> None:
     story = Story(min_nodes=2, checkpointing=True).joins("a", "b").holds("a").holds("b")
     story.commits()
-    assert not is_possible(story.view, story.head())
+    assert not is_possible(story.view, story.newest_plan())
     story.forms()
-    assert is_possible(story.view, story.head())
+    assert is_possible(story.view, story.newest_plan())
     story.stands("a", reach=3, problem="rank 0 is not protected")
-    assert not is_possible(story.view, story.head())
+    assert not is_possible(story.view, story.newest_plan())
 
 
 @pytest.mark.parametrize(

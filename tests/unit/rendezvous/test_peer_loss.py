@@ -86,7 +86,7 @@ def test_two_witnesses_find_a_dead_node_long_before_the_timeout(engine: StoreEng
     assert gone.witnesses == ("a", "c")
     assert mentions(gone.reason, "connections", "a, c", "heartbeat")
     assert gone.quiet_ms is not None and INTERVAL <= gone.quiet_ms < TIMEOUT
-    plan = a.agent.view.head()
+    plan = a.agent.view.newest_plan()
     assert plan is not None and plan.active_map() == {"0": "a", "1": "c"}
     b.round(after_ms=2 * INTERVAL)
     assert b.outcome is not None and orders.stops(b.outcome), "whoever was declared lost and lives stops its workers"

@@ -32,7 +32,7 @@ class Agent:
             poke=lambda: None,
         )
         self.reports = recoveries.Recoveries(context)
-        self._first: Plan = started().head()
+        self._first: Plan = started().newest_plan()
         self.plan(restores=restores)
 
     def plan(self, *, made=0, restores=0, fallback=None, attached=True):

@@ -37,7 +37,7 @@ def test_a_replica_of_two_nodes_forms_although_neither_is_an_observer(engine: St
     with as_large():
         nodes = [Node(engine, name, min_nodes=4, max_nodes=4, quorum=Quorum(replica_nodes=2)) for name in "abcd"]
         let(*nodes, ms=2000)
-        assert [node.agent.cache.observer_index() for node in nodes] == [0, 1, None, None]
+        assert [node.agent.cache.decider_index() for node in nodes] == [0, 1, None, None]
         assert [node.round().formed.master_address for node in nodes] == ["addr-a", "addr-a", "addr-c", "addr-c"]
 
 

@@ -27,7 +27,7 @@ def test_a_damaged_record_keeps_its_last_value_and_can_be_replaced() -> None:
 def test_a_record_that_was_never_readable_is_absent_but_has_a_revision() -> None:
     view = View(keys=KEYS)
     view.apply((StoreEntry(key=KEYS.of(Plan, 1), value="junk", create_revision=4, mod_revision=9),), 9)
-    assert view.head() is None
+    assert view.newest_plan() is None
     assert view.revision_of(Plan, 1) == 9
     assert view.revision_of(Plan, 2) == 0
 
@@ -42,7 +42,7 @@ def test_an_unreadable_registration_may_belong_to_a_live_agent() -> None:
 def test_a_record_under_the_key_of_another_is_ignored() -> None:
     story = started(standbys="c")
     member = story.view.member("c")
-    plan = story.head()
+    plan = story.newest_plan()
     for key, record in (
         (story.keys.of(Member, "x"), member),
         (story.keys.of(Plan, 2), plan),
@@ -51,7 +51,7 @@ def test_a_record_under_the_key_of_another_is_ignored() -> None:
         story.put(key, record)
         assert key in story.view.problems
     assert story.view.member("x") is None
-    assert story.head() is plan
+    assert story.newest_plan() is plan
     assert story.view.hold("a") is None
 
 
@@ -120,7 +120,7 @@ def test_order_of_arrival_does_not_change_the_view() -> None:
     turned = View(keys=story.keys)
     turned.apply(reversed(entries), story.revision)
     assert turned.stored == story.view.stored
-    assert turned.head() == story.head()
+    assert turned.newest_plan() == story.newest_plan()
     assert turned.evidence(1) == story.view.evidence(1)
 
 

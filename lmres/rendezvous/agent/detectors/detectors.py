@@ -130,7 +130,7 @@ class Detectors:
 
     def _add_charges(self, found: Mapping[str, Any], at_ms: int) -> None:
         view, worker_group = self._agent.own, self._worker_group
-        plan = view.head()
+        plan = view.newest_plan()
         if plan is None or plan.generation != worker_group.generation or plan.origin != found["origin"]:
             return  # the report belongs to an older generation
         charges = corruption.charges(

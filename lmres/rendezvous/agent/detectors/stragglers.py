@@ -71,18 +71,18 @@ class SlowReplicas:
 
     def look(self, at_ms: int) -> None:
         agent = self._context.agent
-        if agent.cache.observer_index() != 0 or not agent.cache.has_all_leases:
+        if agent.cache.decider_index() != 0 or not agent.cache.has_all_leases:
             self._epoch = None
             return
         if at_ms < self._due_ms:
             return
         self._due_ms, view = at_ms + TURN_MS, agent.view
-        parts = {n: part for n in training(view) if (part := group_view(view, n).head()) is not None}
+        parts = {n: part for n in training(view) if (part := group_view(view, n).newest_plan()) is not None}
         self._follow(view.get(Epoch), parts)
         paces = {n.node_id: self._paces(n.node_id, part) for part in parts.values() for n in part.active}
         for slow in self._judge.see(paces, at_ms, round_trips_of(agent)):
             own = group_view(view, group_of(view, slow.node_id))
-            part = own.head()
+            part = own.newest_plan()
             assert part is not None
             helps = slow.is_certain and slow.node_id not in in_place_of_slow(own.plans_after(0))
             found = slow if slow.rank is None else slow.numbered(slow.rank - self._shift(part))

@@ -17,7 +17,7 @@ from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.detectors.hang_monitor import UNARMED_MS
 from lmres.rendezvous.agent.reporting.protection import ProtectionLine
 from lmres.rendezvous.agent.worker_group import WorkerGroup
-from lmres.rendezvous.protocol.exposure import Change, Exposure
+from lmres.rendezvous.protocol.exposure import Exposure, ProtectionChange
 from lmres.rendezvous.protocol.levels import MAX_REASON
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
@@ -146,7 +146,9 @@ class Coverage:
             or (needs_torch and worker.reported.unwatched is None)  # the watch reports as soon as torch is imported
         ]
 
-    def _report(self, change: Change | None, *, opening: str = "the training state is not protected: ") -> None:
+    def _report(
+        self, change: ProtectionChange | None, *, opening: str = "the training state is not protected: "
+    ) -> None:
         if change is None or self._plan is None:
             return
         event = "protection_armed" if change.is_protected else "protection_off"

@@ -28,7 +28,7 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
 from lmres.rendezvous.protocol.records import VaultSummary
-from lmres.rendezvous.protocol.rounds import End, Note, Outcome
+from lmres.rendezvous.protocol.rounds import End, EventNote, Outcome
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.consensus import ranks
 from lmres.scout.failures import traits_of
@@ -112,7 +112,7 @@ class AgentReporter:
         """Note the time at which the main thread got the group of this generation."""
         self._recoveries.formed(generation)
 
-    def _report_note(self, note: Note) -> None:
+    def _report_note(self, note: EventNote) -> None:
         fields = dict(note.fields)
         generation = int(fields.pop("generation", self._agent.generation))
         self._events.emit(note.event, generation, **fields)

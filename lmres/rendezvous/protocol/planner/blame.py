@@ -62,10 +62,10 @@ def device_origin(cause: Cause | None) -> Origin | None:
     return "memory" if is_memory else origin_of(cause.exception.message)
 
 
-def witnesses(view: View, head: Plan, done: frozenset[str]) -> list[FaultWitness]:
+def witnesses(view: View, newest: Plan, done: frozenset[str]) -> list[FaultWitness]:
     """Return the evidence of this generation and the nodes that have gone, in order of arrival."""
     found = []
-    for stored, e in view.under(Evidence, head.generation):
+    for stored, e in view.under(Evidence, newest.generation):
         if e.reaction == "recover":
             found.append(
                 FaultWitness(
@@ -78,7 +78,7 @@ def witnesses(view: View, head: Plan, done: frozenset[str]) -> list[FaultWitness
                     attributed=e.attributed,
                 )
             )
-    for node in head.active:
+    for node in newest.active:
         if node.node_id not in done:
             lost = gone_witness(view, node)
             if lost is not None:
@@ -100,13 +100,13 @@ def gone_witness(view: View, node: ActiveNode) -> FaultWitness | None:
     return FaultWitness(weight="primary", revision=revision, cause=cause, slot=node.slot)
 
 
-def late_witnesses(view: View, head: Plan, late: frozenset[str]) -> list[FaultWitness]:
+def late_witnesses(view: View, newest: Plan, late: frozenset[str]) -> list[FaultWitness]:
     """Return a witness for each node that is alive but did not become ready in time. It counts as unfit until it is
     ready."""
     found = []
-    for node in head.active:
+    for node in newest.active:
         if node.node_id in late and view.is_live(node.node_id, node.incarnation):
-            detail = f"was not ready for generation {head.generation} in time"
+            detail = f"was not ready for generation {newest.generation} in time"
             cause = view.cause(node, "node_unhealthy", detail)
             found.append(FaultWitness(weight="primary", revision=view.revision, cause=cause, fit=False))
     return found
@@ -152,7 +152,7 @@ def is_clear(first: FaultWitness | None, found: list[FaultWitness]) -> bool:
     return first.weight == "ambiguous" and len(doubtful) == 1
 
 
-def next_streak(head: Plan, first: FaultWitness | None, clear: bool, generation_ms: int, resume_step: int) -> Streak:
+def next_streak(newest: Plan, first: FaultWitness | None, clear: bool, generation_ms: int, resume_step: int) -> Streak:
     """Return the count of equal failures. ``resume_step``: the step that the next generation restores, 0 for none.
 
     A failure at an unknown step counts as the same only soon after the start of its generation. No failure counts as
@@ -162,36 +162,38 @@ def next_streak(head: Plan, first: FaultWitness | None, clear: bool, generation_
     signature = _signature(first, clear, restored=resume_step > 0) if first is not None else ""
     if first is None or not signature:
         return Streak()
-    step, before = first.cause.step, head.streak
-    if signature.startswith(_ON_DEVICE) and _is_again(signature, step, head):
+    step, before = first.cause.step, newest.streak
+    if signature.startswith(_ON_DEVICE) and _is_again(signature, step, newest):
         signature = before.signature  # the step may differ a little
-    new_steps = (step or 0) - head.recovery_step
+    new_steps = (step or 0) - newest.recovery_step
     is_comparable = bool(step) or first.cause.in_set_up or generation_ms <= SOON_MS
-    no_progress = resume_step <= head.recovery_step or bool(step)
-    after_restore = head.recovery_step > 0 and signature != head.fallback.own_failure
-    if _is_again(signature, step, head) and is_comparable and (no_progress or first.cause.after_loop):
+    no_progress = resume_step <= newest.recovery_step or bool(step)
+    after_restore = newest.recovery_step > 0 and signature != newest.fallback.own_failure
+    if _is_again(signature, step, newest) and is_comparable and (no_progress or first.cause.after_loop):
         is_late = before.is_late or new_steps > 0
         return replace(before, count=before.count + 1, after_restore=after_restore, is_late=is_late)
     after_restore = after_restore and new_steps <= NEAR_STEPS
     return Streak(signature=signature, count=1, after_restore=after_restore, is_late=new_steps > 0)
 
 
-def _is_again(signature: str, step: int | None, head: Plan) -> bool:
+def _is_again(signature: str, step: int | None, newest: Plan) -> bool:
     """Return whether the last failure had the same signature.
 
     The step is not compared if the program started by itself without our parts, because its first step is then not
     known. Without seeking (``direct``) the loop begins anew, so it comes to the same place that many steps later.
     """
     what = signature.rpartition(_STEP)[0]
-    if signature == head.streak.signature:
+    if signature == newest.streak.signature:
         return True
-    if head.fallback.hands_off and not head.recovery_step:
-        return what == head.streak.signature.rpartition(_STEP)[0]
+    if newest.fallback.hands_off and not newest.recovery_step:
+        return what == newest.streak.signature.rpartition(_STEP)[0]
     if what == _ON_DEVICE and step is not None:
-        places = (step, step - head.recovery_step) if head.fallback.direct else (step,)
+        places = (step, step - newest.recovery_step) if newest.fallback.direct else (step,)
         leads = range(-_HOST_LEAD_STEPS, _HOST_LEAD_STEPS + 1)
-        return any(head.streak.signature == f"{what}{_STEP}{place + lead}" for place in places for lead in leads)
-    return bool(head.fallback.direct and step and head.streak.signature == f"{what}{_STEP}{step - head.recovery_step}")
+        return any(newest.streak.signature == f"{what}{_STEP}{place + lead}" for place in places for lead in leads)
+    return bool(
+        newest.fallback.direct and step and newest.streak.signature == f"{what}{_STEP}{step - newest.recovery_step}"
+    )
 
 
 def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
@@ -229,48 +231,48 @@ def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
     return f"{failure_class} | {what}{_STEP}{cause.step}"
 
 
-def charged_node(first: FaultWitness | None, head: Plan, missing: frozenset[str]) -> ActiveNode | None:
+def charged_node(first: FaultWitness | None, newest: Plan, missing: frozenset[str]) -> ActiveNode | None:
     """Return the node whose worker was at fault, None if no worker was."""
     if first is None or first.weight == "secondary" or first.cause.rank is None:
         return None
     if first.cause.after_loop or first.cause.exit_status == 0:
         return None
-    for node in head.active:
+    for node in newest.active:
         if node.node_id == first.cause.node_id and node.node_id not in missing:
             return node
     return None
 
 
 def next_strikes(
-    head: Plan, first: FaultWitness | None, charged: ActiveNode | None, streak: Streak, run_ms: int, policy: Recovery
+    newest: Plan, first: FaultWitness | None, charged: ActiveNode | None, streak: Streak, run_ms: int, policy: Recovery
 ) -> tuple[Strike, ...]:
     """Return the strikes that still count, with a new one for the ``charged`` node if there is one."""
     window_ms = int(policy.strikes_window_s * 1000)
-    kept = [s for s in head.strikes if run_ms - s.at_run_ms <= window_ms]
-    if charged is not None and first is not None and _is_striking(first.cause, head, streak):
+    kept = [s for s in newest.strikes if run_ms - s.at_run_ms <= window_ms]
+    if charged is not None and first is not None and _is_striking(first.cause, newest, streak):
         kept.append(Strike(node_id=charged.node_id, at_run_ms=run_ms))
     return tuple(kept)
 
 
-def _is_striking(cause: Cause, head: Plan, streak: Streak) -> bool:
+def _is_striking(cause: Cause, newest: Plan, streak: Streak) -> bool:
     """Return whether this failure may come from the node on which it happened."""
-    if follows_the_step(cause, head, streak):
+    if follows_the_step(cause, newest, streak):
         return False
-    if head.group is not None and cause.exit_status == ExitCode.INFRASTRUCTURE_LOST:
+    if newest.group is not None and cause.exit_status == ExitCode.INFRASTRUCTURE_LOST:
         return False  # the worker must start again because of another replica
-    origin, before = device_origin(cause), head.cause
+    origin, before = device_origin(cause), newest.cause
     if origin == "unclear" and before is not None and device_origin(before) == "unclear":
-        return before.node_id == cause.node_id or all(node.node_id != before.node_id for node in head.active)
+        return before.node_id == cause.node_id or all(node.node_id != before.node_id for node in newest.active)
     return origin != "memory" and traits_of(cause.failure_class).fault_of == "unclear"
 
 
-def follows_the_step(cause: Cause, head: Plan, streak: Streak) -> bool:
+def follows_the_step(cause: Cause, newest: Plan, streak: Streak) -> bool:
     """Return whether this is an unclear error of a GPU that two nodes have had at the same step, one after the other.
     ``streak`` includes it."""
-    before = head.cause
+    before = newest.cause
     if before is None or not device_origin(before) == device_origin(cause) == "unclear":
         return False
-    if not cause.step or streak.signature != head.streak.signature:
+    if not cause.step or streak.signature != newest.streak.signature:
         return False
-    was_excused = head.verdict == "attributed" and all(strike.node_id != cause.node_id for strike in head.strikes)
+    was_excused = newest.verdict == "attributed" and all(strike.node_id != cause.node_id for strike in newest.strikes)
     return before.node_id != cause.node_id or was_excused

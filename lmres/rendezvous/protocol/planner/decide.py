@@ -39,7 +39,7 @@ from lmres.rendezvous.protocol.planner import (
     rollback,
     signals,
 )
-from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Facts, Finish, Observed, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Facts, Finish, Wait
 from lmres.rendezvous.protocol.planner.planning import (
     Case,
     Settle,
@@ -57,7 +57,7 @@ from lmres.rendezvous.protocol.planner.resume import (
     is_inherited,
     newest_in_part,
     unknown,
-    untold,
+    unreported,
 )
 from lmres.rendezvous.protocol.planner.vacancies import (
     SlotChanges,
@@ -74,7 +74,7 @@ from lmres.rendezvous.protocol.records import Done, Finished, Member, OwnCheckpo
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
 
-__all__ = ["Commit", "Decision", "Finish", "Observed", "Rules", "Wait", "decide"]
+__all__ = ["ClockFacts", "Commit", "Decision", "Finish", "RecoveryRules", "Wait", "decide"]
 
 _OFF = Checkpointing()
 SHORT_MS = 10_000
@@ -86,7 +86,7 @@ _MAX_NAMED = 3
 def decide(
     view: View,
     policy: Recovery,
-    observed: Observed,
+    observed: ClockFacts,
     checkpointing: Checkpointing = _OFF,
     *,
     watched: bool = False,
@@ -95,15 +95,15 @@ def decide(
 
     ``watched``: agents can report what their workers are doing.
     """
-    config, head = view.config, view.head()
+    config, newest = view.config, view.newest_plan()
     if config is None:
         return Wait(reason="the run has no configuration yet")
     if view.finished is not None:
         return Wait(reason="the run is over", freeze=view.finished.files is not None)
     stop = view.stop_request()
-    if head is None and stop is not None:
+    if newest is None and stop is not None:
         return _never_started(*preemption.before_start(stop))
-    rules = Rules(
+    rules = RecoveryRules(
         view=view,
         config=config,
         policy=policy,
@@ -111,94 +111,98 @@ def decide(
         checkpointing=checkpointing,
         watched=watched,
     )
-    if head is None:
+    if newest is None:
         return _start(rules)
-    if head.action == "stop":
-        return Wait(reason=f"the run was stopped: {head.reason}")
-    unclear = ", ".join(n.node_id for n in head.active if n.node_id in observed.unreadable)
+    if newest.action == "stop":
+        return Wait(reason=f"the run was stopped: {newest.reason}")
+    unclear = ", ".join(n.node_id for n in newest.active if n.node_id in observed.unreadable)
     if unclear:  # a live agent repairs its registration with its next heartbeat
         return Wait(reason=f"the registration of {unclear} can not be read; waiting to see whether it is alive")
     spare, others_wait = len(candidates(view)), policy.on_no_standby != "fail"
-    shutdown = preemption.shutdown(view, head, spare=spare, phase=observed.leaving, others_wait=others_wait)
+    shutdown = preemption.shutdown(view, newest, spare=spare, phase=observed.leaving, others_wait=others_wait)
     if shutdown is not None:
-        return _shut_down(rules, head, shutdown)
-    done = view.by_node(Done, head.generation)
-    if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in head.active):
-        reason = f"{counted(len(head.active), 'node')} of generation {head.generation} ended with exit code 0"
-        files = final_files(rules, head)
-        return files if isinstance(files, Wait) else succeeded(head, reason, files)
+        return _shut_down(rules, newest, shutdown)
+    done = view.by_node(Done, newest.generation)
+    if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in newest.active):
+        reason = f"{counted(len(newest.active), 'node')} of generation {newest.generation} ended with exit code 0"
+        files = final_files(rules, newest)
+        return files if isinstance(files, Wait) else succeeded(newest, reason, files)
     if (found := signals.due(view)) is not None:
-        (delivery, why), pause = found, checkpointing.enabled and pausing.is_possible(view, head)
-        return (rules.wait_for_pause(head, why) if pause else None) or Wait(reason=why, pause=pause, delivery=delivery)
-    return recover(rules, head, frozenset(done))
+        (delivery, why), pause = found, checkpointing.enabled and pausing.is_possible(view, newest)
+        return (rules.wait_for_pause(newest, why) if pause else None) or Wait(
+            reason=why, pause=pause, delivery=delivery
+        )
+    return recover(rules, newest, frozenset(done))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules(Facts):
+class RecoveryRules(Facts):
     """The facts, with the rules that may end the run or fill its slots."""
 
-    def wait_for_state(self, head: Plan | None, needed: Collection[str] | None = None) -> Decision | None:
+    def wait_for_state(self, newest: Plan | None, needed: Collection[str] | None = None) -> Decision | None:
         """Return a ``Wait``, and in the end a stop, if a node may have a state that is not known.
 
         ``needed``: only these nodes count.
         """
-        found = unknown(self.view, self.known(head))
+        found = unknown(self.view, self.known(newest))
         names = sorted(n for n in found if needed is None or n in needed)
         if not names:
             return None
         what = "; ".join(f"{n} {found[n]}" for n in names[:_MAX_NAMED])
         what += f"; and {counted(len(names) - _MAX_NAMED, 'more node')}" if len(names) > _MAX_NAMED else ""
-        place = f" in {self.checkpointing.directory}" if head is None else ""
+        place = f" in {self.checkpointing.directory}" if newest is None else ""
         if not self.observed.state_overdue:
             reason = f"waiting to learn which state there is{place}: {what}"
-            return Wait(reason=reason, for_state=True, freeze=True, untold=untold(self.view, head, frozenset()))
+            return Wait(
+                reason=reason, for_state=True, freeze=True, unreported=unreported(self.view, newest, frozenset())
+            )
         reason = f"it is still not known which state there is{place}: {what}; start the job again when that is repaired"
-        if head is None:
+        if newest is None:
             return _never_started(f"{reason}; {_anew(self)}", ExitCode.INFRASTRUCTURE_LOST)
-        plan = stop_plan(head, self.observed.generation_ms, reason, ExitCode.INFRASTRUCTURE_LOST, None, head.streak)
-        return Commit(plan=_keeping(self, head, plan, self.resume(head, head.active), 0), settle="now")
+        plan = stop_plan(newest, self.observed.generation_ms, reason, ExitCode.INFRASTRUCTURE_LOST, None, newest.streak)
+        return Commit(plan=_keeping(self, newest, plan, self.resume(newest, newest.active), 0), settle="now")
 
-    def wait_if_lost(self, head: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
+    def wait_if_lost(self, newest: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
         """Wait until every report is there if ``state`` would lose all steps. ``has_failed``: training has stopped."""
         if state is None or state.step or not (state.lost or made):
             return None
-        return self.wait_for_holdings(head) or (self.wait_for_state(head) if has_failed else None)
+        return self.wait_for_holdings(newest) or (self.wait_for_state(newest) if has_failed else None)
 
     @property
     def has_last_state(self) -> bool:
         """Whether the training is lost with the state of this group."""
         return True
 
-    def fill(self, head: Plan, case: Case) -> Decision:
+    def fill(self, newest: Plan, case: Case) -> Decision:
         """Decide what happens to the vacant slots, and wait for what the plan needs."""
-        return _fill(self, head, case)
+        return _fill(self, newest, case)
 
 
-def final_files(rules: Rules, head: Plan) -> Wait | Plan | None:
+def final_files(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
     """Return the orders that write the state of workers that have ended well. None: there is no directory or no state.
 
     The files are marked as finished only if they have the last step, and the program has not stopped itself.
     """
     if rules.checkpointing.directory is None:
         return None
-    if (waits := rules.wait_for_holdings(head, rules.observed.silent)) is not None:
+    if (waits := rules.wait_for_holdings(newest, rules.observed.silent)) is not None:
         return waits
-    state = rules.resume(head, head.active)
+    state = rules.resume(newest, newest.active)
     if state is None or not state.step:
         return None
-    ends = rules.view.by_node(Done, head.generation).values()
+    ends = rules.view.by_node(Done, newest.generation).values()
     made = max([state.step, *(done.step or 0 for done in ends)])
-    plan = stop_plan(head, rules.observed.generation_ms, "", ExitCode.SUCCEEDED, None, Streak())
-    plan = _with_files(rules, head, plan, state, made)
+    plan = stop_plan(newest, rules.observed.generation_ms, "", ExitCode.SUCCEEDED, None, Streak())
+    plan = _with_files(rules, newest, plan, state, made)
     if any(done.has_stopped_itself for done in ends):
         return replace(plan, reason=f"{plan.reason}; the program has stopped itself, and the next job continues it")
     return replace(plan, is_finished=plan.recovery_step == made or None)
 
 
-def succeeded(head: Plan, reason: str, files: Plan | None) -> Finish:
+def succeeded(newest: Plan, reason: str, files: Plan | None) -> Finish:
     reason += files.reason if files is not None else ""
     return Finish(
-        record=Finished(outcome="succeeded", exit_code=0, reason=reason, generation=head.generation, files=files)
+        record=Finished(outcome="succeeded", exit_code=0, reason=reason, generation=newest.generation, files=files)
     )
 
 
@@ -206,18 +210,18 @@ def _never_started(reason: str, code: ExitCode) -> Finish:
     return Finish(record=Finished(outcome="failed", exit_code=int(code), reason=reason, generation=0))
 
 
-def _anew(rules: Rules) -> str:
+def _anew(rules: RecoveryRules) -> str:
     directory = rules.checkpointing.directory
     ways = f"use another --rdzv-id or checkpoint.durable.directory, or move the run's folder out of {directory}"
     return f"to start anew or from the program's own checkpoint, {ways}"
 
 
-def _refusal(rules: Rules, why: str) -> str:
+def _refusal(rules: RecoveryRules, why: str) -> str:
     """Return the last message of a new job that can not continue from the files under its id."""
     return f"the job can not continue from the files under its id, which are untouched; {_anew(rules)}. Cause: {why}"
 
 
-def _check_files(rules: Rules, active: tuple[ActiveNode, ...], state: Resume) -> Decision | None:
+def _check_files(rules: RecoveryRules, active: tuple[ActiveNode, ...], state: Resume) -> Decision | None:
     """Return why a new job does not start yet, or not at all. Only files can hold the state of an earlier job."""
     unreadable = rules.known(None).stock.unreadable
     if unreadable:
@@ -227,7 +231,7 @@ def _check_files(rules: Rules, active: tuple[ActiveNode, ...], state: Resume) ->
     return rules.wait_for_state(None, {n.node_id for n in active} if state.step else None)
 
 
-def _start(rules: Rules) -> Decision:
+def _start(rules: RecoveryRules) -> Decision:
     found, size = first_nodes(rules), rules.config.min_nodes
     if isinstance(found, Wait):
         return found
@@ -235,7 +239,7 @@ def _start(rules: Rules) -> Decision:
     return first_plan(rules, active_nodes(ready[:size]), tuple(m.node_id for m in ready[size:]), reason)
 
 
-def first_nodes(rules: Rules) -> Wait | tuple[list[Member], str]:
+def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
     """Return the nodes in the order in which they get the slots of the first plan, and its reason."""
     view, min_nodes = rules.view, rules.config.min_nodes
     usable = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
@@ -260,7 +264,7 @@ def first_nodes(rules: Rules) -> Wait | tuple[list[Member], str]:
     return first + (unhealthy[needed:] if needed else []), reason
 
 
-def first_plan(rules: Rules, active: tuple[ActiveNode, ...], standby: tuple[str, ...], reason: str) -> Decision:
+def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tuple[str, ...], reason: str) -> Decision:
     """Start these nodes, from the files of an earlier job if there are any."""
     state, fallback = rules.resume(None, active), Fallback()
     has_files = rules.checkpointing.directory is not None
@@ -292,7 +296,7 @@ def first_plan(rules: Rules, active: tuple[ActiveNode, ...], standby: tuple[str,
     return Commit(plan=named(resumed(plan, state)), settle="now")
 
 
-def _shut_down(rules: Rules, head: Plan, shutdown: preemption.Shutdown) -> Decision:
+def _shut_down(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown) -> Decision:
     """Decide for nodes that leave without a replacement.
 
     No step is lost if all workers first pause at the same step and its state is kept.
@@ -300,36 +304,38 @@ def _shut_down(rules: Rules, head: Plan, shutdown: preemption.Shutdown) -> Decis
     if shutdown.gathering:
         return Wait(reason=shutdown.reason)
     view, observed, kept = rules.view, rules.observed, rules.checkpointing
-    made = max(observed.step, head.recovery_step)
-    has_use = made > head.recovery_step and shutdown.keeps_state(kept)
-    broken = bool(blame.witnesses(view, head, frozenset(view.by_node(Done, head.generation))))
-    pause = has_use and not broken and observed.leaving in ("gather", "pause") and pausing.is_possible(view, head)
-    moving = rules.wait_for_pause(head, shutdown.reason) if pause else None
+    made = max(observed.step, newest.recovery_step)
+    has_use = made > newest.recovery_step and shutdown.keeps_state(kept)
+    broken = bool(blame.witnesses(view, newest, frozenset(view.by_node(Done, newest.generation))))
+    pause = has_use and not broken and observed.leaving in ("gather", "pause") and pausing.is_possible(view, newest)
+    moving = rules.wait_for_pause(newest, shutdown.reason) if pause else None
     if moving is not None:
         return moving
     if not shutdown.whole:
         return Wait(
             reason=f"{shutdown.reason}; not enough standbys are there to take over", pause=pause, going=shutdown.nodes
         )
-    return last_plan(rules, head, shutdown, pause=pause)
+    return last_plan(rules, newest, shutdown, pause=pause)
 
 
-def last_plan(rules: Rules, head: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
+def last_plan(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
     """Stop the workers for good, and order the newest state to be written. ``pause``: they are paused until then."""
-    observed, kept, made = rules.observed, rules.checkpointing, rules.made(head, None)
-    plan = stop_plan(head, observed.generation_ms, shutdown.reason, shutdown.exit_code, None, head.streak)
+    observed, kept, made = rules.observed, rules.checkpointing, rules.made(newest, None)
+    plan = stop_plan(newest, observed.generation_ms, shutdown.reason, shutdown.exit_code, None, newest.streak)
     if not shutdown.keeps_state(kept):
         return Commit(plan=named(replace(plan, reason=plan.reason + preemption.loss_notice(made))), settle="now")
-    waits = rules.wait_for_holdings(head, observed.silent) if observed.leaving != "over" else None
+    waits = rules.wait_for_holdings(newest, observed.silent) if observed.leaving != "over" else None
     if waits is not None:
         return replace(waits, pause=pause)
-    plan = _keeping(rules, head, plan, rules.resume(head, head.active), made, is_asked=True)
+    plan = _keeping(rules, newest, plan, rules.resume(newest, newest.active), made, is_asked=True)
     if kept.directory is None and plan.set_aside is None:
         plan = named(replace(plan, reason=plan.reason + preemption.loss_notice(made)))
     return Commit(plan=plan, settle="now", pause=pause)
 
 
-def _keeping(rules: Rules, head: Plan, plan: Plan, state: Resume | None, made: int, *, is_asked: bool = False) -> Plan:
+def _keeping(
+    rules: RecoveryRules, newest: Plan, plan: Plan, state: Resume | None, made: int, *, is_asked: bool = False
+) -> Plan:
     """Return the stop plan with the orders that keep the newest state. ``is_asked``: say so even if there is none.
 
     The state from which the next run continues goes to the directory. Without a directory it is set aside. So is a
@@ -337,11 +343,11 @@ def _keeping(rules: Rules, head: Plan, plan: Plan, state: Resume | None, made: i
     """
     if state is None:
         return plan
-    newest = state.newest or (newest_in_part(rules.known(head)) if state.silence else None)
+    newest_state = state.newest or (newest_in_part(rules.known(newest)) if state.silence else None)
     has_directory = rules.checkpointing.directory is not None
-    if has_directory and (is_asked or (state.step and not is_inherited(rules.view, head, made))):
-        plan = _with_files(rules, head, plan, state, made)
-    aside = _unless_kept(newest, state if has_directory else None)
+    if has_directory and (is_asked or (state.step and not is_inherited(rules.view, newest, made))):
+        plan = _with_files(rules, newest, plan, state, made)
+    aside = _unless_kept(newest_state, state if has_directory else None)
     if aside is not None:
         notice = aside_notice(aside) + ("" if state.newest else ", as far as the nodes have it")
         plan = replace(plan, set_aside=aside, reason=f"{plan.reason}; {notice}")
@@ -353,109 +359,111 @@ def _unless_kept(newest: tuple[int, int] | None, kept: Resume | None) -> tuple[i
     return None if kept is not None and newest == (kept.step, kept.from_origin) else newest
 
 
-def _with_files(rules: Rules, head: Plan, plan: Plan, state: Resume, made: int) -> Plan:
+def _with_files(rules: RecoveryRules, newest: Plan, plan: Plan, state: Resume, made: int) -> Plan:
     """Return the stop plan with the order to write this state to files, from which the next run continues."""
     directory, size = rules.checkpointing.directory, rules.config.local_world_size
     assert directory is not None
     old = group_shape(state.topology)
-    ranks = old.world_size if old is not None else len(head.active) * size
-    homes = {rank: head.active[rank // size % len(head.active)].node_id for rank in range(ranks)}
+    ranks = old.world_size if old is not None else len(newest.active) * size
+    homes = {rank: newest.active[rank // size % len(newest.active)].node_id for rank in range(ranks)}
     return preemption.with_files(
         plan,
         state,
-        rules.known(head).held,
+        rules.known(newest).held,
         homes=homes,
-        silent=sorted(set(untold(rules.view, head, frozenset())).intersection(homes.values())),
+        silent=sorted(set(unreported(rules.view, newest, frozenset())).intersection(homes.values())),
         directory=directory,
         made=made,
     )
 
 
-def _run_on(rules: Rules, head: Plan) -> Decision:
+def _run_on(rules: RecoveryRules, newest: Plan) -> Decision:
     """Decide for a generation in which nothing is wrong."""
-    at_step = rehearsal.appointment(rules.view, head, rules.policy.rehearse_at_step)
-    request = rehearsal.due(rules.view, head, at_step, rules.observed.step)
+    at_step = rehearsal.appointment(rules.view, newest, rules.policy.rehearse_at_step)
+    request = rehearsal.due(rules.view, newest, at_step, rules.observed.step)
     if request is not None:
-        return rehearsal.rehearse(rules, head, request)
-    view, seen, reason = rules.view, rules.observed, f"generation {head.generation} is running"
-    is_small = growth.lacking(view, head) > 0
-    if is_small and (attempt := growth.requested(view, head)) is not None:
-        return growth.grow(rules, head, attempt)
-    may_grow = is_small and candidates(view) and not growth.obstacle(view, head, rules.policy, rules.checkpointing)
-    has_stepped = view.formed(head.generation) is not None and seen.step > head.recovery_step
-    attempt = growth.due(view, head, rules.policy, seen.standby_ms, seen.silent) if may_grow and has_stepped else None
+        return rehearsal.rehearse(rules, newest, request)
+    view, seen, reason = rules.view, rules.observed, f"generation {newest.generation} is running"
+    is_small = growth.lacking(view, newest) > 0
+    if is_small and (attempt := growth.requested(view, newest)) is not None:
+        return growth.grow(rules, newest, attempt)
+    may_grow = is_small and candidates(view) and not growth.obstacle(view, newest, rules.policy, rules.checkpointing)
+    has_stepped = view.formed(newest.generation) is not None and seen.step > newest.recovery_step
+    attempt = growth.due(view, newest, rules.policy, seen.standby_ms, seen.silent) if may_grow and has_stepped else None
     is_open = (
-        view.formed(head.generation) is None or at_step is not None or restarts.requested(view, Rehearsal) is not None
+        view.formed(newest.generation) is None or at_step is not None or restarts.requested(view, Rehearsal) is not None
     )
-    is_steady = not (is_open or may_grow or view.problems or preemption.told_to_leave(view, head))
+    is_steady = not (is_open or may_grow or view.problems or preemption.told_to_leave(view, newest))
     pause_at = at_step if rules.checkpointing.enabled else None
-    beyond = pausing.REHEARSED_STEPS if pause_at is not None and head.group is None else 0
+    beyond = pausing.REHEARSED_STEPS if pause_at is not None and newest.group is None else 0
     return Wait(reason=reason, pause_at=pause_at, beyond=beyond, growth=attempt, is_steady=is_steady)
 
 
-def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
+def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decision:
     view, policy, observed = rules.view, rules.policy, rules.observed
-    found = blame.witnesses(view, head, done) + blame.late_witnesses(view, head, observed.late)
-    vacancies = missing(view, head, found)
+    found = blame.witnesses(view, newest, done) + blame.late_witnesses(view, newest, observed.late)
+    vacancies = missing(view, newest, found)
     needed = [v for v in vacancies if v.node.node_id not in done]
-    alarm = hang_reports.alarmed(view, head) if rules.watched else None
-    request = restarts.requested(view, Rollback) if view.formed(head.generation) is not None else None
+    alarm = hang_reports.alarmed(view, newest) if rules.watched else None
+    request = restarts.requested(view, Rollback) if view.formed(newest.generation) is not None else None
     if request is not None and not found and alarm is None and not any(v.hard for v in needed):
-        return rollback.roll_back(rules, head, request)
+        return rollback.roll_back(rules, newest, request)
     if not found and not needed and alarm is None:
-        return _run_on(rules, head)
+        return _run_on(rules, newest)
     first = blame.first_cause(found)
     if rules.watched and (first is None or first.weight != "primary"):
-        seen = _look(rules, head, done, is_vague=first is not None)
+        seen = _look(rules, newest, done, is_vague=first is not None)
         if isinstance(seen, Wait):
             return seen
         found += seen
         first = blame.first_cause(found)
         if not found and not needed:
-            return Wait(reason=f"generation {head.generation} is running; a rank is slow, and may be")
+            return Wait(reason=f"generation {newest.generation} is running; a rank is slow, and may be")
     vague = first is not None and first.weight != "primary"
     unheard = observed.unconfirmed - {v.node.node_id for v in vacancies if v.hard}
     if vague and unheard:
         names = some_names(sorted(unheard))
         return Wait(reason=f"a worker lost the connection to a peer; waiting for a heartbeat of {names}", freeze=True)
-    if fading := silent_neighbours(view, head, needed, observed.silent):
+    if fading := silent_neighbours(view, newest, needed, observed.silent):
         reason = f"a node is lost; waiting for a heartbeat of {', '.join(fading)}, in the same failure domain"
         return Wait(reason=reason, freeze=True)
     final = any(
         w.fit or w.slot is not None for w in found
     )  # otherwise all are late nodes, which may still become ready
-    silent = observed.silent - {n.node_id for n in head.active}
-    waits = rules.wait_for_holdings(head, silent) if final else None
+    silent = observed.silent - {n.node_id for n in newest.active}
+    waits = rules.wait_for_holdings(newest, silent) if final else None
     if waits is not None:
         return waits
-    state = rules.resume(head, head.active)
-    if final and (waits := rules.wait_for_files(head, state)) is not None:
+    state = rules.resume(newest, newest.active)
+    if final and (waits := rules.wait_for_files(newest, state)) is not None:
         return waits
-    run_ms = head.run_ms + observed.generation_ms
+    run_ms = newest.run_ms + observed.generation_ms
     clear = blame.is_clear(first, found)
-    streak = blame.next_streak(head, first, clear, observed.generation_ms, state.step if state is not None else 0)
-    head = without_cleared(head, first.cause, streak) if first is not None else head
-    undone = growth.undone(head, policy, first, state, vacancies, local_world_size=rules.config.local_world_size)
-    is_network, cause = network.is_at_fault(view, head, first, streak), first.cause if first is not None else None
-    outage = network.next_outage(head, state, cause, observed.generation_ms, is_network=is_network)
-    crawls = 0 if is_network else fallback.next_crawls(head, cause)
-    is_avoided = bool(undone) or (bool(head.checks_hosts) and first is not None and not first.fit)  # by the next plan
-    choice = fallback.uncounted(head) if is_avoided else _next_fallback(rules, head, cause, streak, state, is_network)
+    streak = blame.next_streak(newest, first, clear, observed.generation_ms, state.step if state is not None else 0)
+    newest = without_cleared(newest, first.cause, streak) if first is not None else newest
+    undone = growth.undone(newest, policy, first, state, vacancies, local_world_size=rules.config.local_world_size)
+    is_network, cause = network.is_at_fault(view, newest, first, streak), first.cause if first is not None else None
+    outage = network.next_outage(newest, state, cause, observed.generation_ms, is_network=is_network)
+    crawls = 0 if is_network else fallback.next_crawls(newest, cause)
+    is_avoided = bool(undone) or (bool(newest.checks_hosts) and first is not None and not first.fit)  # by the next plan
+    choice = (
+        fallback.uncounted(newest) if is_avoided else _next_fallback(rules, newest, cause, streak, state, is_network)
+    )
     if cause is not None and choice.is_counted and not fallback.is_from_outside(cause):
         outage = network.paced(outage, cause, streak, observed.generation_ms)
     end = _no_progress(rules, first, streak if choice.is_counted else None, outage if is_network else None, crawls)
     if first is not None and end is not None:
-        plan = stop_plan(head, observed.generation_ms, *end, first.cause, streak, clear=clear)
-        made = rules.made(head, first)
-        undecided = rules.wait_if_lost(head, state, made, has_failed=True)  # an unknown state may be progress
-        return undecided or Commit(plan=_keeping(rules, head, plan, state, made), settle="brief")
+        plan = stop_plan(newest, observed.generation_ms, *end, first.cause, streak, clear=clear)
+        made = rules.made(newest, first)
+        undecided = rules.wait_if_lost(newest, state, made, has_failed=True)  # an unknown state may be progress
+        return undecided or Commit(plan=_keeping(rules, newest, plan, state, made), settle="brief")
     lost = frozenset(v.node.node_id for v in vacancies if v.hard)
-    is_leak = first is not None and first.cause.has_leaked and state is not None and state.step > head.recovery_step
-    charged = blame.charged_node(first, head, lost) if choice.is_counted and not is_leak else None
-    strikes = blame.next_strikes(head, first, charged if clear else None, streak, run_ms, policy)
-    vacancies = merged([*vacancies, *struck(view, head, charged, strikes, run_ms, policy)])
+    is_leak = first is not None and first.cause.has_leaked and state is not None and state.step > newest.recovery_step
+    charged = blame.charged_node(first, newest, lost) if choice.is_counted and not is_leak else None
+    strikes = blame.next_strikes(newest, first, charged if clear else None, streak, run_ms, policy)
+    vacancies = merged([*vacancies, *struck(view, newest, charged, strikes, run_ms, policy)])
     return rules.fill(
-        head,
+        newest,
         Case(
             first=first,
             final=final,
@@ -470,13 +478,13 @@ def recover(rules: Rules, head: Plan, done: frozenset[str]) -> Decision:
             undone=undone,
             outage=outage,
             crawls=crawls,
-            checks_hosts=rules.watched and network.needs_check(head, first, clear=clear),
+            checks_hosts=rules.watched and network.needs_check(newest, first, clear=clear),
         ),
     )
 
 
 def _no_progress(
-    rules: Rules, first: blame.FaultWitness | None, streak: Streak | None, outage: Outage | None, crawls: int
+    rules: RecoveryRules, first: blame.FaultWitness | None, streak: Streak | None, outage: Outage | None, crawls: int
 ) -> tuple[str, ExitCode] | None:
     """Return the reason and the exit code if this failure has come too often. It is counted in one of the three."""
     limit = rules.policy.no_progress_limit
@@ -495,59 +503,63 @@ def _no_progress(
 
 
 def _next_fallback(
-    rules: Rules, head: Plan, cause: Cause | None, streak: Streak, state: Resume | None, is_network: bool
+    rules: RecoveryRules, newest: Plan, cause: Cause | None, streak: Streak, state: Resume | None, is_network: bool
 ) -> fallback.FallbackChoice:
     if is_network:
-        return fallback.after_network_failed(head, state.step if state is not None else 0)
-    if fallback.is_consequence(head, cause):
-        return fallback.same_fallback(head)
+        return fallback.after_network_failed(newest, state.step if state is not None else 0)
+    if fallback.is_consequence(newest, cause):
+        return fallback.same_fallback(newest)
     if state is None:
         return fallback.FallbackChoice(fallback=Fallback(), streak=streak)
     limit, exact = rules.policy.no_progress_limit, rules.checkpointing.exact
-    return fallback.next_fallback(head, cause, streak, (state.step, state.from_origin), limit=limit, exact=exact)
+    return fallback.next_fallback(newest, cause, streak, (state.step, state.from_origin), limit=limit, exact=exact)
 
 
-def _look(rules: Rules, head: Plan, done: frozenset[str], *, is_vague: bool) -> Wait | list[blame.FaultWitness]:
+def _look(
+    rules: RecoveryRules, newest: Plan, done: frozenset[str], *, is_vague: bool
+) -> Wait | list[blame.FaultWitness]:
     """Find the cause in the workers' own progress marks, if there is an alarm or the evidence is vague (``is_vague``).
 
     An alarm alone does not freeze the vaults, because it may be withdrawn.
     """
-    alarm = hang_reports.alarmed(rules.view, head)
+    alarm = hang_reports.alarmed(rules.view, newest)
     if alarm is None and not is_vague:
         return []
-    names = tuple(n for n in hang_reports.unseen(rules.view, head, done) if n not in rules.observed.sightings_overdue)
+    names = tuple(
+        n for n in hang_reports.uninspected(rules.view, newest, done) if n not in rules.observed.inspections_overdue
+    )
     if names:
         what = "workers lost the connection to a peer" if is_vague else "a worker makes no progress"
         reason = f"{what}; waiting for reports on the workers of {some_names(names)}"
-        return Wait(reason=reason, freeze=is_vague, unseen=names)
-    found = hang_reports.behind_failures(rules.view, head) if is_vague else hang_reports.localized(rules.view, head)
+        return Wait(reason=reason, freeze=is_vague, uninspected=names)
+    found = hang_reports.behind_failures(rules.view, newest) if is_vague else hang_reports.localized(rules.view, newest)
     if found is None or found.excused:
         return []
-    return [hang_reports.witness(rules.view, head, found)]
+    return [hang_reports.witness(rules.view, newest, found)]
 
 
-def _fill(rules: Rules, head: Plan, case: Case) -> Decision:
+def _fill(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
     view, observed = rules.view, rules.observed
-    slots = replace(assign(view, head, () if case.undone else case.vacancies, observed.silent), undone=case.undone)
-    made = rules.made(head, case.first)
+    slots = replace(assign(view, newest, () if case.undone else case.vacancies, observed.silent), undone=case.undone)
+    made = rules.made(newest, case.first)
     pause = False
     if case.first is None:
         waits = _put_off(rules, slots, made)
-        pause = waits is None and rules.checkpointing.enabled and pausing.is_possible(view, head)
+        pause = waits is None and rules.checkpointing.enabled and pausing.is_possible(view, newest)
         if pause:
-            waits = rules.wait_for_pause(head, slots.filled[0].reason)
+            waits = rules.wait_for_pause(newest, slots.filled[0].reason)
         if waits is not None:
             return waits
-    elif slots.empty and not _can_shrink(rules, head, slots):
-        return no_standby(head, rules, case, slots.empty, made)
-    used = {n.node_id for n in head.active} | {m.node_id for m in slots.chosen.values()}
-    waits = rules.wait_for_holdings(head, observed.silent - used)
+    elif slots.empty and not _can_shrink(rules, newest, slots):
+        return no_standby(newest, rules, case, slots.empty, made)
+    used = {n.node_id for n in newest.active} | {m.node_id for m in slots.chosen.values()}
+    waits = rules.wait_for_holdings(newest, observed.silent - used)
     if waits is not None:
         return replace(waits, pause=pause)
-    return restart(rules, head, case, slots, made, pause=pause)
+    return restart(rules, newest, case, slots, made, pause=pause)
 
 
-def _put_off(rules: Rules, slots: SlotChanges, made: int) -> Wait | None:
+def _put_off(rules: RecoveryRules, slots: SlotChanges, made: int) -> Wait | None:
     """Return a ``Wait`` if nodes that still train are not replaced now. Nothing has failed, so there is no hurry."""
     if slots.empty or not slots.filled:
         wanted = (slots.kept or slots.empty)[0]
@@ -560,35 +572,35 @@ def _put_off(rules: Rules, slots: SlotChanges, made: int) -> Wait | None:
     return Wait(reason=f"{slots.filled[0].reason}; training goes on, because {why}") if why else None
 
 
-def _can_shrink(rules: Rules, head: Plan, slots: SlotChanges) -> bool:
+def _can_shrink(rules: RecoveryRules, newest: Plan, slots: SlotChanges) -> bool:
     """Return whether the other nodes go on without the empty slots."""
     is_allowed = rules.policy.on_no_standby == "shrink" and not any(v.dismissed for v in slots.empty)
-    return is_allowed and len(slots.empty) < len(head.active)
+    return is_allowed and len(slots.empty) < len(newest.active)
 
 
-def restart(rules: Rules, head: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
+def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
     """Decide which state the workers restore, and commit the plan. ``made``: the steps that the run has made."""
-    active, has_failed = slots.nodes_after(head), bool(case.fallback.reason)
-    drops_state = bool(slots.empty) and not rules.reshards(head)
+    active, has_failed = slots.nodes_after(newest), bool(case.fallback.reason)
+    drops_state = bool(slots.empty) and not rules.reshards(newest)
     if drops_state and not has_failed:
-        reason = f"the captured states fit a group of {counted(len(head.active), 'node')}, not of {len(active)}"
+        reason = f"the captured states fit a group of {counted(len(newest.active), 'node')}, not of {len(active)}"
         case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
-    state = case.state if active == head.active or drops_state else rules.resume(head, active)
-    newest = state.newest if state is not None else None
-    waits = rules.wait_if_lost(head, state, made, has_failed=case.first is not None)
+    state = case.state if active == newest.active or drops_state else rules.resume(newest, active)
+    newest_state = state.newest if state is not None else None
+    waits = rules.wait_if_lost(newest, state, made, has_failed=case.first is not None)
     if waits is not None:
         return waits
-    is_optional = case.first is None and head.group is None  # a replica leaves only if others have the state
+    is_optional = case.first is None and newest.group is None  # a replica leaves only if others have the state
     if state is not None and state.lost and not case.fallback.reason:
         if is_optional:
             reason = f"{slots.filled[0].reason}; training goes on, because {state.words}"
             return Wait(reason=reason, abandoned=slots.wish)
         case = replace(case, fallback=replace(case.fallback, reason=state.words))
     if case.fallback.reason:
-        end = _end_instead(rules, head, case, made, has_failed=has_failed, shrinks=bool(slots.empty))
+        end = _end_instead(rules, newest, case, made, has_failed=has_failed, shrinks=bool(slots.empty))
         if end is not None:
             return end
-        state = rules.resume(head, active, by_itself=True)
+        state = rules.resume(newest, active, by_itself=True)
     if state is None or not state.step:
         if is_optional and not slots.is_wanted and made:
             reason = f"{slots.filled[0].reason}; training goes on, because {_all_lost(made)}"
@@ -596,9 +608,9 @@ def restart(rules: Rules, head: Plan, case: Case, slots: SlotChanges, made: int,
         if state is not None:
             again = made > 0 or rules.observed.generation_ms >= SHORT_MS
             case = replace(case, fallback=replace(case.fallback, begins_again=again, steps_made=made))
-    plan = recovery_plan(rules.view, head, case, active, slots)
-    is_new_job = state is not None and state.step > 0 and is_inherited(rules.view, head, max(made, state.step))
-    plan = replace(plan, steps_made=made, set_aside=_unless_kept(newest, state), is_new_job=is_new_job)
+    plan = recovery_plan(rules.view, newest, case, active, slots)
+    is_new_job = state is not None and state.step > 0 and is_inherited(rules.view, newest, max(made, state.step))
+    plan = replace(plan, steps_made=made, set_aside=_unless_kept(newest_state, state), is_new_job=is_new_job)
     return Commit(plan=named(resumed(plan, state)), settle=settle_time(rules.view, case, slots), pause=pause)
 
 
@@ -606,15 +618,17 @@ def _all_lost(made: int) -> str:
     return f"no state is kept: {counted(made, 'step')} would be made again"
 
 
-def _end_instead(rules: Rules, head: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool) -> Commit | None:
+def _end_instead(
+    rules: RecoveryRules, newest: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool
+) -> Commit | None:
     """Return the last plan of a run that may not go on without its state. ``has_failed``: the resume has."""
     cause = case.first.cause if case.first is not None else None
     is_by_policy = rules.policy.on_no_standby == "shrink" if fallback.is_refusal(cause) else shrinks and not has_failed
-    is_new_job = not is_by_policy and is_inherited(rules.view, head, made)
+    is_new_job = not is_by_policy and is_inherited(rules.view, newest, made)
     exact = rules.checkpointing.exact
     code = fallback.ending_code(cause if has_failed else None, case.streak, exact=exact, is_new_job=is_new_job)
     reason = case.fallback.reason
-    if code is None and _would_lose_all(rules, head, case, made, has_set_up=has_failed and not is_by_policy):
+    if code is None and _would_lose_all(rules, newest, case, made, has_set_up=has_failed and not is_by_policy):
         code = fallback.code_with_state(cause if has_failed else None)
         reason += "; the run ends rather than train again from step 0"
     if code is None:
@@ -623,21 +637,21 @@ def _end_instead(rules: Rules, head: Plan, case: Case, made: int, *, has_failed:
         reason += f"; the run is ended after step {made}, because workers.resume is exact"
     is_refused = code == ExitCode.BAD_CONFIGURATION and is_new_job  # it has no state but those files
     reason = _refusal(rules, reason) if is_refused else reason
-    plan = stop_plan(head, rules.observed.generation_ms, reason, code, cause, case.streak, clear=case.clear)
-    return Commit(plan=plan if is_refused else _keeping(rules, head, plan, case.state, made), settle="window")
+    plan = stop_plan(newest, rules.observed.generation_ms, reason, code, cause, case.streak, clear=case.clear)
+    return Commit(plan=plan if is_refused else _keeping(rules, newest, plan, case.state, made), settle="window")
 
 
-def _would_lose_all(rules: Rules, head: Plan, case: Case, made: int, *, has_set_up: bool) -> bool:
+def _would_lose_all(rules: RecoveryRules, newest: Plan, case: Case, made: int, *, has_set_up: bool) -> bool:
     """Return whether a run that has trained still has its state, and its program would begin at step 0 without that.
 
     ``has_set_up``: the program has started again, so it has shown whether it loads what it saves.
     """
     is_held = case.state is not None and case.state.step > 0 and rules.has_last_state
     has_own = rules.view.get(OwnCheckpoint, "loaded" if has_set_up else "saved") is not None
-    return is_held and not has_own and not is_inherited(rules.view, head, made)
+    return is_held and not has_own and not is_inherited(rules.view, newest, made)
 
 
-def no_standby(head: Plan, rules: Rules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
+def no_standby(newest: Plan, rules: RecoveryRules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
     """Wait for a standby, or end the run. The newest state is then written to files."""
     what = "; ".join(v.reason for v in empty)
     cause = case.first.cause if case.first is not None else None
@@ -653,6 +667,6 @@ def no_standby(head: Plan, rules: Rules, case: Case, empty: Sequence[Vacancy], m
         return Wait(reason=f"{what}; waiting for a standby to join", for_standby=True, freeze=case.final)
     if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
         reason += f"; first cause: {cause.headline()}"  # torch prints no summary of it
-    plan = stop_plan(head, rules.observed.generation_ms, reason, code, cause, case.streak, clear=case.clear)
-    waits = rules.wait_for_holdings(head, rules.observed.silent) if made else None
-    return waits or Commit(plan=_keeping(rules, head, plan, case.state, made, is_asked=made > 0), settle=settle)
+    plan = stop_plan(newest, rules.observed.generation_ms, reason, code, cause, case.streak, clear=case.clear)
+    waits = rules.wait_for_holdings(newest, rules.observed.silent) if made else None
+    return waits or Commit(plan=_keeping(rules, newest, plan, case.state, made, is_asked=made > 0), settle=settle)

@@ -18,7 +18,7 @@ from lmres.rendezvous.protocol.planner.resume import (
     newer_in_files,
     newest_trusted,
     resume,
-    untold,
+    unreported,
 )
 from lmres.rendezvous.protocol.records import (
     Declined,
@@ -35,7 +35,7 @@ from lmres.rendezvous.protocol.view import View
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Observed:
+class ClockFacts:
     """What this agent knows from its own clock, as facts.
 
     - ``unconfirmed``: active nodes without a heartbeat since the evidence arrived.
@@ -47,7 +47,7 @@ class Observed:
     - ``holdings_overdue``: members that did not report in time what state they hold.
     - ``state_overdue``: the time limit for learning whether there is any state is over.
     - ``files_overdue``: the time limit for learning whether files hold a newer state is over.
-    - ``sightings_overdue``: nodes that did not report in time what their workers are doing.
+    - ``inspections_overdue``: nodes that did not report in time what their workers are doing.
     - ``pause_overdue``: the time limit for pausing the workers is over.
     - ``step``: the newest step in the leases of active nodes.
     - ``abandoned``: an optional replacement that was given up a moment ago.
@@ -67,7 +67,7 @@ class Observed:
     holdings_overdue: frozenset[str] = frozenset()
     state_overdue: bool = False
     files_overdue: bool = False
-    sightings_overdue: frozenset[str] = frozenset()
+    inspections_overdue: frozenset[str] = frozenset()
     pause_overdue: bool = False
     step: int = 0
     abandoned: str = ""
@@ -84,8 +84,8 @@ class Wait:
 
     - ``for_standby``: training has stopped until a standby joins.
     - ``for_state``: a node or the directory may have a state that is not known, and has not answered.
-    - ``freeze``: a plan is coming, so vaults must report what they hold. ``untold``: nodes that have not done so.
-    - ``unseen``: nodes that have not reported what their workers are doing.
+    - ``freeze``: a plan is coming, so vaults must report what they hold. ``unreported``: nodes that have not done so.
+    - ``uninspected``: nodes that have not reported what their workers are doing.
     - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
       ``beyond``: they save that step, and pause so many steps later.
     - ``declined``: a restart that was asked for can not take place. ``growth``: one is due. ``delivery``: workers
@@ -100,8 +100,8 @@ class Wait:
     for_standby: bool = False
     for_state: bool = False
     freeze: bool = False
-    untold: tuple[str, ...] = ()
-    unseen: tuple[str, ...] = ()
+    unreported: tuple[str, ...] = ()
+    uninspected: tuple[str, ...] = ()
     pause: bool = False
     pause_at: int | None = None
     beyond: int = 0
@@ -145,59 +145,61 @@ class Facts:
     view: View
     config: RunConfig
     policy: Recovery
-    observed: Observed
+    observed: ClockFacts
     checkpointing: Checkpointing
     watched: bool
     _known: list[Known] = field(default_factory=list)
 
-    def wait_for_holdings(self, head: Plan | None, silent: frozenset[str] = frozenset()) -> Wait | None:
+    def wait_for_holdings(self, newest: Plan | None, silent: frozenset[str] = frozenset()) -> Wait | None:
         """Return a ``Wait`` if a node, except those in ``silent``, has not yet reported what state it holds."""
         but = self.observed.holdings_overdue | silent
-        names = untold(self.view, head, but) if self.checkpointing.enabled else ()
+        names = unreported(self.view, newest, but) if self.checkpointing.enabled else ()
         if not names:
             return None
-        return Wait(reason=f"waiting for reports on saved state from {some_names(names)}", freeze=True, untold=names)
+        return Wait(
+            reason=f"waiting for reports on saved state from {some_names(names)}", freeze=True, unreported=names
+        )
 
-    def wait_for_files(self, head: Plan, state: Resume | None) -> Wait | None:
+    def wait_for_files(self, newest: Plan, state: Resume | None) -> Wait | None:
         """Return a ``Wait`` if files that no vault has read may complete a state that is newer than this one."""
         if state is None or self.observed.files_overdue:
             return None
-        newer = newer_in_files(self.view, head, self.known(head), state)
+        newer = newer_in_files(self.view, newest, self.known(newest), state)
         if newer is None:
             return None
         reason = f"waiting to learn whether the files in {self.checkpointing.directory} complete step {newer.step}"
         return Wait(reason=reason, for_state=True, freeze=True)
 
-    def wait_for_pause(self, head: Plan, why: str) -> Wait | None:
+    def wait_for_pause(self, newest: Plan, why: str) -> Wait | None:
         """Return a ``Wait`` if some workers have not yet stopped at the common step."""
-        moving = () if self.observed.pause_overdue else pausing.moving(self.view, head)
+        moving = () if self.observed.pause_overdue else pausing.moving(self.view, newest)
         if not moving:
             return None
         reason = f"{why}; first all workers stop at the same step; waiting for those of {some_names(moving)}"
         return Wait(reason=reason, pause=True)
 
-    def resume(self, head: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
+    def resume(self, newest: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
         """Return what these nodes can restore, None where states are not kept.
 
         ``by_itself``: the program starts by itself, and no captured state is used, now or later.
         """
         if not self.checkpointing.enabled:
             return None
-        trusted = newest_trusted(self.view, head) if head is not None else None
-        trusted, known = (0, 0) if by_itself else trusted, self.known(head)
-        return resume(self.view, self.config, head, active, known, trusted=trusted, reshards=self.reshards(head))
+        trusted = newest_trusted(self.view, newest) if newest is not None else None
+        trusted, known = (0, 0) if by_itself else trusted, self.known(newest)
+        return resume(self.view, self.config, newest, active, known, trusted=trusted, reshards=self.reshards(newest))
 
-    def reshards(self, head: Plan | None) -> bool:
+    def reshards(self, newest: Plan | None) -> bool:
         """Return whether the workers may get a state of another number of ranks. Only they can tell whether it fits."""
-        kept, was_refused = self.checkpointing, head is not None and head.reshard_refused
+        kept, was_refused = self.checkpointing, newest is not None and newest.reshard_refused
         return kept.enabled and not (kept.exact or was_refused) and self.view.group is None
 
-    def made(self, head: Plan, first: blame.FaultWitness | None) -> int:
+    def made(self, newest: Plan, first: blame.FaultWitness | None) -> int:
         """Return the number of steps that the run has completed."""
-        return max(self.observed.step, head.recovery_step, (first.cause.step or 0) if first is not None else 0)
+        return max(self.observed.step, newest.recovery_step, (first.cause.step or 0) if first is not None else 0)
 
-    def known(self, head: Plan | None) -> Known:
+    def known(self, newest: Plan | None) -> Known:
         """Return the reports of the vaults, counted only once for each decision."""
         if not self._known:
-            self._known.append(Known.of(self.view, head))
+            self._known.append(Known.of(self.view, newest))
         return self._known[0]

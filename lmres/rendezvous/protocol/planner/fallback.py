@@ -35,7 +35,7 @@ from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan, Streak
 from lmres.rendezvous.protocol.planner.blame import FEW_STEPS, device_origin
 from lmres.scout.failures import traits_of
 
-NO_WAY_BACK = "lmres.errors.ResumeError"
+RESUME_ERROR = "lmres.errors.ResumeError"
 """The exception type in the report of a worker that could not restore its state in this attempt."""
 MISMATCH = "lmres.errors.StateMismatch"
 """That of a worker whose parameters have other names or shapes than those in the state."""
@@ -77,46 +77,46 @@ class FallbackChoice:
 
 
 def next_fallback(
-    head: Plan, cause: Cause | None, streak: Streak, state: tuple[int, int], *, limit: int, exact: bool = False
+    newest: Plan, cause: Cause | None, streak: Streak, state: tuple[int, int], *, limit: int, exact: bool = False
 ) -> FallbackChoice:
     """Return how the workers start after this first cause; None if nothing has failed.
 
     ``streak`` includes this failure. ``state``: step and origin of the newest restorable state. ``limit``: the number
     of equal failures after which the run ends. ``exact``: the policy allows no restore without seeking.
     """
-    before = head.fallback
-    has_stepped = max(state[0], (cause.step or 0) if cause is not None else 0) > head.recovery_step
+    before = newest.fallback
+    has_stepped = max(state[0], (cause.step or 0) if cause is not None else 0) > newest.recovery_step
     failures = 0 if has_stepped else before.failures
     same = Fallback(failures=failures, direct=before.direct and not has_stepped, own_failure=before.own_failure)
-    if cause is None or ((cause.after_loop or (cause.in_set_up and head.recovery_step)) and not _is_ours(cause)):
+    if cause is None or ((cause.after_loop or (cause.in_set_up and newest.recovery_step)) and not _is_ours(cause)):
         return FallbackChoice(fallback=same, streak=streak)  # another resume would not help
     if is_unproved(cause):  # it may have repeated some steps well
-        return _one_down(head, cause, Streak(), before.failures + 1, exact=True)
-    if _has_raised(cause, DAMAGED) and state < (head.recovery_step, head.recovery_origin):
+        return _one_down(newest, cause, Streak(), before.failures + 1, exact=True)
+    if _has_raised(cause, DAMAGED) and state < (newest.recovery_step, newest.recovery_origin):
         # The agent has banned that state. The older one gets all attempts.
-        return uncounted(head)
-    if is_refusal(cause) and head.recovery_step:
-        shape = topology_words(str(head.recovery_topology))
-        reason = f"the state of step {head.recovery_step} fits only {shape}: {in_full(cause)}"
-        return uncounted(head, reason)
+        return uncounted(newest)
+    if is_refusal(cause) and newest.recovery_step:
+        shape = topology_words(str(newest.recovery_topology))
+        reason = f"the state of step {newest.recovery_step} fits only {shape}: {in_full(cause)}"
+        return uncounted(newest, reason)
     follows_restores = streak.after_restore and streak.is_late and not is_from_outside(cause)
     is_repeated = follows_restores and streak.count >= max(2, limit - 1)
-    if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and head.recovery_step):
+    if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and newest.recovery_step):
         failures = MAX_FAILURES - 1  # another attempt would end in the same way
-    elif failures >= MAX_FAILURES or not way_back_failed(head, cause, streak, limit=limit):
+    elif failures >= MAX_FAILURES or not resume_failed(newest, cause, streak, limit=limit):
         return FallbackChoice(fallback=_after_program_failed(same, cause, streak, limit=limit), streak=streak)
-    return _one_down(head, cause, streak, failures + 1, exact=exact)
+    return _one_down(newest, cause, streak, failures + 1, exact=exact)
 
 
-def uncounted(head: Plan, reason: str = "") -> FallbackChoice:
+def uncounted(newest: Plan, reason: str = "") -> FallbackChoice:
     """Return a start with all attempts, after a failure that the next plan avoids. ``reason``: as in ``Fallback``."""
-    fallback = Fallback(reason=reason, own_failure=head.fallback.own_failure)
+    fallback = Fallback(reason=reason, own_failure=newest.fallback.own_failure)
     return FallbackChoice(fallback=fallback, streak=Streak(), is_counted=False)
 
 
-def after_network_failed(head: Plan, step: int) -> FallbackChoice:
+def after_network_failed(newest: Plan, step: int) -> FallbackChoice:
     """Return the same attempt again, or a first one if the newest state (``step``) is newer than the last."""
-    return uncounted(head) if step > head.recovery_step else same_fallback(head)
+    return uncounted(newest) if step > newest.recovery_step else same_fallback(newest)
 
 
 def in_full(cause: Cause) -> str:
@@ -133,11 +133,11 @@ def _after_program_failed(same: Fallback, cause: Cause, streak: Streak, *, limit
     return replace(same, own_failure=own, hands_off=streak.count == limit - 1)
 
 
-def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> FallbackChoice:
+def _one_down(newest: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> FallbackChoice:
     """Return the fallback after a failed resume, which is number ``failures`` in a row."""
-    own, was_back = head.fallback.own_failure, came_back(cause, streak)
+    own, was_back = newest.fallback.own_failure, came_back(cause, streak)
     # Failed ways back do not interrupt the count of the program's own failure, or the two would take turns for ever.
-    own_streak = head.streak if own and head.streak.signature == own else None
+    own_streak = newest.streak if own and newest.streak.signature == own else None
     if failures < MAX_FAILURES:
         is_last = failures >= DIRECT_AFTER
         fallback = Fallback(
@@ -150,22 +150,22 @@ def _one_down(head: Plan, cause: Cause, streak: Streak, failures: int, *, exact:
         return FallbackChoice(fallback=fallback, streak=streak, is_counted=False)
     reason = in_full(cause)
     if not _has_raised(cause, MISMATCH):
-        reason = f"returning to step {head.recovery_step} failed: {reason}"
+        reason = f"returning to step {newest.recovery_step} failed: {reason}"
     elif "does not fit" not in reason:
-        reason = f"the state of step {head.recovery_step} does not fit the program: {reason}"
+        reason = f"the state of step {newest.recovery_step} does not fit the program: {reason}"
     fallback = Fallback(reason=reason, failures=failures, own_failure=own)
     return FallbackChoice(fallback=fallback, streak=own_streak or Streak(), is_counted=False)
 
 
-def way_back_failed(head: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
+def resume_failed(newest: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
     """Return whether the workers failed before their first new step, and not for a reason of the program's own."""
     origin = device_origin(cause)
     if origin == "hardware":
         return False
-    if _has_raised(cause, NO_WAY_BACK):
+    if _has_raised(cause, RESUME_ERROR):
         return True
-    is_early = cause.on_way_back if cause.step is None else cause.step <= head.recovery_step
-    if not head.recovery_step or not is_early:
+    is_early = cause.on_way_back if cause.step is None else cause.step <= newest.recovery_step
+    if not newest.recovery_step or not is_early:
         return False
     if origin == "unclear" and 0 < streak.count < limit:
         return False  # the node gets its strikes first, so that a bad GPU does not cost the state
@@ -211,9 +211,9 @@ def code_for(cause: Cause | None, of_program: ExitCode) -> ExitCode:
     return ExitCode.BAD_CONFIGURATION if name == _CONFIGURATION else ExitCode.INFRASTRUCTURE_LOST
 
 
-def is_consequence(head: Plan, cause: Cause | None) -> bool:
+def is_consequence(newest: Plan, cause: Cause | None) -> bool:
     """Return whether a worker has ended only because all replicas begin again. The second time in a row counts."""
-    return _has_raised(cause, _STATE_LOST) and not _has_raised(head.cause, _STATE_LOST)
+    return _has_raised(cause, _STATE_LOST) and not _has_raised(newest.cause, _STATE_LOST)
 
 
 def is_refusal(cause: Cause | None) -> bool:
@@ -225,19 +225,19 @@ def is_unproved(cause: Cause | None) -> bool:
     return _has_raised(cause, UNPROVED)
 
 
-def same_fallback(head: Plan) -> FallbackChoice:
+def same_fallback(newest: Plan) -> FallbackChoice:
     """Return the fallback of the newest plan again. What was captured since then is not given up."""
-    fallback = replace(head.fallback, reason="", begins_again=False, steps_made=0)
-    return FallbackChoice(fallback=fallback, streak=head.streak, is_counted=False)
+    fallback = replace(newest.fallback, reason="", begins_again=False, steps_made=0)
+    return FallbackChoice(fallback=fallback, streak=newest.streak, is_counted=False)
 
 
-def next_crawls(head: Plan, cause: Cause | None) -> int:
+def next_crawls(newest: Plan, cause: Cause | None) -> int:
     """Return ``Plan.crawls`` after this failure. One at the same step is counted by its streak."""
-    before = head.cause.step if head.cause is not None else None
+    before = newest.cause.step if newest.cause is not None else None
     if cause is None or cause.step is None or before is None or is_from_outside(cause):
         return 0
     gain = cause.step - before
-    return 0 if gain > FEW_STEPS else (head.crawls or 0) + (gain > 0)
+    return 0 if gain > FEW_STEPS else (newest.crawls or 0) + (gain > 0)
 
 
 def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:
@@ -253,7 +253,7 @@ def _has_raised(cause: Cause | None, type_name: str) -> bool:
 
 
 def _is_ours(cause: Cause) -> bool:
-    return any(_has_raised(cause, name) for name in (NO_WAY_BACK, MISMATCH, REFUSED, NOT_EXACT, UNPROVED, DAMAGED))
+    return any(_has_raised(cause, name) for name in (RESUME_ERROR, MISMATCH, REFUSED, NOT_EXACT, UNPROVED, DAMAGED))
 
 
 def is_from_outside(cause: Cause) -> bool:

@@ -29,59 +29,59 @@ from lmres.rendezvous.protocol.records import Growth, GrowthDeclined, Unprotecte
 from lmres.rendezvous.protocol.view import View
 
 
-def lacking(view: View, head: Plan) -> int:
+def lacking(view: View, newest: Plan) -> int:
     """Return how many nodes the group has less than at the start. Replicas keep their slots, also empty ones."""
     config = view.config
-    return 0 if config is None or head.group is not None else max(0, config.min_nodes - len(head.active))
+    return 0 if config is None or newest.group is not None else max(0, config.min_nodes - len(newest.active))
 
 
-def obstacle(view: View, head: Plan, policy: Recovery, kept: Checkpointing) -> str:
+def obstacle(view: View, newest: Plan, policy: Recovery, kept: Checkpointing) -> str:
     """Return why this group does not grow even if standbys are there, or ""."""
     if not policy.grow:
         return "recovery.grow is false"
-    if head.reshard_refused or head.growth_refused or kept.exact:
+    if newest.reshard_refused or newest.growth_refused or kept.exact:
         return "the state can not be resharded"
-    if head.fallback.failures >= DIRECT_AFTER:
+    if newest.fallback.failures >= DIRECT_AFTER:
         return "the resume has failed, so a restart might lose the state"
-    exposed = (r for r in view.by_node(Unprotected, head.generation).values() if r.reason)
+    exposed = (r for r in view.by_node(Unprotected, newest.generation).values() if r.reason)
     reasons = (f"the state is not protected: {record.reason}" for record in exposed)
-    return restarts.obstacle_to_pause(view, head, kept) or next(reasons, "")
+    return restarts.obstacle_to_pause(view, newest, kept) or next(reasons, "")
 
 
-def declined(view: View, head: Plan) -> int:
+def declined(view: View, newest: Plan) -> int:
     """Return the number of the last attempt of this generation that was declined, 0 for none."""
     number = 0
-    while view.revision_of(GrowthDeclined, head.generation, number + 1):
+    while view.revision_of(GrowthDeclined, newest.generation, number + 1):
         number += 1
     return number
 
 
-def requested(view: View, head: Plan) -> Growth | None:
+def requested(view: View, newest: Plan) -> Growth | None:
     """Return the attempt that is under way, or None. One that can not be read has no nodes, and so is declined."""
-    number = declined(view, head) + 1
-    if not view.revision_of(Growth, head.generation, number):
+    number = declined(view, newest) + 1
+    if not view.revision_of(Growth, newest.generation, number):
         return None
-    return view.get(Growth, head.generation, number) or Growth(generation=head.generation, number=number, nodes=())
+    return view.get(Growth, newest.generation, number) or Growth(generation=newest.generation, number=number, nodes=())
 
 
 def due(
-    view: View, head: Plan, policy: Recovery, waited_ms: Mapping[str, int], silent: Collection[str]
+    view: View, newest: Plan, policy: Recovery, waited_ms: Mapping[str, int], silent: Collection[str]
 ) -> Growth | None:
     """Return the attempt that begins now, or None. ``waited_ms``: how long each standby has been healthy."""
     after_ms = round(policy.grow_after_s * 1000)
-    attempts = view.derived("growth attempts", lambda: _attempts(view, head, policy))
+    attempts = view.derived("growth attempts", lambda: _attempts(view, newest, policy))
     left_ms = {m.node_id: (after_ms << attempts[m.node_id]) - waited_ms.get(m.node_id, 0) for m in candidates(view)}
     later = {node_id for node_id, ms in left_ms.items() if ms > after_ms or node_id in silent}
     if all(ms > 0 or node_id in later for node_id, ms in left_ms.items()):
         return None
-    slots = range(len(head.active), len(head.active) + lacking(view, head))
+    slots = range(len(newest.active), len(newest.active) + lacking(view, newest))
     vacancies = [Vacancy(node=empty_slot(slot), reason="", hard=True) for slot in slots]
-    chosen = assign(view, head, vacancies, silent, later).chosen
+    chosen = assign(view, newest, vacancies, silent, later).chosen
     nodes = tuple(active_node(slot, member) for slot, member in sorted(chosen.items()))
-    return Growth(generation=head.generation, number=declined(view, head) + 1, nodes=nodes)
+    return Growth(generation=newest.generation, number=declined(view, newest) + 1, nodes=nodes)
 
 
-def _attempts(view: View, head: Plan, policy: Recovery) -> Counter[str]:
+def _attempts(view: View, newest: Plan, policy: Recovery) -> Counter[str]:
     """Return for each node the attempts that have failed since it last kept a new slot for ``strikes_window_s``."""
     attempts, since_ms = Counter[str](), dict[str, int]()
     for plan in view.plans_after(0):
@@ -89,38 +89,38 @@ def _attempts(view: View, head: Plan, policy: Recovery) -> Counter[str]:
             has_lasted = plan.run_ms - since_ms.pop(node_id) >= policy.strikes_window_s * 1000
             attempts[node_id] = 0 if has_lasted else attempts[node_id] + 1
         since_ms |= dict.fromkeys(plan.newcomers, plan.run_ms)
-    attempts.update(n.node_id for _, request in view.under(Growth, head.generation) for n in request.nodes)
+    attempts.update(n.node_id for _, request in view.under(Growth, newest.generation) for n in request.nodes)
     return attempts
 
 
-def grow(facts: Facts, head: Plan, attempt: Growth) -> Decision:
+def grow(facts: Facts, newest: Plan, attempt: Growth) -> Decision:
     """Start the larger group at the step at which all workers are paused, or decline."""
     view, seen = facts.view, facts.observed
-    active = larger_group(view, head, attempt, seen.silent | seen.holdings_overdue)
-    newcomers = tuple(n.node_id for n in active[len(head.active) :])
-    why = f"the group grows from {len(head.active)} to {len(active)} nodes, with {some_names(newcomers)}"
-    problem = obstacle(view, head, facts.policy, facts.checkpointing)
+    active = larger_group(view, newest, attempt, seen.silent | seen.holdings_overdue)
+    newcomers = tuple(n.node_id for n in active[len(newest.active) :])
+    why = f"the group grows from {len(newest.active)} to {len(active)} nodes, with {some_names(newcomers)}"
+    problem = obstacle(view, newest, facts.policy, facts.checkpointing)
     if not newcomers:
         problem = f"{some_names([n.node_id for n in attempt.nodes]) or 'the standby'} can not take a slot any more"
-    found = problem or restarts.paused_state(facts, head, active, why)
+    found = problem or restarts.paused_state(facts, newest, active, why)
     if isinstance(found, str):
-        return restarts.decline(facts, head, attempt, found)
+        return restarts.decline(facts, newest, attempt, found)
     if isinstance(found, Wait):
         return found
-    plan = replace(restarts.calm_plan(facts, head, active, found, why), newcomers=newcomers)
+    plan = replace(restarts.calm_plan(facts, newest, active, found, why), newcomers=newcomers)
     return restarts.commit(attempt, plan, found)
 
 
-def larger_group(view: View, head: Plan, request: Growth, but: Collection[str]) -> tuple[ActiveNode, ...]:
+def larger_group(view: View, newest: Plan, request: Growth, but: Collection[str]) -> tuple[ActiveNode, ...]:
     """Return the active nodes, and after them those of the request that are still healthy and not in ``but``."""
     fit = {(m.node_id, m.incarnation): m for m in candidates(view) if m.node_id not in but}
     found = [member for n in request.nodes if (member := fit.pop((n.node_id, n.incarnation), None)) is not None]
-    new = enumerate(found[: lacking(view, head)], start=len(head.active))
-    return (*head.active, *(active_node(slot, member) for slot, member in new))
+    new = enumerate(found[: lacking(view, newest)], start=len(newest.active))
+    return (*newest.active, *(active_node(slot, member) for slot, member in new))
 
 
 def undone(
-    head: Plan,
+    newest: Plan,
     policy: Recovery,
     first: FaultWitness | None,
     state: Resume | None,
@@ -132,17 +132,17 @@ def undone(
 
     A lost node says nothing about that size, so the usual rules apply to it.
     """
-    if first is None or first.slot is not None or state is None or head.is_new_job:
+    if first is None or first.slot is not None or state is None or newest.is_new_job:
         return ()
-    old, is_same = group_shape(state.topology), state.topology == head.recovery_topology
+    old, is_same = group_shape(state.topology), state.topology == newest.recovery_topology
     if old is None or not is_same or not (policy.grow and policy.on_no_standby == "shrink"):
         return ()
     if old.local_world_size != local_world_size:  # of an earlier job: fewer nodes would not be its group
         return ()
     vacant = {v.node.slot: v for v in vacancies}
-    able = [n for n in head.active if n.slot not in vacant or not vacant[n.slot].hard]
-    if old.nodes > len(able) or old.nodes >= len(head.active):
+    able = [n for n in newest.active if n.slot not in vacant or not vacant[n.slot].hard]
+    if old.nodes > len(able) or old.nodes >= len(newest.active):
         return ()
     staying = {n.slot for n in sorted(able, key=lambda n: n.slot in vacant)[: old.nodes]}
-    going = (n for n in head.active if n.slot not in staying)
+    going = (n for n in newest.active if n.slot not in staying)
     return tuple(vacant.get(n.slot) or Vacancy(node=n, reason="", hard=False) for n in going)

@@ -6,7 +6,7 @@ alarm that ends before the plan is committed is withdrawn and does not count. Th
 workers fail as if a peer had gone, because ranks that call different collectives also end like that. So does
 a hang if NCCL's watchdog is quicker than the alarm.
 
-Agents have ``LOOK_MS`` to report. The ranks of an agent that does not report count as unheard.
+Agents have ``INSPECT_MS`` to report. The ranks of an agent that does not report count as unheard.
 """
 
 from __future__ import annotations
@@ -21,110 +21,112 @@ from lmres.scout.evidence import was_closed_by_peer
 from lmres.scout.hangs.localize import LEAST_STALL_MS, Localized, localize, localize_timeout
 from lmres.scout.hangs.report import HangReport, WorkerObservation
 
-LOOK_MS = 2_000
+INSPECT_MS = 2_000
 ABORTED = (-signal.SIGABRT, 128 + signal.SIGABRT)
 _MAY_COMMUNICATE = ("collective", "backward")
 
 
-def alarmed(view: View, head: Plan) -> int | None:
+def alarmed(view: View, newest: Plan) -> int | None:
     """Return the revision of the first active alarm in this generation, or None."""
     revisions = [
-        view.revision_of(HangReport, head.generation, node_id)
-        for node_id, hang_report in _of_active(view, head).items()
+        view.revision_of(HangReport, newest.generation, node_id)
+        for node_id, hang_report in _of_active(view, newest).items()
         if hang_report.alarm
     ]
     return min(revisions, default=None)
 
 
-def is_wanted(view: View, head: Plan) -> bool:
+def is_wanted(view: View, newest: Plan) -> bool:
     """Return whether there is an active alarm or a failure."""
-    return wanted_since(view, head) > 0
+    return wanted_since(view, newest) > 0
 
 
-def reported_workers(view: View, head: Plan) -> dict[str, HangReport]:
+def reported_workers(view: View, newest: Plan) -> dict[str, HangReport]:
     """Return the reports since the first alarm or failure, by node id.
 
     Older reports do not count, because the ranks have moved since.
     """
-    since, reports = wanted_since(view, head), _of_active(view, head)
-    return {n: s for n, s in reports.items() if view.revision_of(HangReport, head.generation, n) >= since}
+    since, reports = wanted_since(view, newest), _of_active(view, newest)
+    return {n: s for n, s in reports.items() if view.revision_of(HangReport, newest.generation, n) >= since}
 
 
-def unseen(view: View, head: Plan, done: frozenset[str]) -> tuple[str, ...]:
+def uninspected(view: View, newest: Plan, done: frozenset[str]) -> tuple[str, ...]:
     """Return the active nodes that are alive, still train, and have not reported yet."""
-    reports = reported_workers(view, head)
+    reports = reported_workers(view, newest)
     return tuple(
         n.node_id
-        for n in head.active
+        for n in newest.active
         if n.node_id not in done and view.is_live(n.node_id, n.incarnation) and n.node_id not in reports
     )
 
 
-def localized(view: View, head: Plan) -> Localized:
+def localized(view: View, newest: Plan) -> Localized:
     """Find the suspects in the reports received so far."""
-    reports = reported_workers(view, head)
-    return localize(reports.values(), unheard=_unheard(view, head, reports), is_replica=view.group is not None)
+    reports = reported_workers(view, newest)
+    return localize(reports.values(), unheard=_unheard(view, newest, reports), is_replica=view.group is not None)
 
 
-def behind_failures(view: View, head: Plan) -> Localized | None:
+def behind_failures(view: View, newest: Plan) -> Localized | None:
     """Return the desync or the hang of which vague failures are a consequence, if the reports show one."""
-    found = localized(view, head)
-    return found if found.failure_class == "collective_desync" and not found.excused else timed_out(view, head)
+    found = localized(view, newest)
+    return found if found.failure_class == "collective_desync" and not found.excused else timed_out(view, newest)
 
 
-def timed_out(view: View, head: Plan) -> Localized | None:
+def timed_out(view: View, newest: Plan) -> Localized | None:
     """Return the hang for which the backend has ended workers, unless a failure explains itself.
 
     A node without a report may be lost, which its heartbeat will show. So this needs the reports of all.
     """
-    failures = [e for e in view.evidence(head.generation) if e.reaction == "recover"]
+    failures = [e for e in view.evidence(newest.generation) if e.reaction == "recover"]
     ranks = {e.cause.rank for e in failures if e.weight == "secondary" or e.cause.exit_status in ABORTED}
     if not ranks or any(e.weight == "primary" for e in failures):
         return None
-    reports = reported_workers(view, head)
-    if _unheard(view, head, reports):
+    reports = reported_workers(view, newest)
+    if _unheard(view, newest, reports):
         return None
     return localize_timeout(reports.values(), {rank for rank in ranks if rank is not None})
 
 
-def is_held_up(view: View, head: Plan) -> bool:
+def is_held_up(view: View, newest: Plan) -> bool:
     """Return whether a rank that has not failed, and does not communicate, explains the broken connections of others:
     it has ended, it has closed its connections, or it is stuck where they wait for it."""
-    failures = [e.cause for e in view.evidence(head.generation) if e.reaction == "recover"]
-    failed, reports = {cause.rank for cause in failures}, reported_workers(view, head)
+    failures = [e.cause for e in view.evidence(newest.generation) if e.reaction == "recover"]
+    failed, reports = {cause.rank for cause in failures}, reported_workers(view, newest)
     others = [w for report in reports.values() for w in report.workers if w.rank not in failed]
-    unheard = {rank for ranks in _unheard(view, head, reports).values() for rank in ranks} - failed
+    unheard = {rank for ranks in _unheard(view, newest, reports).values() for rank in ranks} - failed
     apart = [w for w in others if w.phase not in _MAY_COMMUNICATE and not w.device]
     were_closed = all(cause.exception and was_closed_by_peer(cause.exception.message) for cause in failures)
     may_have_closed = apart or unheard or any(w.blind for w in others)
     if any(w.phase == "end" or w.state == "Z" for w in others) or (were_closed and may_have_closed):
         return True
     quiet = {w.rank for w in apart if w.quiet_ms >= LEAST_STALL_MS}
-    return bool(quiet) and any(each.rank in quiet for each in localized(view, head).suspects)
+    return bool(quiet) and any(each.rank in quiet for each in localized(view, newest).suspects)
 
 
-def _unheard(view: View, head: Plan, reports: dict[str, HangReport]) -> dict[str, tuple[int, ...]]:
+def _unheard(view: View, newest: Plan, reports: dict[str, HangReport]) -> dict[str, tuple[int, ...]]:
     """Return the ranks of the nodes that still train and have not reported."""
-    config, done = view.config, view.by_node(Done, head.generation)
+    config, done = view.config, view.by_node(Done, newest.generation)
     size = config.local_world_size if config is not None else 1
     # The program of a replica may count the ranks of all replicas, or only its own.
-    heard = ((n.slot, w) for n in head.active if n.node_id in reports for w in reports[n.node_id].workers)
-    first = next((w.rank - w.local_rank - slot * size for slot, w in heard if head.first_slot), head.first_slot * size)
+    heard = ((n.slot, w) for n in newest.active if n.node_id in reports for w in reports[n.node_id].workers)
+    first = next(
+        (w.rank - w.local_rank - slot * size for slot, w in heard if newest.first_slot), newest.first_slot * size
+    )
     return {
         n.node_id: tuple(range(first + n.slot * size, first + (n.slot + 1) * size))
-        for n in head.active
+        for n in newest.active
         if n.node_id not in reports and n.node_id not in done
     }
 
 
-def witness(view: View, head: Plan, found: Localized) -> FaultWitness:
+def witness(view: View, newest: Plan, found: Localized) -> FaultWitness:
     """Return the verdict in the form of a witness."""
-    observations = {w.rank: (s, w) for s in reported_workers(view, head).values() for w in s.workers}
+    observations = {w.rank: (s, w) for s in reported_workers(view, newest).values() for w in s.workers}
     alone = found.suspects[0] if found.verdict == "attributed" and len(found.suspects) == 1 else None
     place = observations.get(alone.rank) if alone is not None else None
     node_id = alone.node_id if alone is not None else _common_node(found)
     member = view.member(node_id) if node_id else None
-    node = next((n for n in head.active if n.node_id == node_id), None)
+    node = next((n for n in newest.active if n.node_id == node_id), None)
     step = _step(observations)
     is_stopped = any(observations[s.rank][1].state in ("T", "t") for s in found.suspects if s.rank in observations)
     lowest = min((observations[s.rank][1].step for s in found.suspects if s.rank in observations), default=step)
@@ -141,11 +143,11 @@ def witness(view: View, head: Plan, found: Localized) -> FaultWitness:
         least_step=min((w.step for _, w in observations.values() if w.device and not w.blind), default=None),
         detect_ms=max((w.quiet_ms for _, w in observations.values()), default=None),
         suspects=found.suspects,
-        on_way_back=not is_stopped and lowest is not None and lowest <= head.recovery_step,
+        on_way_back=not is_stopped and lowest is not None and lowest <= newest.recovery_step,
     )
     return FaultWitness(
         weight="primary",
-        revision=alarmed(view, head) or view.revision,
+        revision=alarmed(view, newest) or view.revision,
         cause=cause,
         attributed=found.verdict == "attributed",
         is_network=found.is_network,
@@ -161,20 +163,20 @@ def _step(observations: dict[int, tuple[HangReport, WorkerObservation]]) -> int 
     return max((w.step for _, w in observations.values()), default=None)
 
 
-def _of_active(view: View, head: Plan) -> dict[str, HangReport]:
+def _of_active(view: View, newest: Plan) -> dict[str, HangReport]:
     """Return the reports of active nodes, without nodes whose workers have succeeded."""
-    reports, done = view.by_node(HangReport, head.generation), view.by_node(Done, head.generation)
+    reports, done = view.by_node(HangReport, newest.generation), view.by_node(Done, newest.generation)
     return {
         n.node_id: reports[n.node_id]
-        for n in head.active
+        for n in newest.active
         if n.node_id in reports and reports[n.node_id].incarnation == n.incarnation and n.node_id not in done
     }
 
 
-def wanted_since(view: View, head: Plan) -> int:
+def wanted_since(view: View, newest: Plan) -> int:
     """Return the revision of the first active alarm, else of the first failure, else 0."""
-    alarm = alarmed(view, head)
+    alarm = alarmed(view, newest)
     if alarm is not None:
         return alarm
-    found = view.under(Evidence, head.generation)
+    found = view.under(Evidence, newest.generation)
     return min((stored.created for stored, e in found if e.reaction == "recover"), default=0)

@@ -27,19 +27,19 @@ CHECK_MS = 420_000
 """The longest time that a host may take for the checks of a plan."""
 
 
-def is_at_fault(view: View, head: Plan, first: blame.FaultWitness | None, streak: Streak) -> bool:
+def is_at_fault(view: View, newest: Plan, first: blame.FaultWitness | None, streak: Streak) -> bool:
     """Return whether the network explains this cause. A rank that has ended or is stuck breaks connections too."""
     if first is None or first.is_network:
         return first is not None
     if is_outside(first.cause) and first.weight == "primary":
         return True
-    if head.fallback.hands_off and streak.count > 1:
+    if newest.fallback.hands_off and streak.count > 1:
         return False  # the workers are not watched now, but the same failure was the program's when they were
     error = first.cause.exception
     if error is not None and error.type_name in OWN_CONNECTION_TYPES and not is_outside(first.cause):
         return False
     is_broken = first.weight == "secondary" and first.cause.failure_class == "unknown"
-    return is_broken and not view.by_node(Done, head.generation) and not hang_reports.is_held_up(view, head)
+    return is_broken and not view.by_node(Done, newest.generation) and not hang_reports.is_held_up(view, newest)
 
 
 def is_outside(cause: Cause | None) -> bool:
@@ -48,15 +48,15 @@ def is_outside(cause: Cause | None) -> bool:
 
 
 def next_outage(
-    head: Plan, state: Resume | None, cause: Cause | None, generation_ms: int, *, is_network: bool
+    newest: Plan, state: Resume | None, cause: Cause | None, generation_ms: int, *, is_network: bool
 ) -> Outage | None:
     """Return the network's failures since the last progress."""
     step = (cause.step or 0) if cause is not None else 0
     if state is not None and state.step:
-        has_progress = state.step > head.recovery_step + blame.FEW_STEPS
+        has_progress = state.step > newest.recovery_step + blame.FEW_STEPS
     else:  # the program may have checkpoints of its own
-        has_progress = generation_ms > blame.SOON_MS and step not in (0, head.cause and head.cause.step)
-    before = head.outage if head.outage is not None and head.outage.failures and not has_progress else None
+        has_progress = generation_ms > blame.SOON_MS and step not in (0, newest.cause and newest.cause.step)
+    before = newest.outage if newest.outage is not None and newest.outage.failures and not has_progress else None
     if not is_network:
         return before and replace(before, pause_ms=0)
     if before is None:
@@ -88,12 +88,12 @@ def failed(outage: Outage) -> str:
     return f"{what} has failed {outage.failures} times"
 
 
-def needs_check(head: Plan, first: blame.FaultWitness | None, *, clear: bool) -> bool:
+def needs_check(newest: Plan, first: blame.FaultWitness | None, *, clear: bool) -> bool:
     """Return whether this failure and the one before it have named no host."""
     if first is None or first.cause.failure_class in ("collective_desync", "silent_corruption"):
         return False  # the ranks have reached each other
-    had_outage = head.outage is not None and head.outage.failures > 0
-    return not clear and not is_outside(first.cause) and (head.verdict == "inconclusive" or had_outage)
+    had_outage = newest.outage is not None and newest.outage.failures > 0
+    return not clear and not is_outside(first.cause) and (newest.verdict == "inconclusive" or had_outage)
 
 
 def delay_ms(plan: Plan) -> int:

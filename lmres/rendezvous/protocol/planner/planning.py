@@ -61,40 +61,40 @@ class Case:
     crawls: int = 0
 
 
-def calm_case(head: Plan, generation_ms: int, state: Resume | None, vacancies: list[Vacancy]) -> Case:
+def calm_case(newest: Plan, generation_ms: int, state: Resume | None, vacancies: list[Vacancy]) -> Case:
     """Return the facts of a new start without a failure."""
     return Case(
         first=None,
         final=True,
         clear=True,
         charged=None,
-        strikes=head.strikes,
+        strikes=newest.strikes,
         streak=Streak(),
-        run_ms=head.run_ms + generation_ms,
+        run_ms=newest.run_ms + generation_ms,
         vacancies=vacancies,
         state=state,
-        fallback=Fallback(own_failure=head.fallback.own_failure),
+        fallback=Fallback(own_failure=newest.fallback.own_failure),
     )
 
 
 def recovery_plan(
     view: View,
-    head: Plan,
+    newest: Plan,
     case: Case,
     active: tuple[ActiveNode, ...],
     slots: SlotChanges,
 ) -> Plan:
     """Return the plan for these active nodes. The run continues without the slots that stay empty."""
-    generation = head.generation + 1
+    generation = newest.generation + 1
     emptied = (*slots.filled, *slots.empty, *slots.undone)
-    quarantined = [q for q in head.quarantined if _still_held(view, q)]
+    quarantined = [q for q in newest.quarantined if _still_held(view, q)]
     quarantined += [
         Quarantined(node_id=v.node.node_id, generation=generation, reason=v.reason) for v in emptied if v.quarantine
     ]
-    held = {q.node_id for q in quarantined} | {n.node_id for n in head.active}
+    held = {q.node_id for q in quarantined} | {n.node_id for n in newest.active}
     quarantined += [  # accused after another node had taken its slot
         Quarantined(node_id=node_id, generation=generation, reason=f"{node_id} was at fault ({cause.headline()})")
-        for node_id, cause in sorted(to_be_replaced(view, head).items())
+        for node_id, cause in sorted(to_be_replaced(view, newest).items())
         if node_id not in held
     ]
     quarantined_ids = {q.node_id for q in quarantined}
@@ -117,13 +117,13 @@ def recovery_plan(
     return Plan(
         plan_id="",
         generation=generation,
-        from_generation=head.generation,
+        from_generation=newest.generation,
         action=action,
         failure_class=first.cause.failure_class if first is not None else wish.failure_class if wish else "none",
         active=active,
         standby=standby,
         quarantined=tuple(quarantined),
-        reason=_reason(None if is_told else first, slots, head.first_slot) + _before_start(case),
+        reason=_reason(None if is_told else first, slots, newest.first_slot) + _before_start(case),
         recovery_source={str(n.slot): "none" for n in active},
         verdict="attributed" if case.clear else "inconclusive",
         cause=first.cause if first is not None else wish.cause if wish else None,
@@ -132,10 +132,10 @@ def recovery_plan(
         strikes=tuple(s for s in case.strikes if s.node_id not in quarantined_ids),
         streak=case.streak,
         run_ms=case.run_ms,
-        origin=head.origin + 1,
+        origin=newest.origin + 1,
         fallback=case.fallback,
-        reshard_refused=head.reshard_refused or (is_refused and not slots.undone) or None,
-        growth_refused=head.growth_refused or (is_refused and bool(slots.undone)) or None,
+        reshard_refused=newest.reshard_refused or (is_refused and not slots.undone) or None,
+        growth_refused=newest.growth_refused or (is_refused and bool(slots.undone)) or None,
         outage=case.outage,
         checks_hosts=case.checks_hosts or None,
         crawls=case.crawls or None,
@@ -195,30 +195,37 @@ def active_nodes(members: list[Member]) -> tuple[ActiveNode, ...]:
 
 
 def stop_plan(
-    head: Plan, lasted_ms: int, reason: str, code: ExitCode, cause: Cause | None, streak: Streak, *, clear: bool = True
+    newest: Plan,
+    lasted_ms: int,
+    reason: str,
+    code: ExitCode,
+    cause: Cause | None,
+    streak: Streak,
+    *,
+    clear: bool = True,
 ) -> Plan:
-    """Return the last plan. ``lasted_ms``: how long the generation of ``head`` has lasted."""
+    """Return the last plan. ``lasted_ms``: how long the generation of ``newest`` has lasted."""
     return named(
         Plan(
             plan_id="",
-            generation=head.generation + 1,
-            from_generation=head.generation,
+            generation=newest.generation + 1,
+            from_generation=newest.generation,
             action="stop",
             failure_class=cause.failure_class if cause is not None else "none",
-            active=head.active,
+            active=newest.active,
             standby=(),
-            quarantined=head.quarantined,
+            quarantined=newest.quarantined,
             reason=reason,
             recovery_source={},
             verdict="attributed" if clear else "inconclusive",
             cause=cause,
             dismissed={},
-            strikes=head.strikes,
+            strikes=newest.strikes,
             streak=streak,
-            run_ms=head.run_ms + lasted_ms,
-            origin=head.origin + 1,
+            run_ms=newest.run_ms + lasted_ms,
+            origin=newest.origin + 1,
             exit_code=int(code),
-            reshard_refused=head.reshard_refused,
+            reshard_refused=newest.reshard_refused,
         )
     )
 
@@ -228,12 +235,12 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
 
     It has the cause and the reason of the group ``lead``. ``joins_at``: the step of the replicas that train meanwhile.
     """
-    head, main, generation = view.head(), parts[lead], view.generation + 1
-    size, groups = len(main.active), len(head.generations) if head is not None else len(parts)
-    nodes = dict(enumerate(head.active if head is not None else ()))
+    newest, main, generation = view.newest_plan(), parts[lead], view.generation + 1
+    size, groups = len(main.active), len(newest.generations) if newest is not None else len(parts)
+    nodes = dict(enumerate(newest.active if newest is not None else ()))
     kept, sources, writers = [], dict[str, str](), dict[str, str]()
     for group, part in sorted(parts.items()):
-        before, first = group_view(view, group).head(), group * size
+        before, first = group_view(view, group).newest_plan(), group * size
         does_start = part.action != "stop" and all(n.node_id for n in part.active)
         starts = ((before.starts or 0) if before is not None else 0) + does_start
         kept.append(replace(part, generation=generation, group=group, starts=starts, standby=(), quarantined=()))
@@ -241,7 +248,7 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         heals = joins_at and does_start
         sources |= {str(first + int(slot)): "replica" if heals else to for slot, to in part.recovery_source.items()}
         writers |= {f"{group}.{rank}": node_id for rank, node_id in part.writers.items()}
-    held = head.quarantined if head is not None else ()
+    held = newest.quarantined if newest is not None else ()
     quarantined = {q.node_id: q for part in parts.values() for q in part.quarantined}
     busy = {*quarantined, *(n.node_id for n in nodes.values())}
     plan = Plan(
@@ -253,7 +260,7 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         active=tuple(nodes[slot] for slot in range(groups * size)),
         standby=tuple(node_id for node_id in main.standby if node_id not in busy and view.leaving(node_id) is None),
         quarantined=tuple(q if q in held else replace(q, generation=generation) for q in quarantined.values()),
-        reason=f"replica {lead}: {main.reason}" if len(parts) == 1 and head is not None else main.reason,
+        reason=f"replica {lead}: {main.reason}" if len(parts) == 1 and newest is not None else main.reason,
         recovery_step=joins_at or main.recovery_step,
         recovery_source=sources,
         trust=main.trust,
@@ -266,7 +273,7 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         rehearsal=main.rehearsal,
         writers=writers,
         parts=tuple(kept),
-        generations=tuple(generation if head is None or n in parts else head.generations[n] for n in range(groups)),
+        generations=tuple(generation if newest is None or n in parts else newest.generations[n] for n in range(groups)),
     )
     return named(plan)
 

@@ -107,11 +107,11 @@ class Notices:
     _read_ms: dict[tuple[str, int], int] = field(default_factory=dict)
     _asked_ms: dict[tuple[str, int], int] = field(default_factory=dict)
 
-    def phase(self, view: View, head: Plan | None, now_ms: int) -> Phase:
+    def phase(self, view: View, newest: Plan | None, now_ms: int) -> Phase:
         """Return the latest phase that any notice has reached."""
-        notices = [view.leaving(n) for n in told_to_leave(view, head)] if head is not None else []
+        notices = [view.leaving(n) for n in told_to_leave(view, newest)] if newest is not None else []
         keys = [(notice.incarnation, notice.within_ms) for notice in notices if notice is not None]
-        if head is not None and (stop := view.stop_request()) is not None and stop.store_host:
+        if newest is not None and (stop := view.stop_request()) is not None and stop.store_host:
             keys.append((stop.store_host, stop.within_ms))
         self._read_ms = {key: self._read_ms.get(key, now_ms) for key in keys}
         order: tuple[Phase, ...] = ("gather", "pause", "tell", "over")
@@ -128,26 +128,28 @@ class Notices:
 # -- nodes that leave -------------------------------------------------------------------------------------------------
 
 
-def told_to_leave(view: View, head: Plan) -> tuple[str, ...]:
+def told_to_leave(view: View, newest: Plan) -> tuple[str, ...]:
     """Return the live active nodes that were told to end."""
     return tuple(
-        n.node_id for n in head.active if view.is_live(n.node_id, n.incarnation) and view.leaving(n.node_id) is not None
+        n.node_id
+        for n in newest.active
+        if view.is_live(n.node_id, n.incarnation) and view.leaving(n.node_id) is not None
     )
 
 
 def was_told_to_end(view: View) -> bool:
     """Return whether a scheduler stopped the job. Agents of the next job may then start before the last ones have
     ended."""
-    head, stop = view.head(), view.stop_request()
-    if head is None or head.action != "stop":
+    newest, stop = view.newest_plan(), view.stop_request()
+    if newest is None or newest.action != "stop":
         return False
-    return any(view.leaving(n.node_id) for n in head.active) or (stop is not None and bool(stop.store_host))
+    return any(view.leaving(n.node_id) for n in newest.active) or (stop is not None and bool(stop.store_host))
 
 
 def was_stopped(view: View, exit_code: int | None) -> bool:
     """Return whether an operator or a scheduler has ended the run. It has the exit code of a failure even so."""
-    head, is_asked = view.head(), view.stop_request() is not None or was_told_to_end(view)
-    return is_asked and exit_code == ExitCode.TRAINING_FAILED and (head is None or head.cause is None)
+    newest, is_asked = view.newest_plan(), view.stop_request() is not None or was_told_to_end(view)
+    return is_asked and exit_code == ExitCode.TRAINING_FAILED and (newest is None or newest.cause is None)
 
 
 def store_request(node_id: str, why: str, within_ms: int) -> StopRequest:
@@ -180,7 +182,7 @@ class Shutdown:
         return kept.enabled and (kept.directory is not None or self.sets_aside or not self.whole)
 
 
-def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: bool) -> Shutdown | None:
+def shutdown(view: View, newest: Plan, *, spare: int, phase: Phase, others_wait: bool) -> Shutdown | None:
     """Return which nodes leave, or None if none does or standbys take over.
 
     ``spare``: the number of available standbys. ``others_wait``: nodes that were not told to end wait for a new
@@ -191,7 +193,7 @@ def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: b
         return _without_store(view, stop, phase)
     if stop is not None:
         return Shutdown(reason=f"stopped by the operator: {stop.reason}", whole=True, sets_aside=not stop.discard)
-    nodes = told_to_leave(view, head)
+    nodes = told_to_leave(view, newest)
     if not nodes:
         return None
     reasons = {notice.reason for n in nodes if (notice := view.leaving(n)) is not None}
@@ -201,7 +203,7 @@ def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: b
         return Shutdown(reason=f"{what}; waiting to see whether the whole job was told to end", gathering=True)
     if len(nodes) <= spare:
         return None
-    if all(n.node_id in told for n in head.active if view.is_live(n.node_id, n.incarnation)):
+    if all(n.node_id in told for n in newest.active if view.is_live(n.node_id, n.incarnation)):
         return Shutdown(reason=f"the job was told to end ({what})", nodes=nodes, whole=True)
     if not others_wait:
         reason = f"{what}; no standby is there and recovery.on_no_standby is fail"
@@ -211,8 +213,8 @@ def shutdown(view: View, head: Plan, *, spare: int, phase: Phase, others_wait: b
 
 def _without_store(view: View, stop: StopRequest, phase: Phase) -> Shutdown:
     """End the run before its store ends. Unless all nodes were told to end, the exit code asks for a new job."""
-    untold = [m.node_id for m in view.live_members() if view.leaving(m.node_id) is None]
-    if not untold:
+    unreported = [m.node_id for m in view.live_members() if view.leaving(m.node_id) is None]
+    if not unreported:
         return Shutdown(reason=f"the job was told to end, and {stop.reason}", whole=True)
     if phase == "gather" and view.leaving(stop.store_host) is not None:
         return Shutdown(reason=f"{stop.reason}; waiting to see whether the whole job was told to end", gathering=True)
@@ -309,31 +311,33 @@ def loss_notice(made: int) -> str:
 
 def last_orders(view: View) -> Plan | None:
     """Return the plan that may have ``writers``: the newest one, or that of a run that has succeeded."""
-    return view.finished.files if view.finished is not None else view.head()
+    return view.finished.files if view.finished is not None else view.newest_plan()
 
 
-def unsaved(view: View, head: Plan) -> tuple[str, ...]:
+def unsaved(view: View, newest: Plan) -> tuple[str, ...]:
     """Return the live nodes that have not yet reported whether they wrote their files."""
-    saved = view.by_node(Saved, head.generation)
+    saved = view.by_node(Saved, newest.generation)
     live = {m.node_id for m in view.live_members()}
-    return tuple(sorted({n for n in head.writers.values() if n in live and n not in saved}))
+    return tuple(sorted({n for n in newest.writers.values() if n in live and n not in saved}))
 
 
-def files_result(view: View, head: Plan) -> str:
+def files_result(view: View, newest: Plan) -> str:
     """Return whether the last plan's files were written, as the end of the agents' last message."""
-    if not head.writers:
+    if not newest.writers:
         return ""
-    saved = view.by_node(Saved, head.generation)
-    writers = sorted({*head.writers.values()})
+    saved = view.by_node(Saved, newest.generation)
+    writers = sorted({*newest.writers.values()})
     problems = [f"{n}: {saved[n].problem}" for n in writers if n in saved and saved[n].problem]
     unfinished = some_names([n for n in writers if n not in saved])
-    if not problems and not unfinished and head.exit_code == ExitCode.SUCCEEDED:
+    if not problems and not unfinished and newest.exit_code == ExitCode.SUCCEEDED:
         return "; all files are written"
     if not problems and not unfinished:
-        return f"; all files are written, and the next run with this --rdzv-id continues from them{_if_few(view, head)}"
-    older = _newest_in_files(view, head)
+        return (
+            f"; all files are written, and the next run with this --rdzv-id continues from them{_if_few(view, newest)}"
+        )
+    older = _newest_in_files(view, newest)
     left = f"from step {older}, which is in files" if older else "from the program's own checkpoint, if it has one"
-    if head.parts or (
+    if newest.parts or (
         view.config is not None and view.config.is_large
     ):  # no vault may have read the files of all ranks
         left = "from the newest step that is complete in files, if there is one"
@@ -343,18 +347,18 @@ def files_result(view: View, head: Plan) -> str:
     return f"; {late}; without these files the next run continues {left}"
 
 
-def _if_few(view: View, head: Plan) -> str:
+def _if_few(view: View, newest: Plan) -> str:
     """Return what a run of the usual size needs to use the files of a group that has shrunk."""
     config = view.config
-    if config is None or head.parts or (nodes := len(head.writers) // config.local_world_size) >= config.min_nodes:
+    if config is None or newest.parts or (nodes := len(newest.writers) // config.local_world_size) >= config.min_nodes:
         return ""
-    return f" if it has --nnodes={nodes}" + ("" if head.reshard_refused else " or can reshard the state")
+    return f" if it has --nnodes={nodes}" + ("" if newest.reshard_refused else " or can reshard the state")
 
 
-def _newest_in_files(view: View, head: Plan) -> int:
+def _newest_in_files(view: View, newest: Plan) -> int:
     """Return the newest step of which every rank had a file when the last plan was made, 0 if there is none."""
     ranks: dict[tuple[Key, int], set[int]] = {}
-    size = len(head.active) * (view.config.local_world_size if view.config is not None else 1)
+    size = len(newest.active) * (view.config.local_world_size if view.config is not None else 1)
     for _, held in view.holdings().values():
         for copy in (c for c in held.copies if c.place == "durable"):
             wanted = copy.world_size or size

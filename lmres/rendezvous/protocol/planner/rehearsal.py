@@ -22,38 +22,40 @@ BY_POLICY = 0
 """The number of the rehearsal that the policy asks for. Those of the operator count from 1."""
 
 
-def appointment(view: View, head: Plan, at_step: int | None) -> int | None:
+def appointment(view: View, newest: Plan, at_step: int | None) -> int | None:
     """Return the step at which the policy's rehearsal is still to come, or None.
 
     It comes once in a run, and not at all if a plan has followed or restored that step.
     """
-    if at_step is None or head.recovery_step >= at_step or view.get(Declined, BY_POLICY) is not None:
+    if at_step is None or newest.recovery_step >= at_step or view.get(Declined, BY_POLICY) is not None:
         return None
     is_past = any(max(plan.steps_made, plan.recovery_step) >= at_step for plan in view.plans_after(0))
     return None if is_past else at_step
 
 
-def due(view: View, head: Plan, at_step: int | None, step: int) -> Rehearsal | None:
+def due(view: View, newest: Plan, at_step: int | None, step: int) -> Rehearsal | None:
     """Return the rehearsal that begins now, or None. ``at_step``: the appointment. ``step``: the newest one made."""
-    if view.formed(head.generation) is None and not head.parts:
+    if view.formed(newest.generation) is None and not newest.parts:
         return None
     request = restarts.requested(view, Rehearsal)
-    if request is not None and step > head.recovery_step:
+    if request is not None and step > newest.recovery_step:
         return request
-    if at_step is not None and max(step, pausing.reach(view, head)) >= at_step:
-        return Rehearsal(number=BY_POLICY, generation=head.generation, reason=f"recovery.rehearse_at_step is {at_step}")
+    if at_step is not None and max(step, pausing.reach(view, newest)) >= at_step:
+        return Rehearsal(
+            number=BY_POLICY, generation=newest.generation, reason=f"recovery.rehearse_at_step is {at_step}"
+        )
     return None
 
 
-def rehearse(facts: Facts, head: Plan, request: Rehearsal) -> Decision:
+def rehearse(facts: Facts, newest: Plan, request: Rehearsal) -> Decision:
     """Restart the workers at the step that all of them have saved, a few steps after it, or decline."""
     why = f"a rehearsal ({request.reason})"
-    obstacle = restarts.obstacle_to_pause(facts.view, head, facts.checkpointing)
-    found = obstacle or restarts.paused_state(facts, head, head.active, why)
+    obstacle = restarts.obstacle_to_pause(facts.view, newest, facts.checkpointing)
+    found = obstacle or restarts.paused_state(facts, newest, newest.active, why)
     if isinstance(found, str):
-        return restarts.decline(facts, head, request, found)
+        return restarts.decline(facts, newest, request, found)
     if isinstance(found, Wait):
         return replace(found, beyond=pausing.REHEARSED_STEPS)
-    plan = restarts.calm_plan(facts, head, head.active, found, why)
+    plan = restarts.calm_plan(facts, newest, newest.active, found, why)
     plan = replace(plan, rehearsal=True, steps_made=found.step + pausing.REHEARSED_STEPS)
     return restarts.commit(request, plan, found)

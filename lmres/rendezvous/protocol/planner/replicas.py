@@ -26,11 +26,11 @@ from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, 
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, some_names
 from lmres.rendezvous.protocol.planner import blame, fallback, network, preemption, rehearsal, restarts, signals
 from lmres.rendezvous.protocol.planner.decide import (
+    ClockFacts,
     Commit,
     Decision,
     Finish,
-    Observed,
-    Rules,
+    RecoveryRules,
     Wait,
     decide,
     final_files,
@@ -58,7 +58,7 @@ def decide_run(
     view: View,
     quorum: Quorum | None,
     policy: Recovery,
-    observed: Callable[[int | None], Observed],
+    observed: Callable[[int | None], ClockFacts],
     checkpointing: Checkpointing,
     *,
     watched: bool = False,
@@ -68,27 +68,31 @@ def decide_run(
     ``observed`` returns what this agent's clock knows of a group, or of the run. Each ``Commit`` has a plan of the
     whole run, so at most one of them can be committed.
     """
-    config, head, seen = view.config, view.head(), observed(None)
-    is_over = view.is_over or (head is None and view.stop_request() is not None)
+    config, newest, seen = view.config, view.newest_plan(), observed(None)
+    is_over = view.is_over or (newest is None and view.stop_request() is not None)
     if quorum is None or config is None or is_over:
         return {None: decide(view, policy, seen, checkpointing, watched=watched)}
-    whole = Rules(view=view, config=config, policy=policy, observed=seen, checkpointing=checkpointing, watched=watched)
+    whole = RecoveryRules(
+        view=view, config=config, policy=policy, observed=seen, checkpointing=checkpointing, watched=watched
+    )
     run = _Run(whole=whole, quorum=quorum, observed=observed)
-    if head is None:
+    if newest is None:
         return _start(run)
-    if not all(own.head() for own in group_views(view)) or any(n.node_id in seen.unreadable for n in head.active):
+    if not all(own.newest_plan() for own in group_views(view)) or any(
+        n.node_id in seen.unreadable for n in newest.active
+    ):
         return {None: Wait(reason="a plan or a registration can not be read; waiting for an agent to repair it")}
-    ending = _shut_down(run, head) or _finish(run, head) or _end_outage(run, head)
-    return ending or _deliver_signals(run, head) or _recover(run, head)
+    ending = _shut_down(run, newest) or _finish(run, newest) or _end_outage(run, newest)
+    return ending or _deliver_signals(run, newest) or _recover(run, newest)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Run:
     """The input of the decisions. ``whole``: the rules with the records of the whole run."""
 
-    whole: Rules
+    whole: RecoveryRules
     quorum: Quorum
-    observed: Callable[[int | None], Observed]
+    observed: Callable[[int | None], ClockFacts]
 
     @property
     def view(self) -> View:
@@ -124,7 +128,7 @@ class _Run:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _GroupRules(Rules):
+class _GroupRules(RecoveryRules):
     """``taken``: the standbys that other groups get. ``has_twin``: in a new job, another group has found a state."""
 
     run: _Run
@@ -146,89 +150,89 @@ class _GroupRules(Rules):
         epoch = self.run.view.get(Epoch)
         return epoch is not None and self.group in epoch.slots
 
-    def resume(self, head: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
+    def resume(self, newest: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
         """Return what the group's own vaults offer. That is used only if no replica has a newer state."""
-        state = Rules.resume(self, head, active, by_itself=by_itself)
-        if state is None or (len(group_views(self.run.view)) == 1 and head is not None):
+        state = RecoveryRules.resume(self, newest, active, by_itself=by_itself)
+        if state is None or (len(group_views(self.run.view)) == 1 and newest is not None):
             return state
-        if head is None:
+        if newest is None:
             return replace(state, lost=state.lost and (state.refused or not self.has_twin))
         own = f"its own is of step {state.step}" if state.step else "it has none of its own"
         words = f"gets the state from a replica that trains ({some_names(self.donors)})"
         return replace(state, lost=False, words=words if self.donors else f"the newest stored state counts, and {own}")
 
-    def wait_if_lost(self, head: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
-        return None if self.donors else Rules.wait_if_lost(self, head, state, made, has_failed=has_failed)
+    def wait_if_lost(self, newest: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
+        return None if self.donors else RecoveryRules.wait_if_lost(self, newest, state, made, has_failed=has_failed)
 
-    def wait_for_files(self, head: Plan, state: Resume | None) -> Wait | None:
-        return None if self.donors else Rules.wait_for_files(self, head, state)
+    def wait_for_files(self, newest: Plan, state: Resume | None) -> Wait | None:
+        return None if self.donors else RecoveryRules.wait_for_files(self, newest, state)
 
     def taking(self, nodes: tuple[str, ...]) -> _GroupRules:
         """Return the rules for which the vaults of these nodes must report what they have for this group, too."""
         return replace(self, view=self.view.with_keepers(self.run.view.live_among(nodes)), _known=[])
 
-    def fill(self, head: Plan, case: Case, *, has_ended: bool = False) -> Decision:
+    def fill(self, newest: Plan, case: Case, *, has_ended: bool = False) -> Decision:
         """``has_ended``: the workers do not train any more, although nothing has failed."""
-        slots = assign(self.view, head, case.vacancies, self.observed.silent, self.taken, self.run.view)
-        is_whole = all(n.node_id for n in head.active)
+        slots = assign(self.view, newest, case.vacancies, self.observed.silent, self.taken, self.run.view)
+        is_whole = all(n.node_id for n in newest.active)
         is_calm = case.first is None and not has_ended
         may_stop = self.policy.on_no_standby != "fail"
         may_go = may_stop and (case.first is None or not is_whole)
         may_go = may_go and not (has_ended and not self.donors)  # an empty slot would hold up the start of all
         going = tuple(v for v in slots.kept if may_go and (v.wanted or self._holds_up(v)))
-        if may_stop and self.view.formed(head.generation):  # the others would wait for the workers of an unfit node
+        if may_stop and self.view.formed(newest.generation):  # the others would wait for the workers of an unfit node
             going += tuple(
                 v for v in slots.empty if v.quarantine and self.view.is_live(v.node.node_id, v.node.incarnation)
             )
         takes = () if going or slots.empty else tuple(m.node_id for m in slots.chosen.values())
-        decision: Decision | None = self._let_leave(head, slots, going) if is_calm and is_whole else None
+        decision: Decision | None = self._let_leave(newest, slots, going) if is_calm and is_whole else None
         if decision is None and going:
-            decision = Commit(plan=_vacated(self.view, head, case, going), settle="now")
+            decision = Commit(plan=_vacated(self.view, newest, case, going), settle="now")
         elif decision is None and slots.empty:
-            decision = self._do_without(head, case, slots)
+            decision = self._do_without(newest, case, slots)
         elif decision is None:
-            rules, used = self.taking(takes), {*takes, *(n.node_id for n in head.active)}
-            waits = rules.wait_for_holdings(head, self.observed.silent - used)
-            decision = waits or restart(rules, head, case, slots, self.made(head, case.first), pause=False)
+            rules, used = self.taking(takes), {*takes, *(n.node_id for n in newest.active)}
+            waits = rules.wait_for_holdings(newest, self.observed.silent - used)
+            decision = waits or restart(rules, newest, case, slots, self.made(newest, case.first), pause=False)
         return replace(decision, takes=takes) if isinstance(decision, Wait) and decision.freeze else decision
 
     def _holds_up(self, vacancy: Vacancy) -> bool:
         """Return whether the others do better without this group than with it."""
         return vacancy.failure_class == "straggler" and (self.group != 0 or self.run.quorum.world == "dynamic")
 
-    def _let_leave(self, head: Plan, slots: SlotChanges, going: tuple[Vacancy, ...]) -> Wait | None:
+    def _let_leave(self, newest: Plan, slots: SlotChanges, going: tuple[Vacancy, ...]) -> Wait | None:
         """Return a ``Wait`` while the workers train. Nothing has failed, so they leave between two steps."""
         why = (*going, *slots.filled, *slots.kept, *slots.empty)[0].reason
         if was_asked(self.view):
             return Wait(reason=f"{why}; its replica leaves after a step") if self.is_member else None
         least = self.run.quorum.min_replicas if going else 1
-        if not (going or slots.filled) or self.view.by_node(Done, head.generation):
+        if not (going or slots.filled) or self.view.by_node(Done, newest.generation):
             return Wait(reason=f"{why}; training goes on until a standby joins")
         if len(self.donors) < least:
             others = "another replica has" if least == 1 else f"a standby joins or {least} other replicas have"
             return Wait(reason=f"{why}; training goes on until {others} the training state")
-        request = LeaveRequest(generation=head.generation, group=self.group)
+        request = LeaveRequest(generation=newest.generation, group=self.group)
         return Wait(reason=f"{why}; its replica leaves after a step", leave=request) if self.is_member else None
 
-    def _do_without(self, head: Plan, case: Case, slots: SlotChanges) -> Decision:
+    def _do_without(self, newest: Plan, case: Case, slots: SlotChanges) -> Decision:
         """Wait for a standby. A slot that a plan has left empty is no failure."""
         policy = self.policy if any(v.node.node_id for v in slots.empty) else replace(self.policy, on_no_standby="wait")
-        decision = no_standby(head, replace(self, policy=policy), case, slots.empty, self.made(head, case.first))
+        decision = no_standby(newest, replace(self, policy=policy), case, slots.empty, self.made(newest, case.first))
         if isinstance(decision, Wait) and decision.for_standby and not self.run.needs_all_slots():
             return replace(decision, reason=f"{decision.reason}, while the other replicas go on", for_standby=False)
         return decision
 
     def start_again(self, why: str, *, is_rehearsal: bool = False) -> Decision:
         """Decide for workers that have ended or left without a failure."""
-        head = _head(self.view)
-        if blame.witnesses(self.view, head, frozenset()):
-            return recover(self, head, frozenset())
-        if (waits := self.wait_for_holdings(head, self.observed.silent)) is not None:
+        newest = _head(self.view)
+        if blame.witnesses(self.view, newest, frozenset()):
+            return recover(self, newest, frozenset())
+        if (waits := self.wait_for_holdings(newest, self.observed.silent)) is not None:
             return waits
         case = calm_case(
-            head, self.observed.generation_ms, self.resume(head, head.active), missing(self.view, head, [])
+            newest, self.observed.generation_ms, self.resume(newest, newest.active), missing(self.view, newest, [])
         )
-        decision = self.fill(head, replace(case, streak=head.streak), has_ended=True)
+        decision = self.fill(newest, replace(case, streak=newest.streak), has_ended=True)
         if isinstance(decision, Commit) and decision.plan.action == "restart":
             reason = f"{why}; {decision.plan.reason}".strip("; ")
             return replace(decision, plan=replace(decision.plan, reason=reason, rehearsal=is_rehearsal))
@@ -236,20 +240,20 @@ class _GroupRules(Rules):
 
 
 def _head(own: View) -> Plan:
-    head = own.head()
-    assert head is not None
-    return head
+    newest = own.newest_plan()
+    assert newest is not None
+    return newest
 
 
 def was_asked(own: View) -> bool:
     return own.group is not None and own.get(LeaveRequest, own.generation, own.group) is not None
 
 
-def _vacated(own: View, head: Plan, case: Case, vacancies: tuple[Vacancy, ...]) -> Plan:
+def _vacated(own: View, newest: Plan, case: Case, vacancies: tuple[Vacancy, ...]) -> Plan:
     """Return the part that stops the workers of a group and leaves these slots empty."""
     slots = SlotChanges(chosen={}, filled=(), kept=(), empty=vacancies)
-    plan = recovery_plan(own, head, case, slots.nodes_after(head), slots)
-    return replace(plan, doubts=head.doubts, dismissed={v.node.node_id: v.reason for v in vacancies if v.dismissed})
+    plan = recovery_plan(own, newest, case, slots.nodes_after(newest), slots)
+    return replace(plan, doubts=newest.doubts, dismissed={v.node.node_id: v.reason for v in vacancies if v.dismissed})
 
 
 def _together(run: _Run, found: Mapping[int, Decision], *, lead: int | None = None, pause: bool = False) -> Decisions:
@@ -293,45 +297,45 @@ def _start(run: _Run) -> Decisions:
     )
 
 
-def _shut_down(run: _Run, head: Plan) -> Decisions | None:
+def _shut_down(run: _Run, newest: Plan) -> Decisions | None:
     """Decide for nodes that were told to end, unless their groups can leave while the others go on."""
     view, seen, kept, staying = run.view, run.whole.observed, run.whole.checkpointing, run.staying()
     spare, others_wait = len(candidates(view)) if staying else 0, run.whole.policy.on_no_standby != "fail"
-    shutdown = preemption.shutdown(view, head, spare=spare, phase=seen.leaving, others_wait=others_wait)
+    shutdown = preemption.shutdown(view, newest, spare=spare, phase=seen.leaving, others_wait=others_wait)
     if shutdown is None or (shutdown.nodes and not shutdown.whole and len(staying) >= run.quorum.min_replicas):
         return None
     if shutdown.gathering:
         return {None: Wait(reason=shutdown.reason)}
     has_use = bool(training(view)) and shutdown.keeps_state(kept)
-    pause = has_use and seen.leaving in ("gather", "pause") and not pausing.problem(view, head)
-    if pause and (moving := _wait_for_pause(run, head, shutdown.reason)) is not None:
+    pause = has_use and seen.leaving in ("gather", "pause") and not pausing.problem(view, newest)
+    if pause and (moving := _wait_for_pause(run, newest, shutdown.reason)) is not None:
         return {None: moving}
     if not shutdown.whole:
         reason = f"{shutdown.reason}; not enough standbys are there to take over"
         return {None: Wait(reason=reason, pause=pause, going=shutdown.nodes)}
-    return _together(run, _last_parts(run, head, shutdown), pause=pause)
+    return _together(run, _last_parts(run, newest, shutdown), pause=pause)
 
 
-def _wait_for_pause(run: _Run, head: Plan, why: str) -> Wait | None:
+def _wait_for_pause(run: _Run, newest: Plan, why: str) -> Wait | None:
     if all(run.observed(n).pause_overdue for n in training(run.view)):
         return None
-    return replace(run.whole, observed=replace(run.whole.observed, pause_overdue=False)).wait_for_pause(head, why)
+    return replace(run.whole, observed=replace(run.whole.observed, pause_overdue=False)).wait_for_pause(newest, why)
 
 
-def _deliver_signals(run: _Run, head: Plan) -> Decisions | None:
+def _deliver_signals(run: _Run, newest: Plan) -> Decisions | None:
     if (found := signals.due(run.view)) is None:
         return None
-    (delivery, why), pause = found, run.whole.checkpointing.enabled and not pausing.problem(run.view, head)
-    moving = _wait_for_pause(run, head, why) if pause else None
+    (delivery, why), pause = found, run.whole.checkpointing.enabled and not pausing.problem(run.view, newest)
+    moving = _wait_for_pause(run, newest, why) if pause else None
     return {None: moving or Wait(reason=why, pause=pause, delivery=delivery)}
 
 
-def _last_parts(run: _Run, head: Plan, shutdown: preemption.Shutdown) -> dict[int, Decision]:
-    rules = map(run.of, range(len(head.generations)))
+def _last_parts(run: _Run, newest: Plan, shutdown: preemption.Shutdown) -> dict[int, Decision]:
+    rules = map(run.of, range(len(newest.generations)))
     return {each.group: last_plan(each, _head(each.view), shutdown, pause=False) for each in rules}
 
 
-def _finish(run: _Run, head: Plan) -> Decisions | None:
+def _finish(run: _Run, newest: Plan) -> Decisions | None:
     """Decide for a run in which the workers of each group have ended with exit code 0, or can not start."""
     views, epoch = group_views(run.view), run.view.get(Epoch)
     ended = [n for n, own in enumerate(views) if have_all(own, Done)]
@@ -348,13 +352,13 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
         why = (
             f"replica {some_names(sorted(finished))} completed the training, but was lost before the end of the program"
         )
-        return _fail(run, head, f"{why}, so the job must be started again", ExitCode.INFRASTRUCTURE_LOST)
+        return _fail(run, newest, f"{why}, so the job must be started again", ExitCode.INFRASTRUCTURE_LOST)
     is_fixed, causes = run.quorum.world == "fixed", {n: _head(views[n]).cause for n in late}
     last = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
     for n, cause in causes.items():
         if has_result and cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= last:
             why = f"the others have ended the program where replica {n} went on: {cause.detail}"
-            return _fail(run, head, why, ExitCode.NO_PROGRESS)
+            return _fail(run, newest, why, ExitCode.NO_PROGRESS)
     if has_result and is_fixed and run.whole.checkpointing.enabled:
         if absent == [0] and len(candidates(views[0])) >= run.quorum.replica_nodes:
             return None
@@ -374,7 +378,7 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
         )
         if 0 in left_out:
             why = f"{reason}. It has rank 0, so the job must be started again"
-            return _fail(run, head, why, ExitCode.INFRASTRUCTURE_LOST)
+            return _fail(run, newest, why, ExitCode.INFRASTRUCTURE_LOST)
     files = {n: final_files(run.of(n), _head(views[n])) for n in ended if n not in late or not has_result}
     if waits := [each for each in files.values() if isinstance(each, Wait)]:
         frozen = Wait(reason="", freeze=True)
@@ -382,15 +386,15 @@ def _finish(run: _Run, head: Plan) -> Decisions | None:
         return {None: Wait(reason=waits[0].reason), **asked}
     parts = {n: each for n, each in files.items() if isinstance(each, Plan)}
     plan = replace(run_plan(run.view, parts, min(parts)), reason=parts[min(parts)].reason) if parts else None
-    return {None: succeeded(head, reason, plan)}
+    return {None: succeeded(newest, reason, plan)}
 
 
-def _end_outage(run: _Run, head: Plan) -> Decisions | None:
+def _end_outage(run: _Run, newest: Plan) -> Decisions | None:
     """End a run whose replicas have tried to connect for too long. The checks of its hosts have named none."""
     outage = run.whole.observed.reconnects
     if outage is None or not network.is_hopeless(run.view, outage, least=run.whole.policy.no_progress_limit):
         return None
-    return _fail(run, head, f"{network.describe(outage)}: the replicas can not connect", ExitCode.INFRASTRUCTURE_LOST)
+    return _fail(run, newest, f"{network.describe(outage)}: the replicas can not connect", ExitCode.INFRASTRUCTURE_LOST)
 
 
 def _has_work_left(cause: Cause) -> bool:
@@ -398,14 +402,14 @@ def _has_work_left(cause: Cause) -> bool:
     return cause.exit_status == 0 or not fallback.is_from_outside(cause)
 
 
-def _fail(run: _Run, head: Plan, reason: str, code: ExitCode) -> Decisions:
+def _fail(run: _Run, newest: Plan, reason: str, code: ExitCode) -> Decisions:
     """End a run that is no success although no worker has failed. Its state goes to files."""
     end = preemption.Shutdown(reason=reason, whole=True, exit_code=code, sets_aside=True)
-    return _together(run, _last_parts(run, head, end))
+    return _together(run, _last_parts(run, newest, end))
 
 
-def _recover(run: _Run, head: Plan) -> Decisions:
-    views, taken = group_views(run.view), frozenset(head.dismissed)
+def _recover(run: _Run, newest: Plan) -> Decisions:
+    views, taken = group_views(run.view), frozenset(newest.dismissed)
     found: Decisions = {}
     for group in sorted(range(len(views)), key=lambda n: is_complete(views[n])):
         decision = _of_group(run, group, taken)
@@ -414,7 +418,7 @@ def _recover(run: _Run, head: Plan) -> Decisions:
             if ends_all or len(run.of(group).donors) < run.quorum.min_replicas:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
                 end = preemption.Shutdown(reason=f"replica {group} has failed", whole=True, exit_code=code)
-                return _together(run, {**_last_parts(run, head, end), group: decision}, lead=group)
+                return _together(run, {**_last_parts(run, newest, end), group: decision}, lead=group)
             decision = Commit(plan=_given_up(views[group], decision.plan), settle="window")  # others may fail alike
         taken |= _taken_by(run, decision)
         if isinstance(decision, Commit):
@@ -424,7 +428,7 @@ def _recover(run: _Run, head: Plan) -> Decisions:
     is_steady = not run.view.problems and all(isinstance(d, Wait) and d.is_steady for d in found.values())
     train = counted(len(views), "replica trains", "replicas train")
     wait = Wait(reason=f"{len(training(run.view))} of {train}", is_steady=is_steady)
-    return {None: _with_rehearsal(run, head, wait), **found}
+    return {None: _with_rehearsal(run, newest, wait), **found}
 
 
 def _taken_by(run: _Run, decision: Decision) -> set[str]:
@@ -434,11 +438,11 @@ def _taken_by(run: _Run, decision: Decision) -> set[str]:
     return set(decision.takes if isinstance(decision, Wait) else ())
 
 
-def _with_rehearsal(run: _Run, head: Plan, wait: Wait) -> Wait:
+def _with_rehearsal(run: _Run, newest: Plan, wait: Wait) -> Wait:
     """Ask the last replica to leave and come back, if a rehearsal is due and no other is on its way."""
     view, staying, least = run.view, run.staying(), run.quorum.min_replicas
-    at_step = rehearsal.appointment(view, head, run.whole.policy.rehearse_at_step)
-    request = rehearsal.due(view, head, at_step, run.whole.observed.step)
+    at_step = rehearsal.appointment(view, newest, run.whole.policy.rehearse_at_step)
+    request = rehearsal.due(view, newest, at_step, run.whole.observed.step)
     if request is None or len(staying) < sum(map(is_complete, group_views(view))):
         return replace(
             wait, is_steady=wait.is_steady and at_step is None and restarts.requested(view, Rehearsal) is None
@@ -447,7 +451,7 @@ def _with_rehearsal(run: _Run, head: Plan, wait: Wait) -> Wait:
         reason = f"one replica must leave while {least} go on, but only {len(staying)} train"
         return Wait(reason=wait.reason, declined=request.declined(reason))
     why, group = f"a rehearsal ({request.reason})", staying[-1]
-    return Wait(reason=why, leave=LeaveRequest(generation=head.generations[group], group=group, rehearsal=why))
+    return Wait(reason=why, leave=LeaveRequest(generation=newest.generations[group], group=group, rehearsal=why))
 
 
 def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
@@ -455,15 +459,15 @@ def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
     steady: list[Wait] = own.derived("steady", list)  # so a large run decides only for the groups that have news
     if steady:
         return steady[0]
-    rules, head = replace(run.of(group), taken=taken), _head(own)
+    rules, newest = replace(run.of(group), taken=taken), _head(own)
     if have_all(own, Done):
         if have_all(own, Stepped) or epoch is None or epoch.is_last:
             return Wait(reason=f"replica {group} has ended the program")
         return rules.start_again("it took the training for complete, but the others start again")
-    if (asked := own.get(LeaveRequest, head.generation, group)) is not None and not rules.is_member:
+    if (asked := own.get(LeaveRequest, newest.generation, group)) is not None and not rules.is_member:
         why = asked.rehearsal or "it has left the training, and its node stays after all"
         return rules.start_again(why, is_rehearsal=bool(asked.rehearsal))
-    decision = recover(rules, head, frozenset(own.by_node(Done, head.generation)))
+    decision = recover(rules, newest, frozenset(own.by_node(Done, newest.generation)))
     if isinstance(decision, Wait) and decision.is_steady and not was_asked(own):
         steady.append(decision)
     return decision
@@ -471,9 +475,11 @@ def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
 
 def _given_up(own: View, stop: Plan) -> Plan:
     """Return the part that ends the node at fault, or all of this group, with the reason and the code of ``stop``."""
-    head = _head(own)
-    named = [n for n in head.active if stop.cause is not None and n.node_id and n.node_id == stop.cause.node_id]
+    newest = _head(own)
+    named = [n for n in newest.active if stop.cause is not None and n.node_id and n.node_id == stop.cause.node_id]
     reason = stop.reason.partition("; the state of step")[0]
-    ending = tuple(Vacancy(node=n, reason=reason, hard=True, dismissed=True) for n in named or head.active if n.node_id)
-    plan = _vacated(own, head, calm_case(head, 0, None, []), ending)
+    ending = tuple(
+        Vacancy(node=n, reason=reason, hard=True, dismissed=True) for n in named or newest.active if n.node_id
+    )
+    plan = _vacated(own, newest, calm_case(newest, 0, None, []), ending)
     return replace(plan, failure_class=stop.failure_class, cause=stop.cause, exit_code=stop.exit_code)

@@ -41,35 +41,35 @@ def why_declined(view: View, request: Rehearsal | Rollback) -> str | None:
     return declined.reason if declined is not None else None
 
 
-def obstacle_to_pause(view: View, head: Plan, kept: Checkpointing) -> str:
+def obstacle_to_pause(view: View, newest: Plan, kept: Checkpointing) -> str:
     """Return why these workers can not restart without a loss, or ""."""
     if not kept.enabled:
         return "the state is not protected: no policy is given, or it switches checkpoint or workers.resume off"
-    if head.fallback.hands_off:
+    if newest.fallback.hands_off:
         return "the state is not protected: the workers run without lmres, because a failure came again and again"
-    if view.by_node(Done, head.generation):
+    if view.by_node(Done, newest.generation):
         return "the program has already ended on some nodes"
-    return pausing.problem(view, head)
+    return pausing.problem(view, newest)
 
 
-def paused_state(facts: Facts, head: Plan, active: tuple[ActiveNode, ...], why: str) -> Resume | Wait | str:
+def paused_state(facts: Facts, newest: Plan, active: tuple[ActiveNode, ...], why: str) -> Resume | Wait | str:
     """Return the state of the step at which all workers are paused, a ``Wait`` for it, or why it will not come."""
-    if moving := pausing.moving(facts.view, head):
+    if moving := pausing.moving(facts.view, newest):
         late = f"the workers of {some_names(moving)} did not stop at a step with their state saved in time"
-        return facts.wait_for_pause(head, why) or late
-    waits = facts.wait_for_holdings(head, facts.observed.silent - {n.node_id for n in head.active})
+        return facts.wait_for_pause(newest, why) or late
+    waits = facts.wait_for_holdings(newest, facts.observed.silent - {n.node_id for n in newest.active})
     if waits is not None:
         return replace(waits, pause=True)
-    step, state = pausing.target(facts.view, head), facts.resume(head, active)
+    step, state = pausing.target(facts.view, newest), facts.resume(newest, active)
     if state is None or state.step != step:
         return f"the state is not protected: step {step} could not be restored by all ranks"
     return state
 
 
-def calm_plan(facts: Facts, head: Plan, active: tuple[ActiveNode, ...], state: Resume, why: str) -> Plan:
+def calm_plan(facts: Facts, newest: Plan, active: tuple[ActiveNode, ...], state: Resume, why: str) -> Plan:
     """Return a plan that starts these nodes although nothing has failed."""
-    case = calm_case(head, facts.observed.generation_ms, state, [])
-    plan = recovery_plan(facts.view, head, case, active, assign(facts.view, head, (), ()))
+    case = calm_case(newest, facts.observed.generation_ms, state, [])
+    plan = recovery_plan(facts.view, newest, case, active, assign(facts.view, newest, (), ()))
     return replace(plan, reason=why, steps_made=state.step)
 
 
@@ -78,7 +78,7 @@ def commit(request: RestartRequest, plan: Plan, state: Resume) -> Commit:
     return Commit(plan=named(resumed(plan, state)), settle="now", pause=not plan.rollback, request=request)
 
 
-def decline(facts: Facts, head: Plan, request: RestartRequest, reason: str) -> Wait:
+def decline(facts: Facts, newest: Plan, request: RestartRequest, reason: str) -> Wait:
     """Decline the request. Paused workers go on only after that is written, because the plan may still come first."""
-    is_paused = not isinstance(request, Rollback) and pausing.reach(facts.view, head) > 0
-    return Wait(reason=f"generation {head.generation} is running", pause=is_paused, declined=request.declined(reason))
+    is_paused = not isinstance(request, Rollback) and pausing.reach(facts.view, newest) > 0
+    return Wait(reason=f"generation {newest.generation} is running", pause=is_paused, declined=request.declined(reason))

@@ -6,12 +6,12 @@ failure. Each agent freezes its vault as soon as it sees that a plan is coming, 
 also be newer than that, because before it the workers had not captured anything.
 
 The wait for reports has a limit. A silent member is declared lost when its lease expires. A member that sends
-heartbeats but no report is skipped after ``TELL_MS``. A silent standby is waited for only if the plan would use it, or
-if the state would be lost without it. But a missing report never counts as "no state": if nothing else can be restored,
-the run waits for it, and in the end stops (``unknown``).
+heartbeats but no report is skipped after ``REPORT_MS``. A silent standby is waited for only if the plan would use it,
+or if the state would be lost without it. But a missing report never counts as "no state": if nothing else can be
+restored, the run waits for it, and in the end stops (``unknown``).
 
 In a large run each vault reports only the files of its own ranks. If nothing can be restored from these reports, the
-run waits in the same way for the first observer, whose vault then reads the whole directory. If an older state can
+run waits in the same way for the first decider, whose vault then reads the whole directory. If an older state can
 be restored, but the files of a departed node may complete a newer one, it waits too, but only for ``FILES_MS``.
 """
 
@@ -29,7 +29,7 @@ from lmres.rendezvous.protocol.records import Formed, Member, PreemptionNotice, 
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import traits_of
 
-TELL_MS = 10_000
+REPORT_MS = 10_000
 """How long a member that sends heartbeats may take to report what it holds."""
 FILES_MS = 60_000
 """How long a job waits at least to learn what is in the durable directory."""
@@ -112,9 +112,9 @@ def _is_fresh(member: Member, revision: int, holdings: Holdings, *, generation: 
     return same and revision > formed
 
 
-def untold(view: View, head: Plan | None, but: frozenset[str]) -> tuple[str, ...]:
+def unreported(view: View, newest: Plan | None, but: frozenset[str]) -> tuple[str, ...]:
     """Return the live members, except those in ``but``, that have not reported yet what they hold."""
-    heard = {h.node_id for h in valid_holdings(view, head.generation if head is not None else 0)} | but
+    heard = {h.node_id for h in valid_holdings(view, newest.generation if newest is not None else 0)} | but
     return tuple(sorted(m.node_id for m in view.keepers() if m.node_id not in heard))
 
 
@@ -131,8 +131,8 @@ class Known:
         return bool(self.held) and all(h.is_partial for h in self.held)
 
     @staticmethod
-    def of(view: View, head: Plan | None) -> Known:
-        generation = head.generation if head is not None else 0
+    def of(view: View, newest: Plan | None) -> Known:
+        generation = newest.generation if newest is not None else 0
         held = valid_holdings(view, generation)
         return view.derived(("known", generation), lambda: Known(held=held, stock=Stock.of(held)))
 
@@ -147,7 +147,7 @@ def unknown(view: View, known: Known) -> dict[str, str]:
     return found
 
 
-def newer_in_files(view: View, head: Plan, known: Known, state: Resume) -> Key | None:
+def newer_in_files(view: View, newest: Plan, known: Known, state: Resume) -> Key | None:
     """Return a state newer than ``state`` that files may complete which no vault of a large run has read.
 
     A lost host usually leaves an incomplete step in memory, and the whole directory is slow to read. So a step counts
@@ -157,7 +157,7 @@ def newer_in_files(view: View, head: Plan, known: Known, state: Resume) -> Key |
     if not state.incomplete or is_read or not any(h.is_partial for h in known.held):
         return None
     told = {(notice.node_id, notice.incarnation) for _, notice in view.under(PreemptionNotice)}
-    if any((n.node_id, n.incarnation) in told for n in head.active):
+    if any((n.node_id, n.incarnation) in told for n in newest.active):
         return state.incomplete[0]
     return next((key for key in state.incomplete if any(c.place == "durable" for c in known.stock.copies[key])), None)
 
@@ -169,43 +169,43 @@ def newest_in_part(known: Known) -> tuple[int, int] | None:
     return next((key for key in newest_first(held[0] if held else ()) if all(key in each for each in keys)), None)
 
 
-def is_inherited(view: View, head: Plan, made: int) -> bool:
+def is_inherited(view: View, newest: Plan, made: int) -> bool:
     """Return whether this job began with a state of an earlier one and has made no step. ``made``: the newest step."""
     first = view.get(Plan, 1)
-    if first is None or not head.recovery_step or head.recovery_origin >= first.origin:
+    if first is None or not newest.recovery_step or newest.recovery_origin >= first.origin:
         return False
-    return max(made, head.steps_made) <= first.recovery_step
+    return max(made, newest.steps_made) <= first.recovery_step
 
 
-def newest_trusted(view: View, head: Plan) -> tuple[int, int] | None:
+def newest_trusted(view: View, newest: Plan) -> tuple[int, int] | None:
     """Return the newest state that may be restored according to the evidence of this generation. None: any state
     may."""
-    limits = [e.trusted for e in view.evidence(head.generation) if e.reaction == "recover" and e.trusted is not None]
+    limits = [e.trusted for e in view.evidence(newest.generation) if e.reaction == "recover" and e.trusted is not None]
     # Agents of earlier releases report (0, 0) if they trust nothing, but a doubt never leads back to step 0.
     return min((limit for limit in limits if limit[0]), default=None)
 
 
-def _is_corrupt(view: View, head: Plan) -> bool:
-    found = view.evidence(head.generation)
+def _is_corrupt(view: View, newest: Plan) -> bool:
+    found = view.evidence(newest.generation)
     return any(e.reaction == "recover" and traits_of(e.cause.failure_class).voids_state for e in found)
 
 
-def doubts_of(head: Plan | None, trusted: tuple[int, int] | None) -> tuple[Doubt, ...]:
+def doubts_of(newest: Plan | None, trusted: tuple[int, int] | None) -> tuple[Doubt, ...]:
     """Return the states that must not be restored: those of the newest plan, and the new ones.
 
     They stay in later plans because files of them may still exist. ``trusted``: the newest state of this generation
     that may be restored.
     """
-    if head is None or trusted is None:
-        return head.doubts if head is not None else ()
-    mine = Doubt(step=trusted[0], origin=trusted[1], until=head.origin)
-    return (*(d for d in head.doubts if (d.step, d.origin) < trusted), mine)
+    if newest is None or trusted is None:
+        return newest.doubts if newest is not None else ()
+    mine = Doubt(step=trusted[0], origin=trusted[1], until=newest.origin)
+    return (*(d for d in newest.doubts if (d.step, d.origin) < trusted), mine)
 
 
 def resume(
     view: View,
     config: RunConfig,
-    head: Plan | None,
+    newest: Plan | None,
     active: Iterable[ActiveNode],
     known: Known,
     *,
@@ -220,9 +220,9 @@ def resume(
     ``is_wanted``: the operator asks for that state, so it is restored even if it has led to a failure before.
     """
     slots = {n.slot: n.node_id for n in active}
-    held, doubts = known.held, doubts_of(head, trusted)
-    newest = max((key.origin for key in known.stock.copies), default=0)
-    origin = 1 + max(newest, head.origin if head is not None else 0)
+    held, doubts = known.held, doubts_of(newest, trusted)
+    last_origin = max((key.origin for key in known.stock.copies), default=0)
+    origin = 1 + max(last_origin, newest.origin if newest is not None else 0)
 
     banned = frozenset((b.step, b.origin) for b in view.banned()) - {trusted if is_wanted else None}
 
@@ -248,9 +248,9 @@ def resume(
     best = pick(doubts, trusted, frozenset()) if banned else found
     newest_key = (best.step, best.origin) if isinstance(best, RestoreChoice) else None
     knows_all = not silence and not known.is_partial
-    if head is not None and isinstance(found, NothingToRestore) and doubts and trusted != (0, 0) and knows_all:
-        found, doubts = choose_despite(pick, head.doubts, doubts) or (found, doubts)
-    elif head is not None and isinstance(found, RestoreChoice) and trusted is None and _is_corrupt(view, head):
+    if newest is not None and isinstance(found, NothingToRestore) and doubts and trusted != (0, 0) and knows_all:
+        found, doubts = choose_despite(pick, newest.doubts, doubts) or (found, doubts)
+    elif newest is not None and isinstance(found, RestoreChoice) and trusted is None and _is_corrupt(view, newest):
         found = replace(found, trust="unverified")
     match found:
         case RestoreChoice():
@@ -269,14 +269,14 @@ def resume(
                 is_finished=any(copy.is_finished for copy in known.stock.copies[Key(found.step, found.origin)]),
             )
         case NothingToRestore():
-            began_again = head is not None and not head.recovery_step and bool(known.stock.copies)
+            began_again = newest is not None and not newest.recovery_step and bool(known.stock.copies)
             none_left = began_again and all(any(d.covers(key) for d in doubts) for key in known.stock.copies)
             from_zero = trusted == (0, 0) or none_left
-            if head is None and not found.refused:
+            if newest is None and not found.refused:
                 found = replace(found, lost=_was_complete(known.stock))
             has_files = known.stock.has_files
-            nothing = _from_nothing(found, head, slots, origin, silence, from_zero=from_zero, has_files=has_files)
-            if nothing.lost and not nothing.refused and not has_files and (aside := _given_up(view, head)):
+            nothing = _from_nothing(found, newest, slots, origin, silence, from_zero=from_zero, has_files=has_files)
+            if nothing.lost and not nothing.refused and not has_files and (aside := _given_up(view, newest)):
                 words = f"no state is left since that of step {aside[0]} was set aside in files{silence}"
                 nothing = replace(nothing, words=words)
             return replace(nothing, newest=newest_key, doubts=doubts, silence=silence, incomplete=found.incomplete)
@@ -303,7 +303,7 @@ def _was_complete(stock: Stock) -> bool:
 
 def _from_nothing(
     found: NothingToRestore,
-    head: Plan | None,
+    newest: Plan | None,
     slots: dict[int, str],
     origin: int,
     silence: str,
@@ -315,7 +315,7 @@ def _from_nothing(
 
     If there was a state, it counts as lost, unless none is trusted (``from_zero``).
     """
-    was_there = not from_zero and (found.lost or (head is not None and head.recovery_step > 0))
+    was_there = not from_zero and (found.lost or (newest is not None and newest.recovery_step > 0))
     refused = found.refused and not from_zero
     lost = was_there or refused
     reason = (

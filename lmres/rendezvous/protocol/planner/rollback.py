@@ -27,47 +27,49 @@ from lmres.system.words import counted
 _MAX_LISTED = 20
 
 
-def roll_back(facts: Facts, head: Plan, request: Rollback) -> Decision:
+def roll_back(facts: Facts, newest: Plan, request: Rollback) -> Decision:
     """Restart the workers at the step that the operator asks for, or decline."""
     view, observed, why = facts.view, facts.observed, f"a rollback to step {request.step} ({request.reason})"
-    if problem := obstacle(view, head, facts.checkpointing):
-        return restarts.decline(facts, head, request, problem)
-    waits = facts.wait_for_holdings(head, observed.silent - {n.node_id for n in head.active})
+    if problem := obstacle(view, newest, facts.checkpointing):
+        return restarts.decline(facts, newest, request, problem)
+    waits = facts.wait_for_holdings(newest, observed.silent - {n.node_id for n in newest.active})
     if waits is not None:
         return waits
-    known = facts.known(head)
-    found = candidates(head, known)
-    key, now = target(found, request.step), facts.resume(head, head.active)
-    reshards = facts.reshards(head)
-    state = key and resume(view, facts.config, head, head.active, known, trusted=key, reshards=reshards, is_wanted=True)
+    known = facts.known(newest)
+    found = candidates(newest, known)
+    key, now = target(found, request.step), facts.resume(newest, newest.active)
+    reshards = facts.reshards(newest)
+    state = key and resume(
+        view, facts.config, newest, newest.active, known, trusted=key, reshards=reshards, is_wanted=True
+    )
     if key is None or now is None or not state or (state.step, state.from_origin) != key:
         if (known.is_partial or known.stock.unlisted) and not observed.files_overdue:
             return Wait(reason=f"{why}; waiting to learn which steps are in files", for_state=True, freeze=True)
-        return restarts.decline(facts, head, request, refusal(found, request.step, known))
-    plan = restarts.calm_plan(facts, head, head.active, state, why)
-    made, aside = max(facts.made(head, None), now.step, key.step), left_behind(now, key)
+        return restarts.decline(facts, newest, request, refusal(found, request.step, known))
+    plan = restarts.calm_plan(facts, newest, newest.active, state, why)
+    made, aside = max(facts.made(newest, None), now.step, key.step), left_behind(now, key)
     plan = replace(plan, rollback=True, steps_made=made, set_aside=aside)
     state = replace(state, words=f"resumes at step {key.step}, and abandons all later states{state.silence}")
     return restarts.commit(request, plan, state)
 
 
-def obstacle(view: View, head: Plan, kept: Checkpointing) -> str:
+def obstacle(view: View, newest: Plan, kept: Checkpointing) -> str:
     """Return why this run can not go back to any step, or ""."""
-    if head.generations:
+    if newest.generations:
         return (
             "in mode: quorum each replica keeps states of its own, and they can not go back together;"
             " stop the job, move the folders of the newer steps away, and start it again"
         )
     if not kept.enabled:
         return "no state is kept: no policy is given, or it switches checkpoint or workers.resume off"
-    if view.by_node(Done, head.generation):
+    if view.by_node(Done, newest.generation):
         return "the program has already ended on some nodes"
     return ""
 
 
-def _obstacle_of(key: Key, head: Plan, known: Known, history: int) -> str:
+def _obstacle_of(key: Key, newest: Plan, known: Known, history: int) -> str:
     copies = known.stock.copies[key]
-    if any(doubt.covers(key) for doubt in head.doubts) or any(copy.is_banned for copy in copies):
+    if any(doubt.covers(key) for doubt in newest.doubts) or any(copy.is_banned for copy in copies):
         return "the run has abandoned it before"
     if all(copy.root != history for copy in copies):
         return "it is from another start of the training"
@@ -81,16 +83,16 @@ def _is_complete(copies: Collection[Copy]) -> bool:
     return any(copy.for_all or len(ranks) >= copy.world_size for copy in copies)
 
 
-def candidates(head: Plan, known: Known) -> dict[Key, str]:
+def candidates(newest: Plan, known: Known) -> dict[Key, str]:
     """Return the reported keys, newest first, each with the reason why the run can not go back to it, or ""."""
     stock = known.stock
     keys = newest_first(stock.samples)
-    own = (key for key in keys if key.origin == head.origin or key == (head.recovery_step, head.recovery_origin))
+    own = (key for key in keys if key.origin == newest.origin or key == (newest.recovery_step, newest.recovery_origin))
     current = next(own, None)
     # Without a state of this generation, only a restored one shows that the files are of this history.
-    current = current or next(iter(keys if head.recovery_step else ()), None)
-    history = stock.copies[current][0].root if current is not None else head.origin
-    return {key: _obstacle_of(key, head, known, history) for key in keys}
+    current = current or next(iter(keys if newest.recovery_step else ()), None)
+    history = stock.copies[current][0].root if current is not None else newest.origin
+    return {key: _obstacle_of(key, newest, known, history) for key in keys}
 
 
 def target(found: dict[Key, str], step: int) -> Key | None:

@@ -1,7 +1,7 @@
 """Capture one step on all ranks before a program gets a signal that may end it.
 
 A worker holds such a signal back (``lmres.adapters.runtime.signals``), and its agent publishes ``Signalled``. All
-workers pause at one step, and an observer writes ``Delivery``. Then the program gets its signal, and the training goes
+workers pause at one step, and a decider writes ``Delivery``. Then the program gets its signal, and the training goes
 on. If the signal ends a worker, that is a failure like any other, and it costs no step.
 
 The signals of a node that was told to end are not delivered that way: its workers get them when they are stopped.

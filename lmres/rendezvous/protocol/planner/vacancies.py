@@ -59,11 +59,11 @@ class SlotChanges:
         """Return a text that is the same for the same replacements."""
         return ", ".join(f"{v.failure_class} {v.node.node_id}" for v in self.filled)
 
-    def nodes_after(self, head: Plan) -> tuple[ActiveNode, ...]:
+    def nodes_after(self, newest: Plan) -> tuple[ActiveNode, ...]:
         """Return the active nodes of the next plan. If a slot stays empty, only a replica keeps its numbers."""
         empty = {v.node.slot for v in (*self.empty, *self.undone)}
-        nodes = [empty_slot(n.slot) if n.slot in empty else n for n in head.active]
-        nodes = [n for n in nodes if n.slot not in empty or head.group is not None]
+        nodes = [empty_slot(n.slot) if n.slot in empty else n for n in newest.active]
+        nodes = [n for n in nodes if n.slot not in empty or newest.group is not None]
         nodes = [active_node(n.slot, self.chosen[n.slot]) if n.slot in self.chosen else n for n in nodes]
         return tuple(replace(node, slot=slot) for slot, node in enumerate(nodes))
 
@@ -98,18 +98,18 @@ def merged(found: Iterable[Vacancy]) -> list[Vacancy]:
     return list(slots.values())
 
 
-def missing(view: View, head: Plan, witnesses: list[blame.FaultWitness]) -> list[Vacancy]:
+def missing(view: View, newest: Plan, witnesses: list[blame.FaultWitness]) -> list[Vacancy]:
     """Return the slots whose node has gone, is unfit, or is to be drained or replaced."""
     unfit = {w.cause.node_id: w.cause for w in witnesses if not w.fit}
-    replaced = to_be_replaced(view, head)
-    swapped = to_be_swapped(view, head)
+    replaced = to_be_replaced(view, newest)
+    swapped = to_be_swapped(view, newest)
     found = []
-    for node in head.active:
+    for node in newest.active:
         hold = view.hold(node.node_id)
         lost = blame.gone_witness(view, node)
         if not node.node_id:
-            reason = f"slot {head.first_slot + node.slot} is empty"
-            found.append(Vacancy(node=node, reason=reason, hard=True, failure_class=head.failure_class))
+            reason = f"slot {newest.first_slot + node.slot} is empty"
+            found.append(Vacancy(node=node, reason=reason, hard=True, failure_class=newest.failure_class))
         elif lost is not None:
             found.append(
                 Vacancy(
@@ -151,33 +151,33 @@ def missing(view: View, head: Plan, witnesses: list[blame.FaultWitness]) -> list
     return found
 
 
-def to_be_swapped(view: View, head: Plan) -> dict[str, Cause]:
+def to_be_swapped(view: View, newest: Plan) -> dict[str, Cause]:
     """Return the nodes whose slot a standby takes as a third opinion, because it is not known which of two replicas is
     wrong.
 
     That is the node with the higher slot. It is not quarantined, because it may be right.
     """
-    slots = {n.node_id: n.slot for n in head.active}
+    slots = {n.node_id: n.slot for n in newest.active}
     found = {}
-    for e in view.evidence(head.generation):
+    for e in view.evidence(newest.generation):
         nodes = {s.node_id for s in e.cause.suspects} & slots.keys()
         if e.evict and not e.attributed and len(nodes) > 1:
             found[max(nodes, key=slots.__getitem__)] = e.cause
     return found
 
 
-def to_be_replaced(view: View, head: Plan) -> dict[str, Cause]:
+def to_be_replaced(view: View, newest: Plan) -> dict[str, Cause]:
     """Return the nodes that must be quarantined according to the evidence of this generation, with the cause."""
     return {
         e.cause.node_id: e.cause
-        for e in view.evidence(head.generation)
+        for e in view.evidence(newest.generation)
         if e.attributed and (e.reaction == "replace" or e.evict)
     }
 
 
 def struck(
     view: View,
-    head: Plan,
+    newest: Plan,
     charged: ActiveNode | None,
     strikes: tuple[Strike, ...],
     run_ms: int,
@@ -186,7 +186,7 @@ def struck(
     """Return a vacancy if the charged node has no restarts left in torch's budget, or has too many strikes."""
     if charged is None:
         return []
-    ready = view.get(Ready, head.generation, charged.node_id)
+    ready = view.get(Ready, newest.generation, charged.node_id)
     if ready is not None and ready.restarts_left == 0:
         reason = f"{charged.node_id} has no restarts left (--max-restarts)"
         return [Vacancy(node=charged, reason=reason, hard=True, dismissed=True)]
@@ -197,18 +197,18 @@ def struck(
     return []
 
 
-def without_cleared(head: Plan, cause: Cause, streak: Streak) -> Plan:
+def without_cleared(newest: Plan, cause: Cause, streak: Streak) -> Plan:
     """Return the newest plan without the quarantine of a node whose strikes have turned out to be the program's."""
-    if head.cause is None or not blame.follows_the_step(cause, head, streak):
-        return head
-    cleared = (head.cause.node_id, head.generation)
-    held = tuple(q for q in head.quarantined if (q.node_id, q.generation) != cleared or _FAULTS not in q.reason)
-    return replace(head, quarantined=held)
+    if newest.cause is None or not blame.follows_the_step(cause, newest, streak):
+        return newest
+    cleared = (newest.cause.node_id, newest.generation)
+    held = tuple(q for q in newest.quarantined if (q.node_id, q.generation) != cleared or _FAULTS not in q.reason)
+    return replace(newest, quarantined=held)
 
 
 def assign(
     view: View,
-    head: Plan,
+    newest: Plan,
     vacancies: Iterable[Vacancy],
     silent: Collection[str],
     taken: Collection[str] = (),
@@ -218,7 +218,7 @@ def assign(
     ``run``: the records of the whole run, if ``view`` is that of a group."""
     ordered = sorted(vacancies, key=lambda v: (not v.hard, v.node.slot))
     free = [m for m in candidates(view) if m.node_id not in taken]
-    chosen = _choose(view, head, ordered, silent, free, differences(run or view) if ordered and free else ())
+    chosen = _choose(view, newest, ordered, silent, free, differences(run or view) if ordered and free else ())
     unfilled = [v for v in ordered if v.node.slot not in chosen]
     return SlotChanges(
         chosen=chosen,
@@ -230,8 +230,8 @@ def assign(
 
 def candidates(view: View) -> list[Member]:
     """Return the healthy standbys in order of registration."""
-    head = view.head()
-    accused = to_be_replaced(view, head) if head is not None else {}
+    newest = view.newest_plan()
+    accused = to_be_replaced(view, newest) if newest is not None else {}
     fit = (m for m in view.standbys() if view.unfit_reason(m.node_id) is None and m.node_id not in accused)
     return [m for m in fit if view.leaving(m.node_id) is None]
 
@@ -243,9 +243,9 @@ def differences(view: View) -> dict[str, tuple[str, ...]]:
     """
 
     def compared() -> dict[str, tuple[str, ...]]:
-        known, head = {(e.node_id, e.incarnation): e.parts for _, e in view.under(Equipment)}, view.head()
+        known, newest = {(e.node_id, e.incarnation): e.parts for _, e in view.under(Equipment)}, view.newest_plan()
         counts: dict[str, Counter[str]] = {}
-        for node in head.active if head is not None else ():
+        for node in newest.active if newest is not None else ():
             for name, value in known.get((node.node_id, node.incarnation), {}).items():
                 counts.setdefault(name, Counter())[value] += 1
         usual = {name: each.most_common(1)[0][0] for name, each in sorted(counts.items())}
@@ -259,7 +259,12 @@ def differences(view: View) -> dict[str, tuple[str, ...]]:
 
 
 def _choose(
-    view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str], free: list[Member], odd: Collection[str]
+    view: View,
+    newest: Plan,
+    vacancies: list[Vacancy],
+    silent: Collection[str],
+    free: list[Member],
+    odd: Collection[str],
 ) -> dict[int, Member]:
     """Return the member that takes each slot, as far as there are any. Hard vacancies are served first.
 
@@ -271,7 +276,7 @@ def _choose(
     alike = [m for m in free if m.node_id not in odd and m.node_id not in silent]
     fit = {m.node_id: m for m in free if m.node_id not in odd or len(alike) < len(vacancies)}
     chosen = {v.node.slot: fit[v.node.node_id] for v in vacancies if v.node.node_id in fit and not v.quarantine}
-    failed, taken = _failed_domains(view, head, vacancies, silent), {n.node_id for n in head.active}
+    failed, taken = _failed_domains(view, newest, vacancies, silent), {n.node_id for n in newest.active}
     pool = ordering.in_order([m for m in fit.values() if m.node_id not in taken])
     pool.sort(key=lambda m: (m.node_id in silent, m.node_id in odd, m.failure_domain in failed))
     for is_hard, is_near in ((True, True), (True, False), (False, True), (False, False)):
@@ -285,21 +290,21 @@ def _choose(
     return chosen
 
 
-def _failed_domains(view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> set[str]:
+def _failed_domains(view: View, newest: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> set[str]:
     """Return the domains in which several nodes are vacated, silent, or were quarantined by the newest plan."""
     nodes = {*silent, *(v.node.node_id for v in vacancies if v.node.node_id)}
-    nodes |= {q.node_id for q in head.quarantined if q.generation == head.generation}
+    nodes |= {q.node_id for q in newest.quarantined if q.generation == newest.generation}
     return {domain for domain, count in Counter(_domain(view, n) for n in nodes).items() if count > 1}
 
 
-def silent_neighbours(view: View, head: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> list[str]:
+def silent_neighbours(view: View, newest: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> list[str]:
     """Return the active nodes whose heartbeats are late, in the failure domains of nodes that are lost.
 
     The leases of a lost rack expire one after another. One plan covers them all if it waits for these nodes.
     """
     lost = {v.node.node_id for v in vacancies if v.hard}
     domains = {_domain(view, node_id) for node_id in lost}
-    late = (n.node_id for n in head.active if n.node_id in silent and n.node_id not in lost)
+    late = (n.node_id for n in newest.active if n.node_id in silent and n.node_id not in lost)
     return [node_id for node_id in late if _domain(view, node_id) in domains]
 
 

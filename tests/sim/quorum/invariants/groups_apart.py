@@ -13,7 +13,7 @@ class GroupsApart(QuorumInvariant):
     def stops(self, process: Process, outcome: Outcome) -> None:
         replica = self.world.program.of(process.workers)
         assert replica is not None
-        head = self.oracle.of(replica.group).head()
+        head = self.oracle.of(replica.group).newest_plan()
         is_current = head is not None and (self.oracle.epoch, head.generation) == replica.name
         if (
             is_current
@@ -38,7 +38,7 @@ class GroupsApart(QuorumInvariant):
             self.fail(f"{plan.plan_id} ends the run, while {well} train: {plan.reason}")
 
     def _is_known_to_train(self, plan: Plan, replica: Replica) -> bool:
-        read, head = self.oracle.read_of(plan, replica.group), self.oracle.of(replica.group).head()
+        read, head = self.oracle.read_of(plan, replica.group), self.oracle.of(replica.group).newest_plan()
         is_current = head is not None and head.generation == replica.name[1]
         is_well = not read.vacated and all(e.reaction != "recover" for e in read.evidence)
         return is_current and is_well and replica.group in self.oracle.stepped[plan.plan_id]

@@ -11,7 +11,7 @@ from tests.sim.quorum.oracle import QuorumInvariant
 
 class OneResult(QuorumInvariant):
     def wrote(self, write: Write) -> None:
-        record, head, program = write.record, self.oracle.head(), self.world.program
+        record, head, program = write.record, self.oracle.newest_plan(), self.world.program
         if not isinstance(record, Finished) or record.outcome != "succeeded" or record == write.before:
             return
         if head is None or head.generation != record.generation:
