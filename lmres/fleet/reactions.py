@@ -14,7 +14,8 @@ from typing import Literal
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
-from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, Wait, decide
+from lmres.rendezvous.protocol.planner.decide import decide
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Wait
 from lmres.rendezvous.protocol.records import Evidence, Gone, HostHealth, Keys, Member, RunConfig
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import FailureClass

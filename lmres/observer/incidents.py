@@ -19,7 +19,7 @@ from lmres.rendezvous.protocol.events import evidence_fields
 from lmres.rendezvous.protocol.groups import group_view, group_views
 from lmres.rendezvous.protocol.levels import RESTORED, VERIFIED, lowest
 from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined
-from lmres.rendezvous.protocol.planner.decide import Commit, Wait
+from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.records import Evidence, Gone, LastOutput
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.hangs.report import HangReport, WorkerObservation

@@ -25,7 +25,7 @@ from lmres.observer.run import (
 from lmres.policy.messages import listed, nearest_name, shown
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, is_complete
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.decide import Commit, Wait
+from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.planner.replicas import was_asked
 from lmres.rendezvous.protocol.planner.vacancies import assign, missing
 from lmres.rendezvous.protocol.records import Finished, Hold, Member, StopRequest

@@ -11,7 +11,8 @@ import msgspec
 from lmres.policy.schema import Policy, Recovery
 from lmres.rendezvous.protocol.groups import group_views, have_all, training
 from lmres.rendezvous.protocol.plan import Plan, some_names
-from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, Decision, Finish, Wait, decide
+from lmres.rendezvous.protocol.planner.decide import decide
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Finish, Wait
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
 from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run, was_asked
 from lmres.rendezvous.protocol.planner.resume import Checkpointing

@@ -9,7 +9,7 @@ from lmres.gemini.protocol.inventory import Holdings
 from lmres.policy.schema import Quorum
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, Decision, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.replicas import decide_run
 from lmres.rendezvous.protocol.records import Begun, Epoch, EpochMember, Formed, GroupFormed, Stepped
 from tests.golden.story import Story, told

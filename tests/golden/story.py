@@ -14,7 +14,8 @@ from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import end_of_run
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
-from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, Decision, Finish, Wait, decide
+from lmres.rendezvous.protocol.planner.decide import decide
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Finish, Wait
 from lmres.rendezvous.protocol.planner.preemption import unsaved
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import (

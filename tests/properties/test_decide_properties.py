@@ -11,7 +11,8 @@ from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined, Streak, Strike
-from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, decide
+from lmres.rendezvous.protocol.planner.decide import decide
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, valid_holdings
 from lmres.rendezvous.protocol.records import (
     Banned,

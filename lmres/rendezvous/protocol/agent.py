@@ -24,7 +24,7 @@ from lmres.rendezvous.protocol.joining import Joining
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.rendezvous.protocol.planner.decide import Commit, Wait
+from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.planner.replicas import Decisions
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
 from lmres.rendezvous.protocol.records import (

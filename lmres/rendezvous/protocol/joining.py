@@ -13,7 +13,7 @@ Each round makes one attempt.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
@@ -24,7 +24,6 @@ from lmres.rendezvous.protocol.records import Member, Refused, RegistrationFence
 from lmres.rendezvous.protocol.rounds import Asked, End, Inputs, Requests
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
-from lmres.system.words import counted
 
 
 @dataclass(slots=True)
@@ -215,7 +214,11 @@ class Joining:
             self._admitted = True
         if self._admitted or len(alive) < limit:
             return
-        reason = too_many(limit, (m.node_id for m in alive))
+        reason = (
+            f"this run takes {counted(limit, 'agent')} at most (--nnodes) and already has "
+            f"{', '.join(m.node_id for m in alive)}. End one of them, or start the run with a larger MAX in "
+            "--nnodes=MIN:MAX"
+        )
         yield from self.cache.resign("refused", reason, planned=False)
         self._refuse(ExitCode.BAD_CONFIGURATION, reason)
 
@@ -268,22 +271,6 @@ def config_difference(mine: RunConfig, theirs: RunConfig | None) -> str:
     return (
         f"node {mine.written_by!r} has other settings than the run that {theirs.written_by!r} began: "
         f"{'; '.join(found)}. Start every agent with the same options and the same policy file"
-    )
-
-
-def name_in_use(node_id: str, holder: str) -> str:
-    """Return why a second agent with this id is refused."""
-    return (
-        f"node_id {node_id!r} is in use by a live agent: {holder}. "
-        f"Give each agent its own, for example --rdzv-conf=node_id=NAME"
-    )
-
-
-def too_many(limit: int, names: Iterable[str]) -> str:
-    """Return why an agent is refused by a run that is full."""
-    return (
-        f"this run takes {counted(limit, 'agent')} at most (--nnodes) and already has {', '.join(names)}. "
-        f"End one of them, or start the run with a larger MAX in --nnodes=MIN:MAX"
     )
 
 

@@ -13,7 +13,7 @@ from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.pausing import allowed_ms
 from lmres.rendezvous.protocol.plan import Outage
 from lmres.rendezvous.protocol.planner import growth, network
-from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Wait
 from lmres.rendezvous.protocol.planner.hang_reports import INSPECT_MS, is_wanted, uninspected
 from lmres.rendezvous.protocol.planner.preemption import Phase
 from lmres.rendezvous.protocol.planner.resume import REPORT_MS, unreported

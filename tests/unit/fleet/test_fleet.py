@@ -13,7 +13,7 @@ from lmres.fleet.losses import Times, in_quorum, restarting
 from lmres.fleet.reactions import reaction
 from lmres.fleet.slots import Interruption, interruptions
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol.planner.decide import Commit
+from lmres.rendezvous.protocol.planner.decisions import Commit
 from tests.golden.story import started
 
 DEFAULT = Recovery()

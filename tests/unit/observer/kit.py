@@ -21,7 +21,8 @@ from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.events import EventDeriver, fault_note, plan_note
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.rendezvous.protocol.planner.decide import ClockFacts, Commit, decide
+from lmres.rendezvous.protocol.planner.decide import decide
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit
 from lmres.rendezvous.protocol.planner.replicas import decide_run
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import (

@@ -12,7 +12,8 @@ from lmres.observer.live import live_view
 from lmres.observer.requests import stop_run
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import ExceptionInfo
-from lmres.rendezvous.protocol.planner.decide import ClockFacts, decide
+from lmres.rendezvous.protocol.planner.decide import decide
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts
 from lmres.rendezvous.protocol.records import Done, Gone, PreemptionNotice, Saved, StopRequest
 from tests.repository import ROOT
 from tests.unit.observer.kit import CRASH, KEPT, Replicas, Run

@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.planner.decide import ClockFacts, Finish, Wait, decide
+from lmres.rendezvous.protocol.planner.decide import decide
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Finish, Wait
 from tests.golden.story import Story, started
 from tests.messages import mentions
 

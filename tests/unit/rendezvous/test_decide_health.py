@@ -1,6 +1,6 @@
 """Unhealthy nodes are replaced if possible, and are not chosen for a slot."""
 
-from lmres.rendezvous.protocol.planner.decide import Wait
+from lmres.rendezvous.protocol.planner.decisions import Wait
 from tests.golden.story import Story, started
 from tests.messages import mentions
 

@@ -13,7 +13,7 @@ from lmres.rendezvous.protocol.pausing import (
     moving,
     target,
 )
-from lmres.rendezvous.protocol.planner.decide import Commit, Wait
+from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.records import VaultSummary
 from tests.golden.story import Story, started
 

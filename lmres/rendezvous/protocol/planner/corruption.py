@@ -19,7 +19,7 @@ are only events.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -153,11 +153,11 @@ def charge_of_replica(found: Difference, me: Member, *, rank: int, local_rank: i
     return Charge(cause=cause, reaction=reaction, evict=found.leaves, attributed=True)
 
 
-def _once(unsteady: Any, what: str) -> str:
+def _once(unsteady: Sequence[int], what: str) -> str:
     return f"{ranks(unsteady)} got two different results in {what}, and then equal ones; no rank is accused"
 
 
-def _undecided(groups: Any, what: str, step: int) -> str:
+def _undecided(groups: Sequence[Sequence[int]], what: str, step: int) -> str:
     return f"{' against '.join(map(ranks, groups))} in {what}, after step {step}: it is not known which is wrong"
 
 
@@ -169,7 +169,7 @@ def _replaced(plan: Plan, before: Plan | None) -> ActiveNode | None:
     return changed[0] if len(changed) == 1 else None
 
 
-def _third(groups: Any, slot: int, local_world_size: int) -> Opinion | None:
+def _third(groups: Sequence[Sequence[int]], slot: int, local_world_size: int) -> Opinion | None:
     """Return the verdict if the same two ranks differ again after one was replaced: the node that stayed is wrong."""
     sides = [tuple(group) for group in groups]
     new = [side for side in sides if any(rank // local_world_size == slot for rank in side)]

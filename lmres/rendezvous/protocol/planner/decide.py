@@ -74,8 +74,6 @@ from lmres.rendezvous.protocol.records import Done, Finished, Member, OwnCheckpo
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
 
-__all__ = ["ClockFacts", "Commit", "Decision", "Finish", "RecoveryRules", "Wait", "decide"]
-
 _OFF = Checkpointing()
 SHORT_MS = 10_000
 """A generation that starts from nothing counts as a loss if it ran at least this long. Used where its steps are not

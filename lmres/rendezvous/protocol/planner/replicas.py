@@ -26,12 +26,7 @@ from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, 
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, some_names
 from lmres.rendezvous.protocol.planner import blame, fallback, network, preemption, rehearsal, restarts, signals
 from lmres.rendezvous.protocol.planner.decide import (
-    ClockFacts,
-    Commit,
-    Decision,
-    Finish,
     RecoveryRules,
-    Wait,
     decide,
     final_files,
     first_nodes,
@@ -42,6 +37,7 @@ from lmres.rendezvous.protocol.planner.decide import (
     restart,
     succeeded,
 )
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Finish, Wait
 from lmres.rendezvous.protocol.planner.planning import Case, active_nodes, calm_case, recovery_plan, run_plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, assign, candidates, empty_slot, missing
