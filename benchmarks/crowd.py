@@ -62,8 +62,7 @@ from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Evidence, Keys, Recovered, Roster, RunConfig
 from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Outcome
 from lmres.store.address import StoreAddress
-from lmres.store.api import Range, Store, Txn, TxnResult
-from lmres.store.client import StoreClient
+from lmres.store.api import Range, Store, StoreClient, Txn, TxnResult
 from lmres.store.etcd import changes
 from lmres.store.open import open_store
 from lmres.store.tcp.spawn import bind_endpoint, start_server

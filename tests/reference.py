@@ -6,13 +6,14 @@ A page has some text of its own. What stands between ``<!-- generated: NAME -->`
 from __future__ import annotations
 
 import argparse
+import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
 from typing import Literal, get_args, get_origin, get_type_hints
 
-from lmres.cli.doctor.patches import as_markdown
+from lmres.adapters.interpose.table import TABLE
 from lmres.cli.main import build_parser
 from lmres.cli.run_selection import add_run_options
 from lmres.errors import AGENT_EXITS
@@ -24,6 +25,15 @@ from lmres.rendezvous import event_table, options, phases
 PAGES = sorted((Path(__file__).parents[1] / "docs" / "reference").glob("*.md"))
 GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 OWN_TABLES = {"fault_detected": "a-fault", "plan_committed": "a-plan", "recovery_completed": "phases"}
+
+
+def patches_table() -> str:
+    lines = ["| replaced | when | what for | why no hook serves |", "| --- | --- | --- | --- |"]
+    for row in TABLE:
+        groups = itertools.groupby((each.rpartition(".") for each in row.targets), key=lambda parts: parts[0])
+        names = "; ".join(f"`{owner}`: " + ", ".join(f"`{each[2]}`" for each in found) for owner, found in groups)
+        lines.append(f"| {names} | {row.when} | {row.purpose} | {row.reason} |")
+    return "\n".join(lines) + "\n"
 
 
 def table(head: str, rows: Iterable[Sequence[str]]) -> str:
@@ -146,7 +156,7 @@ TABLES: dict[str, Callable[[], str]] = {
         ((f"`{name}`", phases.PART_PLACES[name], advice) for name, advice in phases.START_PARTS.items()),
     ),
     "metrics": metrics,
-    "patches": as_markdown,
+    "patches": patches_table,
     "exits of agents": lambda: table(
         "code, meaning, what to do", ((str(int(code)), *texts) for code, texts in AGENT_EXITS.items())
     ),

@@ -14,11 +14,10 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from lmres.cli.command import Command, CommandOutput, file_to_read, new_folder, up_to
 from lmres.cli.text import columns, seconds, table, wrap
-from lmres.drill.bench import FAULTS, QUIET_S, Bench
+from lmres.drill.bench import FAULTS, QUIET_S, Bench, TimedRecovery
 from lmres.drill.cluster import Cluster, exit_on_signals
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
@@ -82,7 +81,7 @@ def _folder(keep: str | None) -> Iterator[Path]:
     yield new_folder("--keep", keep)
 
 
-def render(results: dict[str, dict[str, Any]], *, width: int) -> str:
+def render(results: dict[str, TimedRecovery], *, width: int) -> str:
     """Format a table with a row for each fault and agent."""
     rows = [["fault", "slot", *(p.removesuffix("_s").replace("_", " ") for p in PHASES)]]
     for fault, result in results.items():
@@ -105,7 +104,7 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
         print("\n".join(wrap(words, width=columns())), flush=True)
     exit_on_signals()
     end_s, joins = time.monotonic() + arguments.timeout, arguments.rdzv_endpoint is not None
-    results: dict[str, dict[str, Any]] = {}
+    results: dict[str, TimedRecovery] = {}
     with _folder(arguments.keep) as folder:
         policy = "schema_version: 1\n" if arguments.policy is None else Path(arguments.policy).absolute()
         cluster = Cluster(folder, nnodes=arguments.nnodes, endpoint=arguments.rdzv_endpoint or "", policy=policy)

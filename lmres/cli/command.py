@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from lmres.errors import ConfigError
 from lmres.policy.messages import shown
@@ -46,7 +46,9 @@ def up_to(most: float, unit: str) -> Callable[[str], float]:
     return parse
 
 
-def between(kind: type[int] | type[float], least: float, most: float, unit: str | None = None) -> Callable[[str], Any]:
+def between(
+    kind: type[int] | type[float], least: float, most: float, unit: str | None = None
+) -> Callable[[str], float]:
     """Return a type of argument: a number in these limits. With a ``unit`` of time, also a duration such as 2m."""
 
     def parse(text: str) -> float:

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 from lmres.cli.command import Command, CommandOutput, new_folder, up_to
 from lmres.cli.text import columns, seconds, table, wrap
@@ -170,7 +169,7 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     effective = None
     if trace:
         effective = effectiveness(result.bursts, result.steps, len(trace) / length_days(trace))
-    value: dict[str, Any] = {
+    value = {
         "holds": result.holds,
         "problems": result.problems,
         "faults": [asdict(burst) for burst in result.bursts],

@@ -9,38 +9,16 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
-from types import TracebackType
+from dataclasses import replace
 
 from lmres.observer.client import NoAnswer, NoSuchRun, NothingListens, Observer, RunAddress
 from lmres.observer.incidents import Incident, incidents_of_run
 from lmres.observer.live import Heartbeats, LiveView, Speed, live_view, without_answer
 from lmres.observer.run import RunSnapshot
-from lmres.observer.status import RunStatus, status_of
+from lmres.observer.status import status_of
 
 PAUSE_S = 1.0
 LEAST_PAUSE_S = 0.05
-
-
-@dataclass(slots=True)
-class _Source:
-    """The records of one run in the store."""
-
-    observer: Observer
-    incidents: tuple[Incident, ...] = ()
-    _snapshot: RunSnapshot | None = None
-    _heartbeats: Heartbeats = field(default_factory=Heartbeats)
-
-    def read(self, *, all_records: bool) -> RunStatus:
-        """Read the changes, or all records, and update the incidents. Raises NoSuchRun."""
-        before, observer = self._snapshot, self.observer
-        self._snapshot = None  # after an error all is read again
-        snapshot = observer.read() if before is None or all_records else observer.read_changes(before)
-        self._snapshot, view = snapshot, snapshot.view
-        self.incidents = tuple(incidents_of_run(view))
-        now_s = time.monotonic()
-        self._heartbeats.observe(snapshot.leases, now_s)
-        return status_of(snapshot, self._heartbeats.ages([m.node_id for m in view.live_members()], now_s))
 
 
 class LiveRun:
@@ -57,7 +35,8 @@ class LiveRun:
         self.incidents: tuple[Incident, ...] = ()
         self._open = ExitStack()
         self._observer = self._open.enter_context(Observer(run))
-        self._source = _Source(self._observer)
+        self._snapshot: RunSnapshot | None = None
+        self._heartbeats = Heartbeats()
         self._speed = Speed()
         self._version = 0
         self._answered_s = 0.0
@@ -70,9 +49,7 @@ class LiveRun:
         self._thread.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self._closed.set()
         self._open.close()  # ends a request that the thread still waits for
         self._thread.join(PAUSE_S)
@@ -90,11 +67,17 @@ class LiveRun:
                 raise  # the traceback is printed
 
     def _read(self, *, all_records: bool) -> LiveView:
-        status = self._source.read(all_records=all_records)
-        incidents = self._source.incidents
+        """Read the changes, or all records, and update the incidents. Raises NoSuchRun."""
+        before, observer = self._snapshot, self._observer
+        self._snapshot = None  # after an error all is read again
+        self._snapshot = snapshot = observer.read() if before is None or all_records else observer.read_changes(before)
+        incidents = tuple(incidents_of_run(snapshot.view))
         if incidents != self.incidents:
             self.incidents, self._version = incidents, self._version + 1
         self._answered_s, self._gone_s = time.monotonic(), None
+        self._heartbeats.observe(snapshot.leases, self._answered_s)
+        ages = self._heartbeats.ages([m.node_id for m in snapshot.view.live_members()], self._answered_s)
+        status = status_of(snapshot, ages)
         speed = self._speed.observe(status.generation, status.step, self._answered_s)
         return live_view(self.run.run_id, self.run.endpoint, status, speed, self._version)
 

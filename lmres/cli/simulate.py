@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import msgspec
 
@@ -120,8 +119,9 @@ def _drawing(arguments: argparse.Namespace, rates: Mapping[str, float]) -> Calla
     def draw(hosts: int) -> list[list[Fault]]:
         found = []
         for number in range(runs):
-            size: dict[str, Any] = {"hosts": hosts, "days": arguments.days, "random": Random(arguments.seed + number)}
-            drawn_faults = drawn(rates, repair_s=3600 * arguments.repair_hours, **size) + replayed(trace, **size)
+            days, random = arguments.days, Random(arguments.seed + number)
+            drawn_faults = drawn(rates, repair_s=3600 * arguments.repair_hours, hosts=hosts, days=days, random=random)
+            drawn_faults += replayed(trace, hosts=hosts, days=days, random=random)
             found.append(sorted(drawn_faults, key=lambda fault: fault.at_s))
         return found
 

@@ -24,7 +24,7 @@ from functools import cached_property
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from socketserver import TCPServer
-from typing import Any, Literal, Protocol
+from typing import Literal, Protocol
 
 import msgspec
 
@@ -38,6 +38,8 @@ TOKEN_HEADER = "X-Lmres-Token"
 MAX_BODY_BYTES = 4096
 MAX_CONNECTIONS = 100
 TIMEOUT_S = 10.0
+_Request = socket.socket | tuple[bytes, socket.socket]
+"""A connection, as ``socketserver`` declares it."""
 
 
 class Followed(Protocol):
@@ -92,7 +94,7 @@ class Dashboard(ThreadingHTTPServer):
         self._free = threading.BoundedSemaphore(MAX_CONNECTIONS)
         try:
             self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
-            super().__init__((host, port), Handler)
+            super().__init__((host, port), PageHandler)
         except OSError as error:
             message = f"can not listen on {host} port {port}: {error.strerror}; give another --host or --port"
             raise ConfigError(message) from error
@@ -109,25 +111,25 @@ class Dashboard(ThreadingHTTPServer):
         name = socket.gethostname() if ipaddress.ip_address(host).is_unspecified else host
         return f"http://{f'[{name}]' if ':' in name else name}:{port}/#token={self.token}"
 
-    def process_request(self, request: Any, client_address: Any) -> None:
+    def process_request(self, request: _Request, client_address: tuple[str, int]) -> None:
         if self._free.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
             self.shutdown_request(request)
 
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
+    def process_request_thread(self, request: _Request, client_address: tuple[str, int]) -> None:
         try:
             super().process_request_thread(request, client_address)
         finally:
             self._free.release()
 
-    def handle_error(self, request: Any, client_address: Any) -> None:
+    def handle_error(self, request: _Request, client_address: tuple[str, int]) -> None:
         """Print errors, except for browsers that close a connection early or are slow."""
         if not isinstance(sys.exc_info()[1], (ConnectionError, TimeoutError)):
             super().handle_error(request, client_address)
 
 
-class Handler(BaseHTTPRequestHandler):
+class PageHandler(BaseHTTPRequestHandler):
     server: Dashboard
     timeout = TIMEOUT_S
     server_version = "lmres"
@@ -192,5 +194,5 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def log_message(self, format: str, *args: Any) -> None:
+    def log_message(self, format: str, *args: object) -> None:
         """Print nothing: a page asks every second."""

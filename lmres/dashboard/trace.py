@@ -9,7 +9,6 @@ Source: "Trace Event Format" (Google), complete events (X) and metadata events (
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 from lmres.observer.incidents import Incident, NodePhases
 from lmres.rendezvous.phases import PHASES
@@ -17,11 +16,11 @@ from lmres.rendezvous.phases import PHASES
 BEFORE_PLAN = ("detect_s", "decide_s")
 
 
-def trace_of(run_id: str, incidents: Sequence[Incident]) -> dict[str, Any]:
+def trace_of(run_id: str, incidents: Sequence[Incident]) -> dict[str, object]:
     """Return the content of a trace file."""
     nodes = sorted({n.node_id for i in incidents for n in i.phases})
     rows = {node_id: number for number, node_id in enumerate(nodes, 2)}  # 1 would be called the main thread
-    events: list[dict[str, Any]] = [_name("process_name", f"run {run_id}", 0)]
+    events = [_name("process_name", f"run {run_id}", 0)]
     events += [_name("thread_name", node_id, row) for node_id, row in rows.items()]
     for incident in incidents:
         for node in incident.phases:
@@ -29,27 +28,28 @@ def trace_of(run_id: str, incidents: Sequence[Incident]) -> dict[str, Any]:
     return {"traceEvents": events, "displayTimeUnit": "ms"}
 
 
-def _name(kind: str, name: str, row: int) -> dict[str, Any]:
+def _name(kind: str, name: str, row: int) -> dict[str, object]:
     return {"ph": "M", "name": kind, "pid": 1, "tid": row, "args": {"name": name}}
 
 
-def _spans(incident: Incident, node: NodePhases, row: int) -> Iterator[dict[str, Any]]:
+def _spans(incident: Incident, node: NodePhases, row: int) -> Iterator[dict[str, object]]:
     """Yield the spans of one node. A phase that the node could not see is left out."""
     spans = {name: node.phases.get(name) or 0.0 for name in PHASES if name != "total_s"}
     planned_s = (incident.run_s if incident.run_s is not None else incident.time) or 0.0
     at_s = planned_s - sum(spans[name] for name in BEFORE_PLAN)
 
-    def span(name: str, start_s: float, length_s: float, **args: Any) -> dict[str, Any]:
+    def span(name: str, start_s: float, length_s: float, **args: object) -> dict[str, object]:
         times = {"ts": round(start_s * 1e6), "dur": round(length_s * 1e6)}
         return {"ph": "X", "name": name, "cat": incident.failure_class, "pid": 1, "tid": row, **times, "args": args}
 
-    about: dict[str, Any] = {
+    about: dict[str, object] = {
         "cause": incident.cause,
         "action": incident.action,
         "plan": incident.plan_id,
         "reason": incident.reason,
+        "level": node.level,
+        "steps_lost": node.steps_lost,
     }
-    about |= {"level": node.level, "steps_lost": node.steps_lost}
     yield span(f"incident {incident.name}: {incident.kind}", at_s, sum(spans.values()), **about)
     for name, length_s in spans.items():
         if length_s > 0:

@@ -12,11 +12,12 @@ import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import TypedDict
 
 from lmres.drill.cluster import Cluster, ClusterError, T, ends_of_logs, wait_until
 from lmres.errors import LmresError
 from lmres.observer.client import Observer, RunAddress
+from lmres.observer.events import EventFields
 from lmres.observer.requests import stop_run
 from lmres.rendezvous.phases import PHASES
 
@@ -26,6 +27,14 @@ WARM_S = 20.0
 """How long to wait for warm workers. Without them the new workers start cold, which takes longer."""
 
 
+class TimedRecovery(TypedDict):
+    """``step_s``: from the fault to the next step. ``agents``: the phases of each active agent on this host."""
+
+    planted_here: bool
+    step_s: float | None
+    agents: list[EventFields]
+
+
 @dataclass(slots=True)
 class Bench:
     """The run, as far as it is on this host. ``end_s``: when to give up, on the monotonic clock."""
@@ -33,7 +42,7 @@ class Bench:
     cluster: Cluster
     end_s: float
 
-    def measure(self, fault: str, generation: int) -> dict[str, Any]:
+    def measure(self, fault: str, generation: int) -> TimedRecovery:
         """Cause the fault in this generation, and return the times of the recovery, as far as this host sees them."""
         self._settle(generation)
         cluster = self.cluster
@@ -45,7 +54,7 @@ class Bench:
         elif victim is not None:
             fault_s = victim.kill_node()
             victim.wait_exit(10)
-        result: dict[str, Any] = {"planted_here": fault_s is not None, "step_s": None, "agents": []}
+        result: TimedRecovery = {"planted_here": fault_s is not None, "step_s": None, "agents": []}
         if not cluster.living():
             return result
         self._wait(f"the recovery from the killed {fault}", lambda: self._has_recovered(generation + 1))

@@ -21,12 +21,12 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 import psutil
 
 from lmres.errors import ExitCode, LmresError
+from lmres.observer.events import EventFields
 
 PROGRAM = Path(__file__).with_name("program.py")
 TORCHRUN = ("-m", "torch.distributed.run")
@@ -97,25 +97,25 @@ def exit_on_signals() -> None:
         signal.signal(each, leave)
 
 
-class GrowingFile:
+class GrowingFile(Generic[T]):
     """The complete lines of a file that grows. Each is read and parsed once.
 
     Events continue in a new file when ``events.jsonl`` is too long. The old one then has the ending ``.1``.
     """
 
-    def __init__(self, path: Path, parse: Callable[[str], Any] = str) -> None:
+    def __init__(self, path: Path, parse: Callable[[str], T]) -> None:
         self._path = path
         self._parse = parse
         self._read_bytes = 0
-        self._lines: list[Any] = []
+        self._lines: list[T] = []
 
-    def lines(self) -> list[Any]:
+    def lines(self) -> list[T]:
         self._lines += self.new()
         return self._lines
 
-    def new(self) -> list[Any]:
+    def new(self) -> list[T]:
         """Return the lines that came since the last call. They are not kept."""
-        lines: list[Any] = []
+        lines: list[T] = []
         with contextlib.suppress(FileNotFoundError):
             if self._path.stat().st_size < self._read_bytes:
                 lines += self._rest(Path(f"{self._path}.1"))
@@ -123,7 +123,7 @@ class GrowingFile:
             lines += self._rest(self._path)
         return lines
 
-    def _rest(self, path: Path) -> list[Any]:
+    def _rest(self, path: Path) -> list[T]:
         """Return the lines of the file after those that were read."""
         with path.open("rb") as file:
             file.seek(self._read_bytes)
@@ -142,8 +142,8 @@ class Node:
     process: AgentProcess
 
     def __post_init__(self) -> None:
-        self._log = GrowingFile(self.log_path)
-        self._events = GrowingFile(self.state_dir / "events.jsonl", json.loads)
+        self._log = GrowingFile(self.log_path, str)
+        self._events: GrowingFile[EventFields] = GrowingFile(self.state_dir / "events.jsonl", json.loads)
 
     @property
     def state_dir(self) -> Path:
@@ -164,7 +164,7 @@ class Node:
     def is_alive(self) -> bool:
         return self.process.poll() is None
 
-    def events(self, name: str | None = None, **match: Any) -> list[dict[str, Any]]:
+    def events(self, name: str | None = None, **match: object) -> list[EventFields]:
         """Return the events of this agent with this name and these fields, in order."""
         return [
             e
@@ -172,11 +172,11 @@ class Node:
             if (name is None or e["event"] == name) and all(e.get(k) == v for k, v in match.items())
         ]
 
-    def wait_event(self, name: str, timeout_s: float = BOUND_S, **match: Any) -> dict[str, Any]:
+    def wait_event(self, name: str, timeout_s: float = BOUND_S, **match: object) -> EventFields:
         """Wait for the first such event. Raises ClusterError with the end of all logs if there is none in time, or if
         the agent has ended."""
 
-        def found() -> dict[str, Any] | None:
+        def found() -> EventFields | None:
             code = self.process.poll()  # before the events are read: it may end just after the event
             hits = self.events(name, **match)
             if code is not None and not hits:
@@ -276,12 +276,10 @@ class Cluster:
             path.write_text(self.policy)
             self.policy = path
 
-    def __enter__(self) -> Any:  # the type of a subclass
+    def __enter__(self: T) -> T:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
     # -- starting -----------------------------------------------------------------------------------------------------
@@ -362,7 +360,7 @@ class Cluster:
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def all_events(self, name: str, **match: Any) -> list[dict[str, Any]]:
+    def all_events(self, name: str, **match: object) -> list[EventFields]:
         """Return the events of all nodes, by time."""
         found = [e for n in self.nodes.values() for e in n.events(name, **match)]
         return sorted(found, key=lambda e: float(e["time"]))

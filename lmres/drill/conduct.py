@@ -14,9 +14,8 @@ from lmres.drill.campaign import Campaign
 from lmres.drill.cluster import C10D, Cluster, ClusterError, wait_until
 from lmres.drill.faults import KINDS
 from lmres.drill.nodes import START_S, DrillNodes, RunFailed, health_command, replace_text
-from lmres.drill.replicas import step_problems
 from lmres.drill.schedule import Due
-from lmres.drill.score import LEAST_VOTERS, BurstScore, Planted, Rules, StepSeen, score
+from lmres.drill.score import LEAST_VOTERS, BurstScore, Planted, Rules, StepSeen, score, step_problems
 from lmres.drill.watch import DrillWatch
 from lmres.errors import LmresError
 from lmres.observer.client import Observer, RunAddress

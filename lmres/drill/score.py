@@ -8,21 +8,19 @@ In ``mode: quorum`` each replica is judged by the rules for a whole run, with th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import combinations, pairwise
 from statistics import median
-from typing import Any
 
 from lmres.drill.faults import KINDS
+from lmres.observer.events import EventFields
 
 STEADY_S = 2.0
 """A step this long after a fault shows that training was not interrupted."""
 LEAST_VOTERS = 3
 """With fewer ranks, two that differ can not be told apart."""
 DAY_S = 86_400.0
-
-Event = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +108,7 @@ class BurstScore:
 
 
 def score(
-    planted: Sequence[Planted], events: Iterable[Event], steps: Iterable[StepSeen], rules: Rules
+    planted: Sequence[Planted], events: Iterable[EventFields], steps: Iterable[StepSeen], rules: Rules
 ) -> list[BurstScore]:
     """Return the score of each burst, in order."""
     events = _once(events)
@@ -124,7 +122,7 @@ def score(
 
 
 def _burst(
-    faults: list[Planted], until_s: float, events: list[Event], steps: list[StepSeen], rules: Rules
+    faults: list[Planted], until_s: float, events: list[EventFields], steps: list[StepSeen], rules: Rules
 ) -> BurstScore:
     since_s, last_s = faults[0].at_s, faults[-1].at_s
     committed = _named(events, "plan_committed")
@@ -180,17 +178,17 @@ def _burst(
     )
 
 
-def _replicas(plan: Event) -> list[int | None]:
+def _replicas(plan: EventFields) -> list[int | None]:
     """Return the replicas that the plan starts or stops. None stands for a whole run in ``mode: restart``."""
     return [part["replica"] for part in plan.get("replicas", ())] or [None]
 
 
-def _accuses(report: Event) -> bool:
+def _accuses(report: EventFields) -> bool:
     """Return whether the report says who is at fault. An abort may also follow from the fault of another rank."""
     return bool(report["suspects"]) and all(found.get("weight") != "ambiguous" for found in report["evidence"])
 
 
-def _names(report: Event, fault: Planted) -> bool:
+def _names(report: EventFields, fault: Planted) -> bool:
     """Return whether the report blames the place of this fault, and no other."""
     return bool(report["suspects"]) and all(
         s["node_id"] == fault.node and (fault.rank is None or s["rank"] in (None, fault.rank))
@@ -198,7 +196,7 @@ def _names(report: Event, fault: Planted) -> bool:
     )
 
 
-def _fault(fault: Planted, reports: list[Event]) -> FaultScore:
+def _fault(fault: Planted, reports: list[EventFields]) -> FaultScore:
     expected = KINDS[fault.kind].expected
     later = [e for e in reports if e["time"] >= fault.at_s]
     named = [e for e in later if _names(e, fault)]
@@ -227,21 +225,21 @@ def _problems(fault: Planted, found: FaultScore, rules: Rules) -> list[str]:
     return problems
 
 
-def _once(events: Iterable[Event]) -> list[Event]:
+def _once(events: Iterable[EventFields]) -> list[EventFields]:
     """Return each event once, by time. All agents report the same, and one that joins later reports old plans too."""
-    found: dict[tuple[object, ...], Event] = {}
+    found: dict[tuple[object, ...], EventFields] = {}
     for event in sorted(events, key=lambda e: float(e["time"])):
         replica = None if event["event"] == "plan_committed" else event.get("replica")
         found.setdefault((event["event"], event["generation"], replica, event.get("detail")), event)
     return list(found.values())
 
 
-def _named(events: list[Event], name: str) -> dict[int, Event]:
+def _named(events: list[EventFields], name: str) -> dict[int, EventFields]:
     """Return the events with this name by generation."""
     return {event["generation"]: event for event in events if event["event"] == name}
 
 
-def _pause(start: Event, begun: Mapping[int, float], steps: list[StepSeen]) -> tuple[float, int]:
+def _pause(start: EventFields, begun: Mapping[int, float], steps: list[StepSeen]) -> tuple[float, int]:
     """Return the seconds without a step before this first step of new workers, and how many steps they repeat.
 
     ``begun``: when the workers of each generation were started.
@@ -276,3 +274,32 @@ def effectiveness(
     if not lost:
         return None
     return Effectiveness(faults_per_day=faults_per_day, lost_s_per_fault=sum(lost) / len(lost))
+
+
+def step_problems(steps: Sequence[StepSeen], planted: Iterable[Planted], ranks: int) -> Iterator[str]:
+    """Yield what is wrong with the steps of a run that has ended well. ``ranks``: their number.
+
+    Workers are compared if they trained at the same time, because after a loss of all replicas steps are made again
+    with other batches. Two kinds of steps are not compared: those of a worker after a bit was flipped in it, and the
+    last one of a worker that was lost, which the others may have finished without it.
+    """
+    workers: dict[int, list[StepSeen]] = {}
+    for step in steps:
+        workers.setdefault(step.pid, []).append(step)
+    last = max(steps, key=lambda step: step.at_s).number
+    if missing := set(range(1, last)) - {step.number for step in steps}:
+        yield f"no replica has made step {min(missing)}; steps that are missing: {len(missing)}"
+    if (ending := sum(made[-1].number == last for made in workers.values())) < ranks:
+        yield f"only {ending} of {ranks} ranks have made the last step, {last}"
+    flipped = {fault.pid: fault.at_s for fault in planted if fault.kind in ("flip_bit", "flip_moment")}
+    digests = {}
+    for pid, made in workers.items():
+        if jump := next(((a.number, b.number) for a, b in pairwise(made) if b.number != a.number + 1), None):
+            yield f"worker {pid} went from step {jump[0]} to step {jump[1]}"
+        counted = made if made[-1].number == last else made[:-1]
+        digests[pid] = {step.number: step.digest for step in counted if step.at_s <= flipped.get(pid, step.at_s)}
+    for (one, a), (other, b) in combinations(workers.items(), 2):
+        if a[0].at_s <= b[-1].at_s and b[0].at_s <= a[-1].at_s:
+            differing = (n for n, digest in digests[one].items() if digests[other].get(n, digest) != digest)
+            if (first := next(differing, None)) is not None:
+                yield f"workers {one} and {other} have different states after step {first}"

@@ -14,7 +14,6 @@ import hashlib
 import os
 import time
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -50,7 +49,7 @@ def is_last(step: int) -> bool:
 
 
 class Rows(TensorDataset):  # type: ignore[misc]
-    def __getitem__(self, index: int) -> Any:
+    def __getitem__(self, index: int) -> object:
         if goes_wrong("hang_in_loader"):
             time.sleep(LONG_S)
         return super().__getitem__(index)
@@ -61,22 +60,22 @@ class Net(nn.Module):  # type: ignore[misc]
         super().__init__()
         self.inner, self.drop, self.outer = nn.Linear(32, 64), nn.Dropout(0.1), nn.Linear(64, 4)
 
-    def forward(self, x: Any) -> Any:
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
         time.sleep(STEP_S)
         return self.outer(self.drop(self.inner(x).relu()))
 
 
-def flip(tensor: Any) -> None:
+def flip(tensor: torch.Tensor) -> None:
     """Flip a bit in the upper half of the mantissa."""
     with torch.no_grad():
         tensor.view(-1)[:1].view(torch.int32).bitwise_xor_(1 << 18)
 
 
-def a_little_wrong(module: Any, inputs: Any, output: Any) -> Any:
+def a_little_wrong(module: nn.Module, inputs: object, output: torch.Tensor) -> torch.Tensor:
     return output * (1 + 2**-8)
 
 
-def go_wrong(model: Any, optimizer: Any) -> None:
+def go_wrong(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     inner = model.module.inner.weight
     if goes_wrong("exception"):
         raise ValueError("planted by lmres drill")
@@ -98,7 +97,7 @@ def go_wrong(model: Any, optimizer: Any) -> None:
         model.module.outer.register_forward_hook(a_little_wrong)
 
 
-def digest(model: Any, optimizer: Any) -> str:
+def digest(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
     held = [tensor for state in optimizer.state.values() for tensor in state.values()]
     found = hashlib.sha256()
     for tensor in [torch.get_rng_state(), *model.parameters(), *held]:
@@ -106,7 +105,7 @@ def digest(model: Any, optimizer: Any) -> str:
     return found.hexdigest()[:16]
 
 
-def short_digest(model: Any, optimizer: Any) -> str:
+def short_digest(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
     """Return a sum of the bits of parameters and moments. It is cheap enough for each step."""
     held = [tensor for state in optimizer.state.values() for tensor in state.values()]
     bits = torch.cat([tensor.detach().reshape(-1) for tensor in [*model.parameters(), *held]]).view(torch.int32)

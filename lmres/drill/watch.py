@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
-from lmres.drill.cluster import Cluster, GrowingFile
+from lmres.drill.cluster import Cluster, GrowingFile, T
 from lmres.drill.score import StepSeen
+from lmres.observer.events import EventFields
 
 NAMES = frozenset(
     {"fault_detected", "plan_committed", "generation_started", "training_resumed", "resume_degraded", "run_finished"}
@@ -28,10 +28,10 @@ def parse_step(line: str) -> StepSeen | None:
     return None
 
 
-def parse_event(line: str) -> dict[str, Any] | None:
+def parse_event(line: str) -> EventFields | None:
     """Return the event if it matters for a drill. An agent that is killed may leave half a line."""
     with contextlib.suppress(ValueError):
-        event: dict[str, Any] = json.loads(line)
+        event: EventFields = json.loads(line)
         return event if event["event"] in NAMES else None
     return None
 
@@ -42,25 +42,26 @@ class DrillWatch:
 
     cluster: Cluster
     newest_step: Callable[[], int | None] | None = None
-    events: list[dict[str, Any]] = field(default_factory=list)
+    events: list[EventFields] = field(default_factory=list)
     steps: list[StepSeen] = field(default_factory=list)
-    _files: dict[Path, GrowingFile] = field(default_factory=dict)
+    _event_files: dict[Path, GrowingFile[EventFields | None]] = field(default_factory=dict)
+    _logs: dict[Path, GrowingFile[StepSeen | None]] = field(default_factory=dict)
 
     def read(self) -> None:
         for node in list(self.cluster.nodes.values()):
-            self.events += self._new(node.state_dir / "events.jsonl", parse_event)
+            self.events += _new(self._event_files, node.state_dir / "events.jsonl", parse_event)
             if self.newest_step is None:
-                self.steps += self._new(node.log_path, parse_step)
+                self.steps += _new(self._logs, node.log_path, parse_step)
         if self.newest_step is not None:
             number = self.newest_step()
             if number is not None and (not self.steps or self.steps[-1].number != number):
                 self.steps.append(StepSeen(at_s=time.time(), number=number))
 
-    def _new(self, path: Path, parse: Callable[[str], Any]) -> list[Any]:
-        file = self._files.setdefault(path, GrowingFile(path, parse))
-        return [item for item in file.new() if item is not None]
-
-    def newest(self, name: str, **match: Any) -> dict[str, Any] | None:
+    def newest(self, name: str, **match: object) -> EventFields | None:
         """Return the newest event with this name and these fields."""
         found = (e for e in self.events if e["event"] == name and all(e.get(k) == v for k, v in match.items()))
         return max(found, key=lambda e: float(e["time"]), default=None)
+
+
+def _new(files: dict[Path, GrowingFile[T | None]], path: Path, parse: Callable[[str], T | None]) -> list[T]:
+    return [item for item in files.setdefault(path, GrowingFile(path, parse)).new() if item is not None]

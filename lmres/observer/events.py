@@ -7,9 +7,9 @@ earliest time. Times of different hosts are compared only for display.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -28,6 +28,9 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import MAX_SLOT
 from lmres.scout.evidence import WEIGHT_ORDER
 from lmres.scout.hangs.report import WorkerObservation
+
+EventFields: TypeAlias = Mapping[str, Any]
+"""One line of ``events.jsonl`` as JSON. Its fields depend on its name (``docs/reference/events.md``)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,7 +99,7 @@ def parse_event(line: bytes) -> AgentEvent:
         raise RecordError("incomplete, or not an event") from error
 
 
-def _fault(body: dict[str, Any]) -> dict[str, Any]:
+def _fault(body: EventFields) -> dict[str, object]:
     first = body["evidence"][0] if body["evidence"] else {}
     suspect = body["suspects"][0] if body["suspects"] else {}
     blame = {"node_id": suspect.get("node_id"), "rank": suspect.get("rank")}
@@ -104,7 +107,7 @@ def _fault(body: dict[str, Any]) -> dict[str, Any]:
     return {"fault": fault, "sights": [(item["reporter"], item) for item in body["evidence"] if "phase" in item]}
 
 
-def _plan(body: dict[str, Any]) -> dict[str, Any]:
+def _plan(body: EventFields) -> dict[str, object]:
     """Return the fields of the plan's record, as far as the event has them, and its parts."""
     held = {int(slot): node_id for slot, node_id in body["active"].items()}
     parts = body.get("replicas") or [{**body, "slots": list(held)}]

@@ -15,18 +15,27 @@ import os
 import queue
 import socket
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pkgutil import resolve_name
-from typing import Any
+from typing import TYPE_CHECKING
 
 from lmres import __version__
+from lmres.observer.events import EventFields
 from lmres.observer.metrics import COMMON_LABELS, METRICS, Figures, Metric, Values
 from lmres.rendezvous.agent.context import now_ms
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from lmres.store.address import joined
 from lmres.system.addresses import is_loopback
 from lmres.system.listen import ANY, Ports, listen_on
+
+if TYPE_CHECKING:  # they are optional, or slow to import
+    from http.server import HTTPServer
+
+    from opentelemetry.metrics import Observation
+    from opentelemetry.sdk.metrics import MeterProvider
+    from prometheus_client import CollectorRegistry
+    from prometheus_client import Metric as MetricFamily
 
 log = logging.getLogger("lmres")
 
@@ -49,8 +58,8 @@ class AgentMetrics:
         self._figures = Figures()
         self._lock = threading.Lock()  # never held while anything is sent
         self._queue: queue.Queue[Callable[[], None] | None] = queue.Queue(MAX_QUEUED)
-        self._server: Any = None
-        self._provider: Any = None
+        self._server: HTTPServer | None = None
+        self._provider: MeterProvider | None = None
         self._over = threading.Event()
         try:
             threading.Thread(target=self._run, name="lmres-metrics", daemon=True).start()
@@ -58,7 +67,7 @@ class AgentMetrics:
             log.warning("there are no metrics: %s; training continues", error)
             self._over.set()
 
-    def add_event(self, event: Mapping[str, Any]) -> None:
+    def add_event(self, event: EventFields) -> None:
         self._put(partial(self._figures.add_event, event))
 
     def add_round(self, outcome: Outcome, inputs: Inputs, slot: int | None) -> None:
@@ -125,7 +134,7 @@ class AgentMetrics:
         level = logging.INFO if why else logging.DEBUG
         log.log(level, "metrics for Prometheus: http://%s/metrics%s", joined(self._address, port), why)
 
-    def collect(self) -> Iterator[Any]:
+    def collect(self) -> Iterator[MetricFamily]:
         """Return the metrics as the library of Prometheus wants them."""
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
@@ -162,7 +171,7 @@ class AgentMetrics:
             create(metric.name, [partial(self._observe, metric)], description=metric.help)
         log.debug("the metrics are sent to the OTLP endpoint")
 
-    def _observe(self, metric: Metric, _options: object) -> Iterable[Any]:
+    def _observe(self, metric: Metric, _options: object) -> Iterable[Observation]:
         from opentelemetry.metrics import Observation
 
         for labels, value in self.values().get(metric.name, {}).items():
@@ -200,21 +209,21 @@ def listen_for_prometheus(address: str, port: int, ports: Ports) -> socket.socke
     raise OSError(errno.EADDRINUSE, f"{port} and {first} to {last} are taken")
 
 
-def _server(listener: socket.socket, registry: Any) -> Any:
+def _server(listener: socket.socket, registry: CollectorRegistry) -> HTTPServer:
     """Return a server with one thread, so that many clients can not use up the memory of the agent."""
     from http.server import HTTPServer
 
     from prometheus_client import MetricsHandler
 
-    class Handler(MetricsHandler):
+    class ScrapeHandler(MetricsHandler):
         timeout = CLIENT_S
 
-    class Server(HTTPServer):
+    class ScrapeServer(HTTPServer):
         def handle_error(self, request: object, client: object) -> None:
             log.debug("a request for metrics of %s has failed", client, exc_info=True)
 
-    Handler.registry = registry
-    server = Server(listener.getsockname()[:2], Handler, bind_and_activate=False)
+    ScrapeHandler.registry = registry
+    server = ScrapeServer(listener.getsockname()[:2], ScrapeHandler, bind_and_activate=False)
     server.socket.close()
     server.socket = listener
     return server

@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import product
-from typing import Any, Literal, get_args
+from typing import Literal, get_args
 
 from lmres.link.messages import Participation
+from lmres.observer.events import EventFields
 from lmres.rendezvous import phases
 from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Action, Plan
@@ -184,7 +185,7 @@ class Figures:
         self._answered_ms: int | None = None
         self._had_slot = False
 
-    def add_event(self, event: Mapping[str, Any]) -> None:
+    def add_event(self, event: EventFields) -> None:
         """Count an event of this agent."""
         match event["event"]:
             case "training_resumed":

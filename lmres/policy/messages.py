@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
 
-from lmres.policy.values import unit_of
+from lmres.policy.values import JsonSchema, unit_of
 
 MAX_SHOWN_CHARS = 80
 
@@ -32,7 +31,7 @@ def nearest_name(name: str, valid: Iterable[str]) -> str:
     return f"did you mean '{near[0]}'?" if near else f"valid here: {', '.join(names)}"
 
 
-def allowed(schema: Mapping[str, Any], name: str = "") -> str:
+def allowed(schema: JsonSchema, name: str = "") -> str:
     """Say in words which values this JSON Schema of a single value or a list allows. ``name``: that of its field."""
     if "anyOf" in schema:
         return " or ".join(allowed(each, name) for each in schema["anyOf"])

@@ -51,7 +51,7 @@ Reaction: TypeAlias = Literal["report", "replace"]
 HealthCheck: TypeAlias = Literal["memory", "disk", "cpu", "gpu", "network"]
 
 
-def setting(default: Any, text: str, *, is_secret: bool = False) -> Any:
+def setting(default: object, text: str, *, is_secret: bool = False) -> Any:
     """Declare the default and the description of a field. Returns Any, so that a type checker sees the field's type."""
     return field(default=default, repr=not is_secret, metadata={"description": text})
 
@@ -309,7 +309,7 @@ def policy_to_dict(policy: Policy) -> dict[str, Any]:
     return plain
 
 
-def shared_policy(policy: Policy) -> dict[str, Any]:
+def shared_policy(policy: Policy) -> dict[str, object]:
     """Return what agents store and compare. A policy without a webhook is stored as before that field existed."""
     plain = policy_to_dict(policy)
     if policy.observe.webhook is None:
@@ -322,7 +322,7 @@ def policy_to_yaml(policy: Policy) -> str:
     return yaml.dump(policy_to_dict(policy), Dumper=StrictDumper, sort_keys=False, width=1 << 20)
 
 
-def policy_schema() -> dict[str, Any]:
+def policy_schema() -> dict[str, object]:
     """Return the JSON Schema (draft 2020-12) of a policy file, without the rules between fields."""
     schema = msgspec.json.schema(Policy)
     _describe(Policy(), schema["$defs"])
@@ -353,7 +353,7 @@ def policy_digest(policy: Policy) -> str:
 
 
 def diff_policies(
-    mine: Mapping[str, Any], theirs: Mapping[str, Any], sides: tuple[str, str] = ("mine", "theirs")
+    mine: Mapping[str, object], theirs: Mapping[str, object], sides: tuple[str, str] = ("mine", "theirs")
 ) -> list[str]:
     """List the fields that differ, sorted, each as ``dotted.field: mine X, theirs Y``, with ``sides`` as words.
 
@@ -370,7 +370,7 @@ def diff_policies(
     return lines
 
 
-def _flatten(tree: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, object]]:
+def _flatten(tree: Mapping[str, object], prefix: str) -> Iterator[tuple[str, object]]:
     for name, value in tree.items():
         if isinstance(value, Mapping) and value:
             yield from _flatten(value, f"{prefix}{name}.")

@@ -28,7 +28,7 @@ import yaml
 
 from lmres.errors import ConfigError
 from lmres.policy.messages import allowed, nearest_name, shown
-from lmres.policy.values import is_nothing, meant
+from lmres.policy.values import JsonSchema, is_nothing, meant
 from lmres.policy.webhook_url import without_urls
 from lmres.system.words import counted
 
@@ -141,9 +141,9 @@ class _Reader:
     """Builds sections from nodes, and collects the problems with their lines. ``marks``: where each field is first."""
 
     problems: list[tuple[int, str]] = field(default_factory=list)
-    marks: dict[str, Any] = field(default_factory=dict)
+    marks: dict[str, yaml.Mark] = field(default_factory=dict)
 
-    def add(self, mark: Any, text: str) -> None:
+    def add(self, mark: yaml.Mark | None, text: str) -> None:
         self.problems.append((mark.line + 1 if mark is not None else 1, without_urls(text)))
 
     def message(self, source: str) -> str:
@@ -234,7 +234,7 @@ class _Reader:
     ) -> Iterator[tuple[yaml.Node, str, yaml.Node]]:
         """Yield key, field and value for each valid key. ``a.b: 1`` gives the field ``a`` the value ``{b: 1}``."""
         kinds = get_type_hints(section)
-        seen: dict[str, Any] = {}
+        seen: dict[str, yaml.Mark] = {}
         for key, value in node.value:
             if not isinstance(key, yaml.ScalarNode):
                 found = f"found {_node_shown(key)} as a field name; allowed: {', '.join(kinds)}"
@@ -256,10 +256,10 @@ class _Reader:
                 )
             seen.setdefault(text, key.start_mark)
 
-    def _twice(self, path: str, first: Any, second: Any) -> None:
+    def _twice(self, path: str, first: yaml.Mark, second: yaml.Mark) -> None:
         self.add(second, f"{path}: given twice, first in line {first.line + 1}; remove one")
 
-    def _field(self, node: yaml.Node, kind: Any, path: str) -> object:
+    def _field(self, node: yaml.Node, kind: type, path: str) -> object:
         """Return the value of one field, or None after adding a problem."""
         item = next(iter(get_args(kind)), None)
         if _is_section(item):  # tuple[item, ...]
@@ -277,7 +277,7 @@ class _Reader:
         self.add(node.start_mark, f"{path}: found {_node_shown(node)}; allowed: {wanted}")
         return None
 
-    def _value(self, node: yaml.Node, kind: Any, path: str) -> object:
+    def _value(self, node: yaml.Node, kind: type, path: str) -> object:
         found, schema = _node_shown(node), msgspec.json.schema(kind)
         if isinstance(node, yaml.ScalarNode) and is_nothing(node.value) and {"type": "null"} in schema.get("anyOf", ()):
             return None
@@ -295,7 +295,7 @@ class _Reader:
         return None
 
 
-def _meant(node: yaml.Node, value: Any, name: str, schema: dict[str, Any]) -> object:
+def _meant(node: yaml.Node, value: Any, name: str, schema: JsonSchema) -> object:
     """Return what the node means for a field with this schema, or else its ``value`` in YAML."""
     if isinstance(node, yaml.SequenceNode) and "items" in schema:
         return [_meant(*pair, name, schema["items"]) for pair in zip(node.value, value, strict=True)]

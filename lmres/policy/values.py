@@ -10,7 +10,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from fractions import Fraction
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
+
+JsonSchema: TypeAlias = Mapping[str, Any]
+"""The schema of one field, as msgspec makes it."""
 
 MAX_CHARS: Final = 100
 _SECONDS: Final = {
@@ -75,7 +78,7 @@ def is_nothing(text: str) -> bool:
     return text.strip().lower() in _NOTHING
 
 
-def unit_of(name: str, schema: Mapping[str, Any]) -> str | None:
+def unit_of(name: str, schema: JsonSchema) -> str | None:
     """Return the unit of a field with this JSON Schema. A unit of time stands last in its name."""
     if schema.get("type") != "number":
         return None
@@ -83,7 +86,7 @@ def unit_of(name: str, schema: Mapping[str, Any]) -> str | None:
     return last if last in _SECONDS else "%" if schema.get("exclusiveMaximum") == 1 else None
 
 
-def meant(text: str, name: str, schema: Mapping[str, Any]) -> object:
+def meant(text: str, name: str, schema: JsonSchema) -> object:
     """Return what the text means for the field with this name and JSON Schema, or None. Limits are not checked."""
     if "anyOf" in schema:
         return next((found for each in schema["anyOf"] if (found := meant(text, name, each)) is not None), None)
@@ -101,13 +104,13 @@ def meant(text: str, name: str, schema: Mapping[str, Any]) -> object:
     return None
 
 
-def _names(schema: Mapping[str, Any]) -> dict[str, object]:
+def _names(schema: JsonSchema) -> dict[str, object]:
     """Return the values of an enum by the words for them."""
     names = {str(each): each for each in schema["enum"]}
     return {**names, "warn": "warning"} if "warning" in names else names
 
 
-def with_spellings(name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
+def with_spellings(name: str, schema: JsonSchema) -> JsonSchema:
     """Return the JSON Schema of a field that also accepts the texts that ``meant`` and ``is_nothing`` read."""
     choices = []
     for each in schema.get("anyOf", [schema]):
@@ -117,7 +120,7 @@ def with_spellings(name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
     return {"anyOf": choices} if len(choices) > 1 else dict(choices[0])
 
 
-def _pattern(name: str, schema: Mapping[str, Any]) -> str:
+def _pattern(name: str, schema: JsonSchema) -> str:
     if "enum" in schema:
         return _any_case(_names(schema))
     if schema.get("type") == "boolean":

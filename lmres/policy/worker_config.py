@@ -101,7 +101,7 @@ def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
     return msgspec.convert(tree, Policy), notes
 
 
-def _fields(document: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+def _fields(document: Mapping[str, object]) -> Iterator[tuple[str, object]]:
     for name, value in document.items():
         if name in _TABLES and isinstance(value, dict):
             yield from ((f"{name}.{inner}", each) for inner, each in value.items())
@@ -109,7 +109,7 @@ def _fields(document: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             yield name, value
 
 
-def _problem(name: str, value: Any) -> str | None:
+def _problem(name: str, value: object) -> str | None:
     if name in INSTEAD or (name == _FLUSH and type(value) is int and value == 0):
         return None
     if name in _TABLES:
@@ -122,7 +122,7 @@ def _problem(name: str, value: Any) -> str | None:
     if name not in COUNTERPARTS:
         hint = nearest_name(name, [*COUNTERPARTS, *INSTEAD])
         return f"{shown(name)}: unknown field with value {shown(value)}; {hint}"
-    kind: Any = Policy
+    kind: type = Policy
     for each in COUNTERPARTS[name][-1].split("."):
         kind = get_type_hints(kind, include_extras=True)[each]
     try:

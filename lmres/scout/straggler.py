@@ -42,7 +42,6 @@ from typing import Literal, NamedTuple
 
 from lmres.scout.hangs.report import WORK_PHASES, RankPace
 from lmres.scout.slow_links import Measured, SlowLink, slow_links
-from lmres.scout.stages import equals
 from lmres.system.words import counted
 
 WINDOW_STEPS = 10
@@ -341,3 +340,25 @@ def _per_step(before: RankPace, now: RankPace) -> _Times:
     (kernels,) = spent([was.kernels_us], [device.kernels_us])
     stream, host = spent(was.stream_us, device.stream_us), spent(was.host_us, device.host_us)
     return _Times(busy + data, busy, data, waiting, kernels, stream, host, spent(was.held_us, device.held_us))
+
+
+def equals(partners: Mapping[int, Sequence[int]]) -> list[list[int]]:
+    """Divide the ranks into stages. ``partners``: by rank, the distances to its neighbours in a pipeline.
+
+    Ranks that are connected form a pipeline, in the order of their numbers. Without pipelines, all are one stage.
+    """
+    linked: dict[int, set[int]] = {rank: set() for rank in partners}
+    for rank, distances in partners.items():
+        for other in (rank + distance for distance in distances if rank + distance in linked):
+            linked[rank].add(other)
+            linked[other].add(rank)
+    stages: dict[tuple[int, int], list[int]] = {}
+    for first in sorted(linked):
+        pipeline, found = [], [first]
+        while found:
+            if (rank := found.pop()) in linked:
+                pipeline.append(rank)
+                found += linked.pop(rank)
+        for place, rank in enumerate(sorted(pipeline)):
+            stages.setdefault((len(pipeline), place), []).append(rank)
+    return [sorted(ranks) for ranks in stages.values()]

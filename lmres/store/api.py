@@ -125,3 +125,28 @@ class Store(Protocol):
     def close(self) -> None:
         """Close the connection. An unfinished call in another thread raises StoreUnavailable."""
         ...
+
+
+class StoreClient(Store, Protocol):
+    """A store, and what an agent needs to know of its connection."""
+
+    def connect_probe(self, *, timeout_ms: int) -> None:
+        """Return if the store answers now, else raise the errors of ``transact``."""
+        ...
+
+    def is_cut_off(self, *, timeout_ms: int) -> bool:
+        """Return whether the store may work for others, although it does not answer here: its hosts, or with etcd most
+        of them, can not be reached. A host that can be reached but does not answer requests serves no others."""
+        ...
+
+    def bye(self, *, timeout_ms: int) -> None:
+        """Tell the store that this client will not return, and close. Never raises."""
+        ...
+
+    def clone(self) -> StoreClient:
+        """See ``Store``."""
+        ...
+
+    def local_address(self) -> str | None:
+        """Return this host's address on the current connection, or None if there is none."""
+        ...

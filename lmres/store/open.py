@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmres.store.address import StoreAddress
-from lmres.store.client import StoreClient
+from lmres.store.api import StoreClient
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.signed import SignedStore
 from lmres.store.tcp.client import TcpStore

@@ -12,8 +12,7 @@ import re
 
 import msgspec
 
-from lmres.store.api import Put, StoreEntry, Txn, TxnResult
-from lmres.store.client import StoreClient
+from lmres.store.api import Put, StoreClient, StoreEntry, Txn, TxnResult
 from lmres.system.auth import Secret
 
 log = logging.getLogger("lmres")

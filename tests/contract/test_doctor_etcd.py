@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from lmres.cli.doctor.etcd import check_compaction
+from lmres.cli.doctor.run import check_compaction
 from lmres.drill.cluster import free_port, wait_until
 from lmres.observer.client import RunAddress
 from lmres.store.api import Put, Txn

@@ -11,8 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from lmres.cli.doctor import memory
-from lmres.cli.doctor.frameworks import check_frameworks
-from lmres.cli.doctor.launch import check_secret
+from lmres.cli.doctor.launch import check_frameworks, check_secret
 from lmres.cli.doctor.probes import try_directory
 from lmres.cli.doctor.run import check_bandwidth, check_budgets, check_clocks, check_run, differences
 from lmres.cli.doctor.scheduler import check_pod, check_scheduler, check_slurm

@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 
-from lmres.drill.replicas import step_problems
-from lmres.drill.score import BurstScore, Planted, Rules, StepSeen, effectiveness, score
+from lmres.drill.score import BurstScore, Planted, Rules, StepSeen, effectiveness, score, step_problems
 from tests.messages import mentions
 
 THREE = Rules(ranks=3)

@@ -12,10 +12,11 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 
+from lmres.adapters.interpose.table import TABLE
 from lmres.cli.command import Command, CommandOutput, between
-from lmres.cli.doctor import etcd, frameworks, health, host, launch, memory, pairs, patches, scheduler, trials
+from lmres.cli.doctor import host, launch, memory, pairs, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult
-from lmres.cli.doctor.run import check_run, store_answers
+from lmres.cli.doctor.run import check_compaction, check_run, store_answers
 from lmres.cli.run_selection import add_run_options, given_conf, given_run_id, select_run
 from lmres.drill.cluster import exit_on_signals
 from lmres.errors import ConfigError
@@ -106,9 +107,15 @@ def _trials(policy_file: str | None, limit_s: float) -> CheckResult | dict[str, 
     return trials.run_trials(directory, limit_s)
 
 
+def _list_patches(output: CommandOutput) -> None:
+    rows = [{"targets": row.targets, "when": row.when, "purpose": row.purpose, "reason": row.reason} for row in TABLE]
+    blocks = [[*row.targets, f"  when: {row.when}", f"  for:  {row.purpose}", f"  why:  {row.reason}"] for row in TABLE]
+    output.emit({"patches": rows}, "\n\n".join(map("\n".join, blocks)))
+
+
 def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.patches:
-        output.emit(patches.as_json(), patches.as_text())
+        _list_patches(output)
         return 0
     if arguments.sharded_over and arguments.total_state_gib is None:
         raise ConfigError("--sharded-over: found no size of the state; give --total-state-gib too")
@@ -126,11 +133,11 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "torchrun": launch.check_torchrun,
             "max_restarts": lambda: launch.check_max_restarts(arguments.max_restarts),
             "policy": lambda: launch.check_policy(arguments.policy),
-            "frameworks": frameworks.check_frameworks,
+            "frameworks": launch.check_frameworks,
             "trials": lambda: _trials(arguments.policy, arguments.trial_limit),  # before any check starts a thread
             "endpoint": lambda: host.check_endpoint(endpoint, lambda: store_answers(arguments)),
             "secret": lambda: launch.check_secret(given_conf(arguments, os.environ).get("secret_file"), endpoint),
-            "etcd": lambda: etcd.check_compaction(store),
+            "etcd": lambda: check_compaction(store),
             "host_name": lambda: host.check_host_name(is_needed=not launch.is_one_host(endpoint)),
             "memory": lambda: memory.check_memory(
                 arguments.policy, arguments.total_state_gib, arguments.sharded_over or 1
@@ -139,7 +146,7 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "open_files": host.check_open_files,
             "process_control": host.check_process_control,
             "scheduler": lambda: scheduler.check_scheduler(arguments.policy),
-            "health": lambda: health.check_health(arguments.policy),
+            "health": lambda: host.check_health(arguments.policy),
             "run": lambda: check_run(run, arguments.policy),
             "hosts": lambda: pairs.check_hosts(endpoint, arguments.hosts) if arguments.hosts else {},
         }

@@ -7,16 +7,17 @@ import socket
 import statistics
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from typing import Literal
 
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.run_selection import select_run
 from lmres.cli.text import clean, size_text
-from lmres.errors import ConfigError
+from lmres.errors import ConfigError, StoreDenied, StoreError
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.vault.replication.announcer import UNREACHABLE
-from lmres.observer.client import NoSuchRun, Observer, RunAddress
+from lmres.observer.client import TIMEOUT_MS, NoSuchRun, Observer, RunAddress
 from lmres.observer.run import run_policy
 from lmres.observer.status import NodeStatus
 from lmres.policy.load import load_policy
@@ -24,6 +25,8 @@ from lmres.policy.messages import listed
 from lmres.policy.schema import Policy, policy_digest
 from lmres.rendezvous.protocol.records import RunConfig, VaultSummary
 from lmres.rendezvous.versions import versions
+from lmres.store.api import Get, Txn
+from lmres.store.open import open_store
 from lmres.system.words import counted
 
 HERE = "this host"
@@ -32,6 +35,8 @@ CONNECTIONS = 100
 """At a time, so that a large run behind a firewall is checked in seconds."""
 MAX_SLOWDOWN = 5
 """Of a vault's copies, against the median. They share the network with the training."""
+WATCH_MS = 2_000
+"""etcd looks at such a watch every 100 ms."""
 MAX_CLOCK_DIFFERENCE_S = 2.0
 """A heartbeat of a busy host may be a second old when it is read."""
 
@@ -67,6 +72,33 @@ def store_answers(arguments: argparse.Namespace) -> bool:
     except (NoSuchRun, ConfigError):
         return False
     return True
+
+
+def check_compaction(run: RunAddress | None) -> CheckResult:
+    """Find an etcd that does not compact its history. Each heartbeat adds to it, until etcd refuses all writes.
+
+    No request returns etcd's settings. But etcd cancels a watch that begins before its last compaction
+    (``compact_revision`` in ``WatchResponse`` of its API), and the client reports that as a possible change. So a watch
+    from the first revision, of keys that no client writes, ends early only if etcd has compacted.
+    """
+    if run is None or run.store.type != "etcd":
+        return CheckResult("skip", "no etcd given; give --rdzv-endpoint and --store-type etcd to check one")
+    unused = f"{run.keys.base}doctor/"
+    try:
+        with closing(open_store(run.store, client_id="doctor", role="observer")) as store:
+            revision = store.transact(Txn(success=(Get(key=unused),)), timeout_ms=TIMEOUT_MS).revision
+            has_compacted = store.wait((unused,), after_revision=0, timeout_ms=WATCH_MS)
+    except (StoreDenied, ConfigError) as error:
+        return CheckResult("fail", str(error), "give the same --rdzv-conf as to torchrun")
+    except StoreError as error:
+        return CheckResult("skip", f"no etcd answers, which is fine if the agents are to start it: {error}")
+    if has_compacted:
+        return CheckResult("ok", f"etcd has compacted its history (it is at revision {revision})")
+    return CheckResult(
+        "warn",
+        f"etcd has never compacted its history (it is at revision {revision}); a long run would fill it",
+        "start etcd with --auto-compaction-retention=5m; one that has it, or that agents started, is just too young",
+    )
 
 
 def check_versions(nodes: Sequence[NodeStatus]) -> CheckResult:

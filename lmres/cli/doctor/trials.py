@@ -9,21 +9,26 @@ fails in a run. The agents are forks of this process, which has imported torch a
 
 from __future__ import annotations
 
+import atexit
+import os
 import re
+import runpy
 import shutil
+import signal
 import sys
 import tempfile
 import time
+import traceback
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import NoReturn
 
 import msgspec
 
 from lmres.cli.doctor import probes
 from lmres.cli.doctor.finding import CheckResult
-from lmres.cli.doctor.forked import ForkedCluster
-from lmres.drill.cluster import POLL_S, Cluster, ClusterError, Node, wait_until
+from lmres.drill.cluster import POLL_S, AgentProcess, Cluster, ClusterError, Node, wait_until
 
 LIMIT_S = 120.0
 PROGRAM = Path(__file__).with_name("program.py")
@@ -126,3 +131,66 @@ def _judge_quorum(node: Node) -> CheckResult | str | None:
 
 def _fault(node: Node) -> str | None:
     return next((f"the worker failed: {event['detail']}" for event in node.events("fault_detected")), None)
+
+
+# -- agents as forks of this process -----------------------------------------------------------------------------------
+
+
+class ForkedCluster(Cluster):
+    """Each command must be ``python -m MODULE ...``. This process must have no other threads."""
+
+    def spawn(self, command: list[str], env: dict[str, str], output: int) -> AgentProcess:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        pid = os.fork()
+        if pid == 0:
+            _become(command[2:], env, output)
+        return _Fork(pid)
+
+
+class _Fork:
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self._code: int | None = None
+
+    def poll(self) -> int | None:
+        if self._code is None:
+            ended, status = os.waitpid(self.pid, os.WNOHANG)
+            self._code = os.waitstatus_to_exitcode(status) if ended else None
+        return self._code
+
+    def wait(self, timeout: float) -> int:
+        wait_until(f"the end of process {self.pid}", lambda: self.poll() is not None, timeout)
+        assert self._code is not None
+        return self._code
+
+    def kill(self) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, signal.SIGKILL)
+
+
+def _become(argv: list[str], env: dict[str, str], output: int) -> NoReturn:
+    """Run the module ``argv[0]`` as a new interpreter would, and never return into the code of the parent."""
+    code = 1
+    try:
+        atexit._clear()
+        os.setsid()
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        os.dup2(output, 1)
+        os.dup2(output, 2)
+        os.environ.clear()
+        os.environ.update(env)
+        sys.argv, tempfile.tempdir = argv, None
+        sys.modules.pop(argv[0], None)
+        runpy.run_module(argv[0], run_name="__main__", alter_sys=True)
+        code = 0
+    except SystemExit as end:
+        code = end.code if isinstance(end.code, int) else int(end.code is not None)
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        try:
+            atexit._run_exitfuncs()  # the agent writes the rest of its log there
+            sys.stderr.flush()
+        finally:
+            os._exit(code)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
+from lmres.observer.events import EventFields
 from lmres.policy.schema import Policy
 from lmres.scout.failures import traits_of
 from lmres.system.words import counted
@@ -39,7 +39,7 @@ class Message:
     key: tuple[object, ...]
     title: str
     detail: str
-    event: Mapping[str, Any]
+    event: EventFields
     again_s: float | None = None
 
 
@@ -64,7 +64,7 @@ class MessageRules:
         ready, self._ready = [*(self._held.pop(name)[1] for name in due), *self._ready], []
         return ready
 
-    def add_event(self, event: Mapping[str, Any], token: str) -> None:
+    def add_event(self, event: EventFields, token: str) -> None:
         if self._is_over:
             return
         match event["event"]:
@@ -107,7 +107,7 @@ class MessageRules:
             message = Message(key=key, title="no standby left", detail=reason, event=event, again_s=STANDBY_AGAIN_S)
             self._held["agents",] = now_s + STANDBY_HELD_S, message
 
-    def _fault(self, event: Mapping[str, Any], token: str) -> None:
+    def _fault(self, event: EventFields, token: str) -> None:
         kind, generation, replica = event["failure_class"], event["generation"], event.get("replica")
         if kind == "store_lost" and not event["suspects"]:
             title = "store_lost, the agents that cannot reach the store end with exit code 75"
@@ -122,7 +122,7 @@ class MessageRules:
             held_s = LOSS_HELD_S if kind == "node_lost" and replica is not None else FAULT_HELD_S
             self._held.setdefault(key, (event["time"] + held_s, message))
 
-    def _plan(self, event: Mapping[str, Any], token: str) -> None:
+    def _plan(self, event: EventFields, token: str) -> None:
         kind, action, parts = event["failure_class"], event["action"], event.get("replicas") or [event]
         self._explain(token, {part.get("replica"): part["from_generation"] for part in parts})
         self._held.pop(("wait",), None)
@@ -135,7 +135,7 @@ class MessageRules:
         key = (kind, action, event["starts"], event["steps_made"]) if is_shared else ("plan", event["generation"])
         self._post((token, *key), _title(kind, replica, _ACTIONS[action]), event["reason"], event)
 
-    def _protection_off(self, event: Mapping[str, Any], token: str) -> None:
+    def _protection_off(self, event: EventFields, token: str) -> None:
         """Post what the policy asks for or has worked before. A host without GPUs loses no check of GPUs."""
         wanted = {"checkpoint"} if self.policy.checkpoint.enabled else set()
         if lost := sorted((self._armed | wanted).intersection(event["parts"])):
@@ -143,7 +143,7 @@ class MessageRules:
             key, title = (token, "protection", *lost), "protection is off"
             self._ready.append(Message(key=key, title=title, detail=detail, event=event, again_s=PROTECTION_AGAIN_S))
 
-    def _end(self, key: tuple[object, ...], title: str, detail: str, event: Mapping[str, Any]) -> None:
+    def _end(self, key: tuple[object, ...], title: str, detail: str, event: EventFields) -> None:
         self._post(key, title, detail, event)
         self._is_over = True
         self._held.clear()
@@ -155,10 +155,10 @@ class MessageRules:
             name: held for name, held in self._held.items() if name[0] != "fault" or name[2] not in generations
         }
 
-    def _post(self, key: tuple[object, ...], title: str, detail: str, event: Mapping[str, Any]) -> None:
+    def _post(self, key: tuple[object, ...], title: str, detail: str, event: EventFields) -> None:
         self._ready.append(Message(key=key, title=title, detail=detail, event=event))
 
-    def _event(self, name: str, now_s: float, **fields: object) -> dict[str, Any]:
+    def _event(self, name: str, now_s: float, **fields: object) -> EventFields:
         return {"time": now_s, "event": name, "run_id": self.run_id, "node_id": self.node_id, **fields}
 
 

@@ -10,9 +10,9 @@ import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Any
 
 from lmres.errors import StoreError
+from lmres.observer.events import EventFields
 from lmres.observer.webhook import delivery
 from lmres.observer.webhook.claims import REQUEST_MS, Claim, is_first_alive
 from lmres.observer.webhook.messages import EVENTS, Message, MessageRules
@@ -68,7 +68,7 @@ class WebhookNotifier:
 
     # -- the agent's threads ------------------------------------------------------------------------------------------
 
-    def add_event(self, event: Mapping[str, Any], token: str) -> None:
+    def add_event(self, event: EventFields, token: str) -> None:
         if event["event"] in EVENTS:
             self._put(partial(self._rules.add_event, event, token))
 

@@ -7,7 +7,6 @@ refuses unknown keys. Discord shows ``content``, of at most 2,000 characters. Wo
 from __future__ import annotations
 
 import json
-from typing import Any
 from urllib.parse import urlsplit
 
 from lmres.observer.webhook.messages import Message
@@ -23,7 +22,7 @@ _TEAMS = (".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com")
 _HARMLESS = str.maketrans({"`": "'", "<": "‹", ">": "›", "@": "＠"})
 
 
-def payload(message: Message, url: str) -> dict[str, Any]:
+def payload(message: Message, url: str) -> dict[str, object]:
     """Return the body of the request."""
     name, title = _plain(message.event["run_id"], MAX_NAME_CHARS), _plain(message.title, 2 * MAX_NAME_CHARS)
     detail = _plain(message.detail, MAX_DETAIL_CHARS)
@@ -48,7 +47,7 @@ def _plain(text: str, most: int) -> str:
     return line if len(text) <= most else f"{line}…"
 
 
-def _card(*lines: str) -> dict[str, Any]:
+def _card(*lines: str) -> dict[str, object]:
     """Return an Adaptive Card. Unlike a TextBlock, a TextRun has no markup."""
     body = [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]} for line in lines]
     card = {"type": "AdaptiveCard", "version": "1.2", "body": body}

@@ -22,8 +22,7 @@ from lmres.errors import StoreError, StoreUnavailable
 from lmres.link.files import BUNDLE_SUFFIX, MADE, RECEIVED
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.protocol.records import RunConfig
-from lmres.store.api import Compare, Get, Put, StoreEntry, Txn
-from lmres.store.client import StoreClient
+from lmres.store.api import Compare, Get, Put, StoreClient, StoreEntry, Txn
 
 log = logging.getLogger("lmres")
 

@@ -25,8 +25,7 @@ import tenacity
 from lmres.errors import ConfigError, StoreDenied, StoreLost, StoreProtocolError, StoreUnavailable
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.records import Keys, RunConfig
-from lmres.store.api import Get, Txn
-from lmres.store.client import StoreClient
+from lmres.store.api import Get, StoreClient, Txn
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.supervisor import MemberSupervisor
 from lmres.store.open import signed

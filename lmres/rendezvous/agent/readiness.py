@@ -18,7 +18,7 @@ from lmres.rendezvous.protocol.records import ProgramImports
 from lmres.rendezvous.protocol.rounds import Outcome
 from lmres.rendezvous.workers.warm_fit import Launch
 from lmres.rendezvous.workers.warm_start import ForkServer
-from lmres.store.client import StoreClient
+from lmres.store.api import StoreClient
 
 log = logging.getLogger("lmres")
 

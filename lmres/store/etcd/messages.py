@@ -8,7 +8,7 @@ Source: etcd documentation, "Why gRPC gateway"; ``rpc.proto`` and ``rpctypes/err
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -148,8 +148,8 @@ def newest_request(prefix: str) -> bytes:
     return msgspec.json.encode({**_keys_with(prefix), **only})
 
 
-def _op(op: Op, prefix: str, lease: int) -> dict[str, Any]:
-    kind, message = "request_range", dict[str, Any]()
+def _op(op: Op, prefix: str, lease: int) -> dict[str, object]:
+    kind, message = "request_range", dict[str, object]()
     match op:
         case Put():
             kind, message = "request_put", {"key": _bytes(prefix + op.key), "value": _bytes(op.value), "lease": lease}
@@ -166,7 +166,7 @@ def _op(op: Op, prefix: str, lease: int) -> dict[str, Any]:
     return {kind: message}
 
 
-def _keys_with(prefix: str) -> dict[str, bytes]:
+def _keys_with(prefix: str) -> dict[str, object]:
     """Return the range of all keys with this prefix. UTF-8 never has a byte 255, so the last byte can be raised."""
     first = _bytes(prefix)
     if not first:

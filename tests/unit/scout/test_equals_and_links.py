@@ -8,8 +8,7 @@ from lmres.adapters.watch.collectives import Partners
 from lmres.link import page
 from lmres.rendezvous.workers.progress import decode
 from lmres.scout.hangs.report import RankPace
-from lmres.scout.stages import equals
-from lmres.scout.straggler import FoundStraggler, StragglerJudge
+from lmres.scout.straggler import FoundStraggler, StragglerJudge, equals
 
 Exchanges = Callable[[int, int], tuple[list[int], list[int]]]
 """For a rank and a step: the ranks that it sends to, and those that it receives from."""

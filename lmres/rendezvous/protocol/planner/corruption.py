@@ -21,7 +21,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
+
+import msgspec
 
 from lmres.link.messages import Difference
 from lmres.policy.schema import Policy
@@ -51,17 +53,32 @@ def why_not_compared(policy: Policy) -> str:
     return "" if Checkpointing.of(policy).enabled else "no states are captured (see checkpoint, workers.resume)"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VaultDifference:
+    """What the vaults have found. ``groups``: the ranks that agree with each other. ``ranks``: those that were wrong or
+    unsteady. ``what``: the part that was replayed. ``then``: the origin in which the difference was first seen.
+    ``trusted``: the newest state (step, origin) that may be restored; None: no state is known to be good."""
+
+    check: str
+    step: int
+    groups: tuple[tuple[int, ...], ...] = ()
+    ranks: tuple[int, ...] = ()
+    what: str = ""
+    then: int | None = None
+    trusted: tuple[int, int] | None = None
+
+
 def charges(
-    found: Mapping[str, Any], *, view: View, plan: Plan, me: Member, local_world_size: int, replace: bool
+    event: Mapping[str, object], *, view: View, plan: Plan, me: Member, local_world_size: int, replace: bool
 ) -> tuple[Charge, ...]:
     """Return the evidence that follows from a vault's event.
 
-    ``found``: the fields of the event. ``plan``: of the generation that the event is about. ``replace``: the policy's
+    ``plan``: of the generation that the event is about. ``replace``: the policy's
     action is to replace nodes, not only to report.
     """
-    check, step = found["check"], int(found["step"])
-    trusted = _trusted(found)
-    what = _what(found)
+    found = msgspec.convert(event, VaultDifference)
+    check, step, trusted = found.check, found.step, found.trusted
+    what = _what(check, found.what, found.ranks)
 
     def accuse(rank: int, place: Plan, detail: str) -> Cause:
         slot, local_rank = divmod(rank, local_world_size)
@@ -69,25 +86,20 @@ def charges(
         return view.cause(place.active[slot], "silent_corruption", detail, **more)
 
     if check == "again":
-        wrong = tuple(found["ranks"])
         detail = (
-            f"had different parameters or optimizer state than {_right(found, wrong)};"
+            f"had different parameters or optimizer state than {ranks(_right(found))};"
             " when the steps were repeated, all ranks agreed with the others"
         )
         # The plan of the generation in which the difference was first seen.
-        place = next((p for p in view.plans_after(0) if p.origin == found["then"]), plan)
+        place = next((p for p in view.plans_after(0) if p.origin == found.then), plan)
         reaction: Literal["replace", "report"] = "replace" if replace else "report"
         return tuple(
-            Charge(
-                cause=accuse(rank, place, detail),
-                reaction=reaction,
-                attributed=True,
-            )
-            for rank in _one_per_node(wrong, place, local_world_size)
+            Charge(cause=accuse(rank, place, detail), reaction=reaction, attributed=True)
+            for rank in _one_per_node(found.ranks, place, local_world_size)
             if place.active[rank // local_world_size] in plan.active  # a node that has left can not be replaced
         )
     if check == "once":
-        return (Charge(cause=_nobody(me, _once(found["ranks"], what), step), reaction="report"),)
+        return (Charge(cause=_nobody(me, _once(found.ranks, what), step), reaction="report"),)
     before = view.get(Plan, plan.from_generation)
     replaced = _replaced(plan, before)
     if check == "cleared":
@@ -96,16 +108,16 @@ def charges(
         detail = f"differed in {what}; the difference is gone since another node has slot {replaced.slot}"
         cause = accuse(replaced.slot * local_world_size, before, detail)
         return (Charge(cause=cause, reaction="replace" if replace else "report", attributed=True),)
-    opinion = _spoilt(found) or judge(found["groups"])
+    opinion = _spoilt(found) or judge(found.groups)
     if check == "replay" and not opinion.attributed and replaced is not None:
-        opinion = _third(found["groups"], replaced.slot, local_world_size) or opinion
-    doubt = _doubt(found, trusted)
+        opinion = _third(found.groups, replaced.slot, local_world_size) or opinion
+    doubt = _doubt(found)
     if not opinion.attributed:
-        detail = _undecided(found["groups"], what, step) + doubt
+        detail = _undecided(found.groups, what, step) + doubt
         two = check == "replay" and replace
         suspects = tuple(
             Suspect(node_id=plan.active[rank // local_world_size].node_id, rank=rank)
-            for group in found["groups"]
+            for group in found.groups
             for rank in group
             if two and rank // local_world_size < len(plan.active)
         )
@@ -132,7 +144,7 @@ def charges(
 
 def charge_of_replica(found: Difference, me: Member, *, rank: int, local_rank: int, pid: int) -> Charge:
     """Return the evidence that follows from the report of this node's worker. A worker reports no other one."""
-    what = _what({"check": found.check, "what": found.what, "ranks": ()})
+    what = _what(found.check, found.what)
     reaction: Literal["recover", "report"] = "recover" if found.leaves else "report"
     if found.check == "once":
         return Charge(cause=_nobody(me, _once((found.rank,), what), found.step), reaction="report")
@@ -177,33 +189,26 @@ def _third(groups: Sequence[Sequence[int]], slot: int, local_world_size: int) ->
     return Opinion(wrong=stayed[0], right=new[0]) if len(new) == 1 and len(stayed) == 1 else None
 
 
-def _spoilt(found: Mapping[str, Any]) -> Opinion | None:
+def _spoilt(found: VaultDifference) -> Opinion | None:
     """Return the ranks whose values are not finite while those of their replicas are. This needs no majority."""
-    wrong = tuple(found["ranks"]) if found["check"] == "state" else ()
-    right = tuple(sorted(rank for group in found["groups"] for rank in group if rank not in wrong))
-    return Opinion(wrong=wrong, right=right) if wrong and right else None
+    right = _right(found)
+    return Opinion(wrong=found.ranks, right=right) if found.check == "state" and found.ranks and right else None
 
 
-def _trusted(found: Mapping[str, Any]) -> tuple[int, int] | None:
-    """Return the newest state (step, origin) that may be restored. None: no state is known to be good."""
-    trusted = found.get("trusted")
-    return None if trusted is None else (int(trusted[0]), int(trusted[1]))
+def _what(check: str, part: str, not_finite: Sequence[int] = ()) -> str:
+    if check in ("state", "again"):
+        return "parameters that are not finite" if not_finite else "parameters or optimizer state"
+    return f"the output of {part.partition('|')[0]} for the same inputs"
 
 
-def _what(found: Mapping[str, Any]) -> str:
-    if found["check"] in ("state", "again"):
-        return "parameters that are not finite" if found["ranks"] else "parameters or optimizer state"
-    return f"the output of {found['what'].partition('|')[0]} for the same inputs"
-
-
-def _doubt(found: Mapping[str, Any], trusted: tuple[int, int] | None) -> str:
-    if found["check"] != "replay" or trusted is not None:
+def _doubt(found: VaultDifference) -> str:
+    if found.check != "replay" or found.trusted is not None:
         return ""
     return "; no state is verified by replay, so the newest one is restored: it is unverified and may contain the error"
 
 
-def _right(found: Mapping[str, Any], wrong: tuple[int, ...]) -> str:
-    return ranks(sorted(rank for group in found["groups"] for rank in group if rank not in wrong))
+def _right(found: VaultDifference) -> tuple[int, ...]:
+    return tuple(sorted(rank for group in found.groups for rank in group if rank not in found.ranks))
 
 
 def _one_per_node(wrong: tuple[int, ...], plan: Plan, local_world_size: int) -> list[int]:

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from lmres.policy.schema import HealthPolicy
 from lmres.scout.health import kernel_log, rdma, verdict
@@ -48,9 +47,9 @@ class Checks:
         self._host = host
         self._checks = settings.checks
         self.timeout_s = max(settings.interval_s, LEAST_TIMEOUT_S)
-        self._cpu: Any = None
-        self._network: Any = None
-        self._clock: Any = None
+        self._cpu: verdict.Cpu | None = None
+        self._network: verdict.Network | None = None
+        self._clock: verdict.Clock | None = None
         self._gpus: Gpus | None = None
         self._seen_gpus: tuple[verdict.Gpu, ...] = ()
         self._log: readers.KernelLog | None = None
