@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 
 from lmres.cli.text import clock_text, table
-from lmres.observer.history import History
+from lmres.observer.history import StepHistory
 from lmres.rendezvous.protocol.trail import Point
 
 COLUMNS = 60
@@ -16,7 +16,7 @@ MARKS = "_-'"
 MAX_LISTED = 5
 
 
-def chart_lines(history: History, width: int) -> list[str]:
+def chart_lines(history: StepHistory, width: int) -> list[str]:
     """Return the chart, the newest incidents and an empty line. Returns nothing before the first step."""
     points = history.points
     steps = [step for _, step in points]
@@ -49,7 +49,7 @@ def _step_at(points: Sequence[Point], time: float) -> float:
     return s1 if t0 == t1 else s0 + (s1 - s0) * (time - t0) / (t1 - t0)
 
 
-def _incident_lines(history: History, width: int) -> list[str]:
+def _incident_lines(history: StepHistory, width: int) -> list[str]:
     shown = history.interruptions[-MAX_LISTED:]
     if not shown:
         return []

@@ -88,7 +88,7 @@ def _summary(value: RunStatus, width: int) -> list[str]:
         lines += wrap(text, width=width, indent="lag         ", hanging=" " * 12)
     if value.replayed_share is not None:
         lines += wrap(replay_text(value.replayed_share), width=width, indent="replay      ", hanging=" " * 12)
-    lines += wrap(way_back_text(value.way_back), width=width, indent="resume      ", hanging=" " * 12)
+    lines += wrap(resume_text(value.way_back), width=width, indent="resume      ", hanging=" " * 12)
     if value.way_back.unsought:
         lines += wrap(value.way_back.unsought, width=width, indent=" " * 12)
     return lines
@@ -121,7 +121,7 @@ def replica_lines(value: RunStatus, width: int) -> list[str]:
     return [*lines, ""]
 
 
-def way_back_text(tried: LastResume) -> str:
+def resume_text(tried: LastResume) -> str:
     """Say how the last try went."""
     if tried.generation is None:
         return "none: the training state is not kept" if tried.level == "none" else tried.level

@@ -27,13 +27,13 @@ from lmres.cli.status import (
     mode_text,
     ranks_text,
     replica_text,
+    resume_text,
     role_text,
     state_text,
-    way_back_text,
 )
 from lmres.cli.text import clock_text, cut, table, wrap
 from lmres.errors import ConfigError
-from lmres.observer.history import History
+from lmres.observer.history import StepHistory
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView
 from lmres.observer.status import NodeStatus, RunStatus
@@ -69,7 +69,7 @@ def render(view: LiveView, incidents: Sequence[Incident], width: int, height: in
         lines += [(line, "bold yellow") for line in wrap(problem, width=width)]
     facts = ["", *_number_lines(view, width)]
     facts += wrap(f"mode {mode_text(status)}", width=width) if status.replicas else []
-    facts += [cut(f"resume {way_back_text(status.way_back)}", width), ""]
+    facts += [cut(f"resume {resume_text(status.way_back)}", width), ""]
     newest = _incident_lines(incidents, status.history, width)
     warnings = (wrap(cut(text, 3 * width), width=width, indent="! ", hanging="  ") for text in status.warnings)
     room = height - len(lines) - len(facts) - len(newest) - 2
@@ -123,7 +123,7 @@ def needs_attention(node: NodeStatus) -> bool:
     return node.role != "gone" and (bool(node.reason or node.unprotected or node.differences) or is_silent or is_out)
 
 
-def _incident_lines(incidents: Sequence[Incident], history: History, width: int) -> list[tuple[str, str]]:
+def _incident_lines(incidents: Sequence[Incident], history: StepHistory, width: int) -> list[tuple[str, str]]:
     if not incidents:
         return [("no incidents", "dim")]
     began = {i.name: i.time for i in incidents if history.points} | {i.name: i.time for i in history.interruptions}

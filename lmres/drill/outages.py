@@ -12,7 +12,7 @@ DAYS = 348.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outage:
+class TracedFault:
     """A fault of a server. ``kind``: the part that failed. ``end_days``: infinite if the fault had not ended."""
 
     node: str
@@ -21,6 +21,6 @@ class Outage:
     kind: str
 
 
-def length_days(trace: Iterable[Outage]) -> float:
+def length_days(trace: Iterable[TracedFault]) -> float:
     """Return the time of the last start or end."""
     return max(time for each in trace for time in (each.start_days, each.end_days) if time < math.inf) or 1.0

@@ -9,7 +9,7 @@ from typing import Literal
 
 from lmres.drill.campaign import Campaign, RandomFaults
 from lmres.drill.faults import KINDS
-from lmres.drill.outages import Outage, length_days
+from lmres.drill.outages import TracedFault, length_days
 
 BACK_S = 2.0
 """A node is repaired so long after a listed fault, if the run has recovered."""
@@ -46,7 +46,7 @@ class Due:
     back_s: float = BACK_S
 
 
-def due_faults(campaign: Campaign, trace: Sequence[Outage]) -> Iterator[Due]:
+def due_faults(campaign: Campaign, trace: Sequence[TracedFault]) -> Iterator[Due]:
     """Yield the faults of a campaign in order. Random ones have no end."""
     if campaign.replay:
         return iter(replayed(trace, campaign.minutes * 60, campaign.cluster.standbys))
@@ -66,7 +66,7 @@ def random_faults(wanted: RandomFaults, every_s: float, chance: random.Random) -
         )
 
 
-def replayed(trace: Sequence[Outage], seconds: float, standbys: int) -> list[Due]:
+def replayed(trace: Sequence[TracedFault], seconds: float, standbys: int) -> list[Due]:
     """Return the faults of a trace, compressed to this time.
 
     There are fewer nodes here than servers in the trace. A fault is left out if every standby would already be in use,

@@ -17,7 +17,7 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from lmres.drill.outages import Outage
+from lmres.drill.outages import TracedFault
 from lmres.errors import ConfigError
 from lmres.policy.load import read_text
 from lmres.policy.messages import listed, shown
@@ -42,7 +42,7 @@ class _BadLine(Exception):
         super().__init__(f"line {line}: {problem}")
 
 
-def read_trace(path: str | Path | None = None) -> tuple[Outage, ...]:
+def read_trace(path: str | Path | None = None) -> tuple[TracedFault, ...]:
     """Return the faults of a trace in order of their start; None: the shipped trace. Raises ConfigError."""
     source = SHIPPED if path is None else path
     # Names are only compared with each other, so another code page than the right one does no harm.
@@ -50,10 +50,10 @@ def read_trace(path: str | Path | None = None) -> tuple[Outage, ...]:
     return parse_trace(text, source=str(source))
 
 
-def parse_trace(text: str, *, source: str) -> tuple[Outage, ...]:
+def parse_trace(text: str, *, source: str) -> tuple[TracedFault, ...]:
     """Return the faults of a CSV text in order of their start. Raises ConfigError, which names the line."""
     lines = io.StringIO(text.lstrip("\ufeff"), newline=None).readlines()
-    found: list[Outage] = []
+    found: list[TracedFault] = []
     try:
         if text.strip():
             first, separator = _table(lines)
@@ -124,7 +124,7 @@ def _decimal_mark(rows: list[_Row], separator: str) -> str:
     return "," if text else "."
 
 
-def _outage(line: int, cells: dict[str, str], mark: str) -> Outage:
+def _outage(line: int, cells: dict[str, str], mark: str) -> TracedFault:
     def days(column: str) -> float:
         text, other = cells[column], "," if mark == "." else "."
         if re.fullmatch(rf"[1-9]\d{{0,2}}([{other}'\u2019\s]\d{{3}})+([{mark}]\d*)?", text):
@@ -144,4 +144,4 @@ def _outage(line: int, cells: dict[str, str], mark: str) -> Outage:
     start_days, end_days = days("start_days"), days("end_days") if end else math.inf
     if end_days < start_days:
         raise _BadLine(line, f"end_days: found {end}; expected: at least start_days, {start}")
-    return Outage(node=cells["node"], start_days=start_days, end_days=end_days, kind=cells["kind"])
+    return TracedFault(node=cells["node"], start_days=start_days, end_days=end_days, kind=cells["kind"])

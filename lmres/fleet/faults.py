@@ -8,7 +8,7 @@ from itertools import accumulate
 from random import Random
 from typing import Final
 
-from lmres.drill.outages import DAYS, SERVERS, Outage
+from lmres.drill.outages import DAYS, SERVERS, TracedFault
 
 DAY_S: Final = 86_400.0
 KINDS: Final = ("node_lost", "node_unhealthy", "process_crash", "hang", "run_lost")
@@ -58,7 +58,7 @@ def drawn(
     return found
 
 
-def replayed(trace: Sequence[Outage], *, hosts: int, days: float, random: Random) -> list[Fault]:
+def replayed(trace: Sequence[TracedFault], *, hosts: int, days: float, random: Random) -> list[Fault]:
     """Return the faults of the shipped trace, for this number of hosts.
 
     Each group of ``SERVERS`` hosts repeats the whole trace from a day of its own, so faults at the same moment stay

@@ -41,7 +41,7 @@ class ChartedIncident:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class History:
+class StepHistory:
     """``time``: what the hosts' clocks show now. ``points``: times and steps from the start of the run until now; the
     steps between two points are not known. ``removed``: how many older incidents the store no longer has."""
 
@@ -51,7 +51,7 @@ class History:
     removed: int = 0
 
 
-def history_of(snapshot: RunSnapshot, step: int | None) -> History:
+def history_of(snapshot: RunSnapshot, step: int | None) -> StepHistory:
     """Return the history of a run that is at this step. It is empty if the agents are too old to report times."""
     view = snapshot.view
     leases = {node_id: entry.lease for node_id, entry in snapshot.leases.items() if entry.lease is not None}
@@ -60,7 +60,7 @@ def history_of(snapshot: RunSnapshot, step: int | None) -> History:
     now = statistics.median_high(living) if living else max(filter(None, clocks.values()), default=None)
     first = view.get(Plan, 1)
     if now is None or first is None or first.time is None or not _is_sane(first.time):
-        return History(time=now)
+        return StepHistory(time=now)
     points = [(first.time, first.recovery_step), *(p for lease in leases.values() for p in lease.trail)]
     points = [point for point in points if all(map(_is_sane, point))]
     planned = (plan.time or 0.0 for plan in view.plans_after(0) if _is_sane(plan.time))
@@ -84,7 +84,7 @@ def history_of(snapshot: RunSnapshot, step: int | None) -> History:
     if points:
         now = max(now, points[-1][0])
         points.append((now, step if step is not None and _is_sane(step) else points[-1][1]))
-    return History(time=now, points=tuple(points), interruptions=tuple(found), removed=removed_incidents(view))
+    return StepHistory(time=now, points=tuple(points), interruptions=tuple(found), removed=removed_incidents(view))
 
 
 def _is_sane(number: float | None) -> bool:

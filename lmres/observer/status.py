@@ -10,7 +10,7 @@ from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.gemini.protocol.pace import waiting_share
 from lmres.link.messages import Participation
-from lmres.observer.history import History, history_of
+from lmres.observer.history import StepHistory, history_of
 from lmres.observer.last_resume import LastResume, last_resume, worst_resume
 from lmres.observer.progress import current_state, current_step, last_step, unwritten, without_steps
 from lmres.observer.run import (
@@ -184,7 +184,7 @@ class RunStatus:
     health: Health = "warning"
     warnings: tuple[str, ...] = ()
     waiting_share: float | None = None
-    history: History = field(default_factory=History)
+    history: StepHistory = field(default_factory=StepHistory)
     restorable_step: int | None = None
 
 

@@ -21,7 +21,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
-from typing import Any, TypeGuard, TypeVar, get_args, get_type_hints
+from typing import Any, Protocol, TypeGuard, TypeVar, get_args, get_type_hints
 
 import msgspec
 import yaml
@@ -136,6 +136,12 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
     return built
 
 
+class _Place(Protocol):
+    """A mark of YAML's parser, of that in Python or in C."""
+
+    line: int
+
+
 @dataclass(slots=True)
 class _Reader:
     """Builds sections from nodes, and collects the problems with their lines. ``marks``: where each field is first."""
@@ -143,7 +149,7 @@ class _Reader:
     problems: list[tuple[int, str]] = field(default_factory=list)
     marks: dict[str, yaml.Mark] = field(default_factory=dict)
 
-    def add(self, mark: yaml.Mark | None, text: str) -> None:
+    def add(self, mark: _Place | None, text: str) -> None:
         self.problems.append((mark.line + 1 if mark is not None else 1, without_urls(text)))
 
     def message(self, source: str) -> str:

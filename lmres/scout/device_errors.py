@@ -1,6 +1,6 @@
 """Tell from the words of an error of CUDA, cuBLAS, cuDNN or NCCL where it comes from.
 
-The rank that reports such an error is often not at fault, so each error has an *origin*:
+The rank that reports such an error is often not at fault, so each error has a *source*:
 
 - ``hardware``: a GPU or a link of this node;
 - ``program``: it would come on any node;
@@ -19,13 +19,13 @@ from __future__ import annotations
 import re
 from typing import Literal
 
-Origin = Literal["hardware", "program", "memory", "peer", "unclear"]
+ErrorSource = Literal["hardware", "program", "memory", "peer", "unclear"]
 
 _API = r"(?:(?:CUDA|HIP)(?: driver| runtime)? (?:error|failure)|Triton Error \[\w+\])\W+(?:\d+\W+)?"
 """Comes before words that are too common to count by themselves."""
 _STATUS = r"(?:CU|HIP)(?:BLAS|DNN|SPARSE|SOLVER)_STATUS_"
 
-_ROWS: tuple[tuple[Origin, tuple[str, ...]], ...] = (
+_ROWS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
     (
         "hardware",
         (
@@ -83,9 +83,9 @@ _ROWS: tuple[tuple[Origin, tuple[str, ...]], ...] = (
         ),
     ),
 )
-_TABLE = tuple((origin, re.compile("|".join(words), re.IGNORECASE)) for origin, words in _ROWS)
+_TABLE = tuple((source, re.compile("|".join(words), re.IGNORECASE)) for source, words in _ROWS)
 
 
-def origin_of(message: str) -> Origin | None:
+def source_of(message: str) -> ErrorSource | None:
     """Return where the error with this message comes from; None if it is no error of a device or of NCCL."""
-    return next((origin for origin, words in _TABLE if words.search(message)), None)
+    return next((source for source, words in _TABLE if words.search(message)), None)

@@ -18,7 +18,7 @@ import signal
 from dataclasses import dataclass
 from typing import Literal
 
-from lmres.scout.device_errors import Origin, origin_of
+from lmres.scout.device_errors import ErrorSource, source_of
 from lmres.scout.failures import FailureClass
 
 Weight = Literal["primary", "ambiguous", "secondary"]
@@ -56,7 +56,7 @@ _LOADER = re.compile(
 )
 _STATE_TYPES = frozenset({"lmres.errors.VaultError", "lmres.errors.StateError"})
 """The state could not be restored. Neither the program nor the node of the worker that reports it is at fault."""
-_BY_ORIGIN: dict[Origin, tuple[FailureClass, Weight]] = {
+_BY_SOURCE: dict[ErrorSource, tuple[FailureClass, Weight]] = {
     "hardware": ("process_crash", "primary"),
     "unclear": ("process_crash", "primary"),
     "program": ("user_exception", "primary"),
@@ -74,7 +74,7 @@ NO_MAJORITY = "there is no majority"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultFinding:
-    """The class of a failure, its weight, and one line for people. ``blames``: the reporting worker is the origin."""
+    """The class of a failure, its weight, and one line for people. ``blames``: the reporting worker is the source."""
 
     failure_class: FailureClass
     weight: Weight
@@ -106,8 +106,8 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
         return FaultFinding(failure_class="unknown", weight="primary", detail=detail, blames=False)
     if type_name == "lmres.errors.InternalError":
         return FaultFinding(failure_class="unknown", weight="primary", detail=detail)
-    if (origin := origin_of(message)) is not None:
-        failure_class, weight = _BY_ORIGIN[origin]
+    if (source := source_of(message)) is not None:
+        failure_class, weight = _BY_SOURCE[source]
         return FaultFinding(failure_class=failure_class, weight=weight, detail=detail)
     is_wrapped = type_name == "lmres.errors.ResumeError" and _OF_TORCH.search(message) is not None
     distributed = is_wrapped or short in {"DistBackendError", "DistError", "RuntimeError"}
@@ -128,7 +128,7 @@ def abort_message(output: str) -> str:
     """
     for part in reversed(_UNCAUGHT.split(output)[1:]):
         message = part.partition("Exception raised from")[0].strip()
-        if origin_of(message) is not None:
+        if source_of(message) is not None:
             return message
     return ""
 

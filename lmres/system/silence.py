@@ -1,13 +1,13 @@
-"""Measure a peer's silence. Time in which the observer was itself stopped is no peer's silence.
+"""Measure a peer's silence. Time in which this process was itself stopped is no peer's silence.
 
 A scheduler suspends a job by stopping all its processes, and the clocks go on. A process can see that only as a gap
 between two of its looks at the clock. So:
 
 1. The time between two looks counts for at most two turns.
 2. After a gap as long as the whole limit, the measurement begins again. The peer may have been stopped a moment before
-   the observer, and may continue a moment after it.
+   this process, and may continue a moment after it.
 
-So a limit may end late, but never because of a stop. Times are milliseconds of the observer's monotonic clock.
+So a limit may end late, but never because of a stop. Times are milliseconds of this process's monotonic clock.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 @dataclass(slots=True, kw_only=True)
 class Silence:
-    """``limit_ms``: how long the peer may be silent. ``turn_ms``: how often the observer looks while it runs.
+    """``limit_ms``: how long the peer may be silent. ``turn_ms``: how often this process looks while it runs.
     ``looked_ms``: its last look; at first, when the wait begins."""
 
     limit_ms: float

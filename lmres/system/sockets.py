@@ -56,7 +56,7 @@ class Deadline:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Target:
+class SocketAddress:
     """One address to connect to, as returned by ``socket.getaddrinfo``."""
 
     family: socket.AddressFamily
@@ -66,7 +66,7 @@ class Target:
         return f"{self.address[0]} port {self.address[1]}"
 
 
-_Answer: TypeAlias = "concurrent.futures.Future[tuple[Target, ...]]"
+_Answer: TypeAlias = "concurrent.futures.Future[tuple[SocketAddress, ...]]"
 _lookups: dict[tuple[str, int], _Answer] = {}
 """Those that run, or whose answer nobody has read yet."""
 _lookups_lock = threading.Lock()
@@ -116,7 +116,7 @@ def keep_alive(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, total_ms)
 
 
-def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event) -> tuple[Target, ...]:
+def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event) -> tuple[SocketAddress, ...]:
     """Return the addresses of a host, in the system's order of preference.
 
     Raises StoreUnavailable if the name has no address or the lookup is late. A retry can succeed: a cluster's name
@@ -170,7 +170,7 @@ def _end_lookup(host: str, port: int, answer: _Answer) -> None:
 
 
 def connect_any(
-    targets: tuple[Target, ...], deadline: Deadline, on_socket: Callable[[socket.socket], None]
+    targets: tuple[SocketAddress, ...], deadline: Deadline, on_socket: Callable[[socket.socket], None]
 ) -> socket.socket:
     """Return the first connection that succeeds, trying the addresses in order. Each gets an equal share of the time
     left.
@@ -231,7 +231,7 @@ def is_ip_address(host: str) -> bool:
     return True
 
 
-def _connect(target: Target, timeout_s: float, on_socket: Callable[[socket.socket], None]) -> socket.socket:
+def _connect(target: SocketAddress, timeout_s: float, on_socket: Callable[[socket.socket], None]) -> socket.socket:
     sock = socket.socket(target.family, socket.SOCK_STREAM)
     try:
         on_socket(sock)
@@ -246,10 +246,10 @@ def _connect(target: Target, timeout_s: float, on_socket: Callable[[socket.socke
     return sock
 
 
-def _getaddrinfo(host: str, port: int, flags: int) -> tuple[Target, ...]:
+def _getaddrinfo(host: str, port: int, flags: int) -> tuple[SocketAddress, ...]:
     infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
     return tuple(
-        Target(family=family, address=tuple(address))
+        SocketAddress(family=family, address=tuple(address))
         for family, _, _, _, address in infos
         if family in (socket.AF_INET, socket.AF_INET6)
     )

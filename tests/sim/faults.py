@@ -26,7 +26,7 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.store.api import Get, Put, Txn
 from tests.sim.cluster import MEMBERS
-from tests.sim.looks import FOR_EVER_MS, Desync
+from tests.sim.hangs import FOR_EVER_MS, Desync
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
@@ -354,13 +354,13 @@ def kill_vault(world: World) -> None:
 
 
 def corrupt_copy(world: World) -> None:
-    """A byte flips in one image; whoever is to use it finds out by its digest."""
-    found = [(v, r, i) for _, v in sorted(world.states.vaults.items()) if v.alive for r, i in v.images()]
+    """A byte flips in one snapshot; whoever is to use it finds out by its digest."""
+    found = [(v, r, i) for _, v in sorted(world.states.vaults.items()) if v.alive for r, i in v.snapshots()]
     if found:
-        vault, rank, image = world.states.chance.choice(found)
-        world.log(f"FAULT rank {rank} of {image.key} is corrupted in the vault of {vault.name}")
-        image.corrupt = True
-        world.states.corrupted.add(image.key)
+        vault, rank, snapshot = world.states.chance.choice(found)
+        world.log(f"FAULT rank {rank} of {snapshot.key} is corrupted in the vault of {vault.name}")
+        snapshot.corrupt = True
+        world.states.corrupted.add(snapshot.key)
 
 
 def slow_to_tell(world: World) -> None:
@@ -379,14 +379,14 @@ def crash_while_all_are_slow_to_tell(world: World) -> None:
 
 
 def corrupt_and_crash(world: World) -> None:
-    """The newest image in a vault is corrupted, and a moment later a host crashes: the copy is needed."""
-    found = [v for _, v in sorted(world.states.vaults.items()) if v.alive and any(v.images())]
+    """The newest snapshot in a vault is corrupted, and a moment later a host crashes: the copy is needed."""
+    found = [v for _, v in sorted(world.states.vaults.items()) if v.alive and any(v.snapshots())]
     if found:
         vault = world.states.chance.choice(found)
-        newest = max(i.key for _, i in vault.images())
-        for _, image in vault.images():
-            if image.key == newest:
-                image.corrupt = True
+        newest = max(i.key for _, i in vault.snapshots())
+        for _, snapshot in vault.snapshots():
+            if snapshot.key == newest:
+                snapshot.corrupt = True
         world.states.corrupted.add(newest)
         world.log(f"FAULT {newest} is corrupted in the vault of {vault.name}")
         world.after(world.states.chance.randint(1, 300), lambda: crash_host(world))
@@ -544,53 +544,53 @@ def _runner(world: World, chance: random.Random) -> tuple[Process, Workers] | No
 
 
 def stop_worker(world: World) -> None:
-    found = _runner(world, world.looks.chance)
+    found = _runner(world, world.hangs.chance)
     if found is not None:
         world.log(f"FAULT the worker of {found[0].name} stops")
-        world.looks.stop(*found)
+        world.hangs.stop(*found)
 
 
 def slow_worker(world: World) -> None:
     """A worker is slow: it goes on 10 to 600 ms after the first alarm."""
-    found = _runner(world, world.looks.chance)
+    found = _runner(world, world.hangs.chance)
     if found is not None and world.program.has_trained(found[1].group):
         world.log(f"FAULT the worker of {found[0].name} is slow")
-        world.looks.stop(*found, long=False)
+        world.hangs.stop(*found, long=False)
 
 
 def stop_two(world: World) -> None:
     stop_worker(world)
-    world.after(world.looks.chance.choice((50, 1_000, 2_000)), lambda: stop_worker(world))
+    world.after(world.hangs.chance.choice((50, 1_000, 2_000)), lambda: stop_worker(world))
 
 
 def deaf_watcher(world: World) -> None:
     """An agent does not look, for a while or for ever; at most one of all for ever."""
-    living, looks = world.living(), world.looks
+    living, hangs = world.living(), world.hangs
     if living:
-        process = looks.chance.choice(living)
-        for_ms = looks.chance.choice((800, 3_000, 10_000, 0))
-        for_ever = not for_ms and max(looks.deaf.values(), default=0) < FOR_EVER_MS
-        looks.deaf[process.name] = FOR_EVER_MS if for_ever else world.now_ms + (for_ms or 10_000)
-        world.log(f"FAULT {process.name} does not look until {looks.deaf[process.name]}")
+        process = hangs.chance.choice(living)
+        for_ms = hangs.chance.choice((800, 3_000, 10_000, 0))
+        for_ever = not for_ms and max(hangs.deaf.values(), default=0) < FOR_EVER_MS
+        hangs.deaf[process.name] = FOR_EVER_MS if for_ever else world.now_ms + (for_ms or 10_000)
+        world.log(f"FAULT {process.name} does not look until {hangs.deaf[process.name]}")
 
 
 def deaf_and_stopped(world: World) -> None:
     deaf_watcher(world)
-    world.after(world.looks.chance.randint(0, 1_000), lambda: stop_worker(world))
+    world.after(world.hangs.chance.randint(0, 1_000), lambda: stop_worker(world))
 
 
 def desync(world: World) -> None:
     """A rank enters another operation than the others; it is another one that dies of it, if any does."""
-    looks, chance = world.looks, world.looks.chance
+    hangs, chance = world.hangs, world.hangs.chance
     found = _runner(world, chance)
     if found is None or not world.program.moves(found[1].group) or not world.program.has_trained(found[1].group):
         return
     process, workers = found
     group = workers.group
-    looks.stop(process, workers, place="all inside")
-    number = looks.stand(group)
+    hangs.stop(process, workers, place="all inside")
+    number = hangs.stand(group)
     how = chance.choice(("op", "shape", "left out", "one too many", "step"))
-    looks.desyncs[group] = Desync(slot=workers.slot, number=number, how=how)  # type: ignore[arg-type]
+    hangs.desyncs[group] = Desync(slot=workers.slot, number=number, how=how)  # type: ignore[arg-type]
     world.log(f"FAULT the worker of {process.name} enters another operation number {number}: {how}")
     others = [pair for pair in world.program.group(group) if pair[1] is not workers]
     victim, its_workers = chance.choice(others) if others else found
@@ -608,7 +608,7 @@ def desync(world: World) -> None:
     victim.later(chance.choice((20, 500, 1_500, 3_000)), dies)
 
 
-LOOK_FAULTS = (
+HANG_FAULTS = (
     stop_worker,
     stop_worker,
     stop_worker,
@@ -629,29 +629,29 @@ LOOK_FAULTS = (
 
 
 def unhealthy(world: World) -> None:
-    living, doubts = world.living(), world.doubts
+    living, findings = world.living(), world.findings
     if living:
-        process = doubts.chance.choice(living)
-        doubts.sicken(process)
-        heals_ms = doubts.chance.choice((None, 300, 2_000, 8_000))
+        process = findings.chance.choice(living)
+        findings.sicken(process)
+        heals_ms = findings.chance.choice((None, 300, 2_000, 8_000))
         if heals_ms is not None:
-            world.after(heals_ms, lambda: doubts.heal(process))
+            world.after(heals_ms, lambda: findings.heal(process))
 
 
 def sick_newcomer(world: World) -> None:
     """A late joiner on a host that is unfit."""
     name = f"sick{len(world.processes)}"
-    world.doubts.sick_hosts.add(name)
+    world.findings.sick_hosts.add(name)
     _launch(world, name)
 
 
 def straggler(world: World) -> None:
     """A rank is slow, though not stuck. Told, or to be replaced."""
-    chance = world.doubts.chance
+    chance = world.findings.chance
     found = _training(world)
     if found:
         reaction, attributed = chance.choice(("replace", "report")), chance.random() < 0.8
-        world.doubts.find(
+        world.findings.find(
             chance.choice(found)[0],
             chance.choice(found),
             "straggler",
@@ -662,7 +662,7 @@ def straggler(world: World) -> None:
 
 def corruption(world: World) -> None:
     """A rank computes wrongly; states since an older one, that is there, are not to be trusted."""
-    chance, found = world.doubts.chance, _training(world)
+    chance, found = world.findings.chance, _training(world)
     if not found:
         return
     trusted = None
@@ -671,7 +671,7 @@ def corruption(world: World) -> None:
         trusted = chance.choice([Key(0, 0), *keys[-4:], *keys[-4:]]) if chance.random() < 0.9 else None
     suspect, attributed = chance.choice(found), chance.random() < 0.6
     others = [pair for pair in found if pair is not suspect]
-    world.doubts.find(
+    world.findings.find(
         chance.choice(found)[0],
         suspect,
         "silent_corruption",
@@ -689,10 +689,10 @@ def _training(world: World) -> list[tuple[Process, Workers]]:
 
 def straggler_and_standby(world: World) -> None:
     straggler(world)
-    world.after(world.doubts.chance.choice((100, 2_000)), lambda: late_joiner(world))
+    world.after(world.findings.chance.choice((100, 2_000)), lambda: late_joiner(world))
 
 
-DOUBT_FAULTS = (
+FINDING_FAULTS = (
     unhealthy,
     unhealthy,
     unhealthy,
@@ -768,10 +768,10 @@ def schedule(world: World) -> None:
         _schedule_link_faults(world)
         if world.cluster.on:
             _schedule_own(world, world.cluster.chance, CLUSTER_FAULTS)
-        if world.looks.on:
-            _schedule_own(world, world.looks.chance, LOOK_FAULTS)
-        if world.doubts.on:
-            _schedule_own(world, world.doubts.chance, DOUBT_FAULTS)
+        if world.hangs.on:
+            _schedule_own(world, world.hangs.chance, HANG_FAULTS)
+        if world.findings.on:
+            _schedule_own(world, world.findings.chance, FINDING_FAULTS)
     if s.theme == "resizing":
         _schedule_resizing(world)
     if s.theme == "success":

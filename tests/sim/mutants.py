@@ -209,7 +209,7 @@ def _choose_banned(holdings: Any, **what: Any) -> Any:
 
 
 def _choose_half(holdings: Any, **what: Any) -> Any:
-    """Is content with the images of some ranks."""
+    """Is content with the snapshots of some ranks."""
     return _choose(holdings, **{**what, "slots": dict(list(what["slots"].items())[:1])})
 
 
@@ -221,7 +221,7 @@ def _give_up_at_once(holdings: Any, **what: Any) -> Any:
 
 
 def _own_buffer_only(self: GroupVerdict, held: Any) -> bool:
-    """The safe image itself may be written over."""
+    """The safe snapshot itself may be written over."""
     return held is None or self.is_aborted(held) or (self.safe is not None and held <= self.safe)
 
 
@@ -294,7 +294,7 @@ def _one_ends_the_job(view: View, head: Any, **settings: Any) -> Any:
 
 
 def _writer_forgotten(*args: Any, **settings: Any) -> Any:
-    """The last rank's image is written by nobody."""
+    """The last rank's snapshot is written by nobody."""
     plan = _with_files(*args, **settings)
     return replace(plan, writers=dict(list(plan.writers.items())[:-1]))
 
@@ -317,7 +317,7 @@ MUTANTS: dict[str, Patch] = {
     "writer_forgotten": _replaced(preemption, "with_files", _writer_forgotten),
     "files_not_waited_for": _replaced(preemption_state, "unsaved", lambda view, head: ()),
     "withdrawn_alarm_counts": _replaced(hang_reports, "alarmed", _alarmed_for_ever),
-    "who_waits_is_blamed": _replaced(hang_reports, "localize", _who_waits_is_blamed),
+    "waiting_rank_is_blamed": _replaced(hang_reports, "localize", _who_waits_is_blamed),
     "unclear_hang_is_blamed": _replaced(hang_reports, "localize", _doubts_are_clear),
     "reports_are_witnesses": _replaced(blame, "witnesses", _reports_are_witnesses),
     "unclear_finding_evicts": _replaced(vacancies, "to_be_replaced", _anybody_is_replaced),
@@ -325,7 +325,7 @@ MUTANTS: dict[str, Patch] = {
     "unfit_standby_chosen": _replaced(View, "unfit_reason", lambda self, node_id: None),
     "trust_is_not_asked": _replaced(decisions, "newest_trusted", lambda view, head: None),
     "doubts_are_forgotten": _replaced(resuming, "doubts_of", lambda head, trusted: ()),
-    "nobody_stands_still": _replaced(pausing, "moving", lambda view, head: ()),
+    "workers_not_paused": _replaced(pausing, "moving", lambda view, head: ()),
     "one_witness_is_enough": _replaced(peer_loss, "needed_witnesses", lambda view: 1),
     "lease_is_not_asked": _replaced(peer_loss.PeerLossTracker, "_left_ms", _left_without_lease),
     "witnesses_are_not_heard": _replaced(peer_loss.PeerLossTracker, "find", lambda *_: None),
@@ -336,8 +336,8 @@ MUTANTS: dict[str, Patch] = {
     "banned_state_taken": _replaced(resuming, "choose", _choose_banned),
     "state_of_some_ranks": _replaced(resuming, "choose", _choose_half),
     "copies_elsewhere_overlooked": _replaced(resuming, "choose", _give_up_at_once),
-    "safe_image_overwritten": _replaced(GroupVerdict, "reusable", _own_buffer_only),
-    "way_back_taken_for_ever": _replaced(fallback, "resume_failed", lambda *_, **__: False),
+    "safe_snapshot_overwritten": _replaced(GroupVerdict, "reusable", _own_buffer_only),
+    "resume_tried_for_ever": _replaced(fallback, "resume_failed", lambda *_, **__: False),
     "state_given_up_at_once": _replaced(fallback, "MAX_FAILURES", 1),
     "state_not_set_aside": _replaced(deciding, "_unless_kept", lambda newest, state: None),
     "silence_means_no_state": _replaced(deciding, "unknown", lambda view, known: {}),
@@ -402,7 +402,7 @@ FIRST_SEEDS = {
     "lost_agent_keeps_workers": 199,
     "name_never_taken": 4,
     "no_gap_forgiveness": 16,
-    "nobody_stands_still": 9,
+    "workers_not_paused": 9,
     "notes_outlive_heartbeats": 3,
     "one_ends_the_job": 36,
     "one_witness_is_enough": 3,
@@ -411,7 +411,7 @@ FIRST_SEEDS = {
     "quarantine_forgotten": 17,
     "rehearsal_without_pause": 171,
     "reports_are_witnesses": 9,
-    "safe_image_overwritten": 146,
+    "safe_snapshot_overwritten": 146,
     "same_incarnation_again": 36,
     "silence_means_no_state": 157,
     "slots_by_arrival": 1000,
@@ -426,8 +426,8 @@ FIRST_SEEDS = {
     "unclear_hang_is_blamed": 15,
     "unfit_standby_chosen": 38,
     "vague_evidence_at_once": 55,
-    "way_back_taken_for_ever": 13,
-    "who_waits_is_blamed": 18,
+    "resume_tried_for_ever": 13,
+    "waiting_rank_is_blamed": 18,
     "wipe_without_door": 321,
     "withdrawn_alarm_counts": 119,
     "witnesses_are_not_heard": 237,

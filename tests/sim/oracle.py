@@ -127,15 +127,15 @@ class Invariant:
 
 
 class Oracle:
-    """``epoch`` counts how often the records were wiped; ``records`` is what stands in the store, as it was last read;
-    ``torn`` the keys under which it can not be read now; ``deciding`` the agent that wrote the newest plan; ``reads``
-    what the writer of each plan knew, by the plan's name. ``gone`` and ``finished`` outlive the records."""
+    """``run_number``: rises when all records are deleted. ``records``: those in the store, as last read. ``torn``: the
+    keys that can not be read now. ``deciding``: the agent that wrote the newest plan. ``reads``: what the writer of
+    each plan knew, by the plan's name. ``gone`` and ``finished`` outlive the records."""
 
     def __init__(self, world: World, invariants: Iterable[type[Invariant]] | None = None) -> None:
         from tests.sim.invariants import ALL
 
         self.world = world
-        self.epoch = 1
+        self.run_number = 1
         self.records: dict[str, Any] = {}
         self.torn: set[str] = set()
         self.plans: dict[tuple[int, int], Plan] = {}
@@ -163,16 +163,16 @@ class Oracle:
 
     def plan(self, generation: int, *, known_to: Process | None = None) -> Plan | None:
         """Of the run that an agent has read of last; records may have been wiped while it was stopped."""
-        epoch = self.epoch if known_to is None else known_to.round_epoch
-        return self.plans.get((epoch, generation))
+        run_number = self.run_number if known_to is None else known_to.round_run
+        return self.plans.get((run_number, generation))
 
     def newest_plan(self) -> Plan | None:
-        newest = max((g for e, g in self.plans if e == self.epoch), default=0)
+        newest = max((g for e, g in self.plans if e == self.run_number), default=0)
         return self.plan(newest)
 
     def is_new_job(self) -> bool:
         """Whether every plan so far has restored a state of an earlier run."""
-        starts = [p for (e, _), p in sorted(self.plans.items()) if e == self.epoch and p.action != "stop"]
+        starts = [p for (e, _), p in sorted(self.plans.items()) if e == self.run_number and p.action != "stop"]
         return all(p.recovery_step and p.recovery_origin < starts[0].origin for p in starts)
 
     def of_kind(self, kind: type) -> list[Any]:
@@ -285,7 +285,7 @@ class Oracle:
             case records.GrowthDeclined():
                 self.declined_growths += 1
             case records.Formed():
-                self.formed_ms.setdefault((self.epoch, record.generation), now_ms)
+                self.formed_ms.setdefault((self.run_number, record.generation), now_ms)
             case records.Hold() if record.kind == "readmit":
                 self.readmitted[record.node_id] = max(record.generation, self.readmitted.get(record.node_id, 0))
             case Plan():
@@ -295,11 +295,11 @@ class Oracle:
         known = self.plan(plan.generation)
         if known is not None:
             return  # judged by ``one_plan``
-        self.plans[(self.epoch, plan.generation)] = plan
-        self.plan_ms[(self.epoch, plan.generation)] = self.world.now_ms
+        self.plans[(self.run_number, plan.generation)] = plan
+        self.plan_ms[(self.run_number, plan.generation)] = self.world.now_ms
         self.deciding = by
         if by is not None:
-            self.world.doubts.learned(plan)
+            self.world.findings.learned(plan)
         for invariant in self.invariants:
             invariant.planned(plan, self.plan(plan.generation - 1))
 
@@ -311,7 +311,7 @@ class Oracle:
 
     def forgotten(self) -> None:
         """The store has no records any more."""
-        self.epoch += 1
+        self.run_number += 1
         self.records.clear()
         self.torn.clear()
         self.readmitted.clear()

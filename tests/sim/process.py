@@ -50,8 +50,8 @@ class Workers:
     gone. ``moved_ms``: when it last made progress. ``word``: where it is asked to stand still, ``ignored`` one of them;
     ``stands_at``, ``stood``: at which step it does, and with its state saved."""
 
-    def __init__(self, epoch: int, generation: int, slot: int) -> None:
-        self.group = (epoch, generation)
+    def __init__(self, run_number: int, generation: int, slot: int) -> None:
+        self.group = (run_number, generation)
         self.generation = generation
         self.slot = slot
         self.state = "starting"
@@ -76,7 +76,7 @@ class Process:
         self.paused_ms: int | None = None
         self.exit_code: int | None = None
         self.end_reason = ""
-        self.end_epoch = 0
+        self.end_run = 0
         self.leave: Leave | None = None
         self.notice: Notice | None = None
         self.saving: SaveStep | None = None
@@ -102,14 +102,14 @@ class Process:
         self.ever: set[int] = set()
         self.deaf_until_ms = 0
         self._freezing: tuple[int, int] | None = None
-        self._told_epoch = 0
+        self._reported_run = 0
         self._thaw_since_ms: int | None = None
         self.outcome: Outcome | None = None
         self.unkillable_ms = 0
         self._spent_for = 0
         self._round: Generator[Txn, TxnResult, Outcome] | None = None
         self._leaving_round = False
-        self.round_epoch = 0
+        self.round_run = 0
         self._attempt = 0
         self._wake_at: int | None = None
         self._poked = False
@@ -158,7 +158,7 @@ class Process:
             join_timeout_ms=s.join_timeout_ms,
             form_timeout_ms=s.form_timeout_ms,
             checkpointing=self.states.checkpointing,
-            watched=self.world.looks.on,
+            watched=self.world.hangs.on,
             ends_store=self.node_id == self.world.store_host,
             order_wait_ms=ORDER_MS,
             quorum=s.quorum,
@@ -226,7 +226,7 @@ class Process:
             self._poked = True
             return
         self._poked = False
-        more = (self.world.doubts.health(self), self.hang_report, self.stands, self.stepped)
+        more = (self.world.findings.health(self), self.hang_report, self.stands, self.stepped)
         peer_losses = sorted(self.peer_losses.values(), key=lambda p: p.number)
         inputs = Inputs(
             now_ms=self.clock_ms,
@@ -244,7 +244,7 @@ class Process:
             leave=self.leave,
         )
         self._leaving_round = self.leave is not None
-        self.round_epoch = self.world.oracle.epoch
+        self.round_run = self.world.oracle.run_number
         self._round = self.agent.round(inputs)
         self._ask(None)
 
@@ -293,8 +293,8 @@ class Process:
         if shown != self._shown:
             self._shown = shown
             world.log(f"{self.name} {shown}")
-        if outcome.end is not None and not self.end_epoch:
-            self.end_epoch = self.round_epoch
+        if outcome.end is not None and not self.end_run:
+            self.end_run = self.round_run
         if self._leaving_round:
             self.left = True
             self.exit()
@@ -302,12 +302,12 @@ class Process:
         self._stop_if_told(outcome)
         if world.links.on:
             world.links.follow(self)
-        if world.looks.on:
-            world.looks.follow(self)
+        if world.hangs.on:
+            world.hangs.follow(self)
         if self.states.on:
             self._mind_the_vault(outcome)
             self.states.save(self, orders.save(outcome))
-            self.world.standing.follow(self)
+            self.world.pauses.follow(self)
         if outcome.end is not None:
             self._end(outcome)
             return
@@ -333,13 +333,13 @@ class Process:
         states, wanted = self.states, orders.freeze(outcome)
         if outcome.plan is not None and outcome.plan.action != "stop":
             states.follow(self, outcome.plan)
-        asked = (self.round_epoch, wanted) if wanted is not None else None
+        asked = (self.round_run, wanted) if wanted is not None else None
         if asked is not None:
             self.world.oracle.asked(asked)
             self._thaw_since_ms = None
         elif outcome.plan is not None:
             self._thaw(outcome.plan, outcome.slot)
-        told = self.holdings is not None and asked == (self._told_epoch, self.holdings.generation)
+        told = self.holdings is not None and asked == (self._reported_run, self.holdings.generation)
         self._lists_all = any(isinstance(order, Freeze) and order.lists_all for order in outcome.orders)
         told = told and not (self._lists_all and self.holdings is not None and self.holdings.is_partial)
         if asked is None or told or self._freezing == asked:
@@ -349,14 +349,14 @@ class Process:
         self.later(delay_ms, lambda: self._freeze(asked))
 
     def _freeze(self, asked: tuple[int, int]) -> None:
-        epoch, generation = asked
+        run_number, generation = asked
         self._freezing = None
-        if self.round_epoch != epoch:
+        if self.round_run != run_number:
             return
         slot = self.outcome.slot if self.outcome is not None else None
         vault = self.states.vault(self)
         vault.frozen = vault.frozen or (generation > 0 and (slot is None or self.workers_generation == generation))
-        self._told_epoch = epoch
+        self._reported_run = run_number
         self.holdings = self.states.holdings(self, generation, "", lists_all=self._lists_all)
         self.world.log(f"{self.name} holds in generation {generation}: {_shown_copies(self.holdings)}")
         self.wake(1)
@@ -380,7 +380,7 @@ class Process:
         self.wake(1)
 
     def _prepare(self, workers: Workers, plan: Plan) -> None:
-        """The chosen image is put in place, or the state is banned and a plan with another one asked for."""
+        """The chosen snapshot is put in place, or the state is banned and a plan with another one asked for."""
         states, key = self.states, Key(plan.recovery_step, plan.recovery_origin)
         self.holdings = None
         states.assign(self, plan, workers.slot)
@@ -457,12 +457,12 @@ class Process:
     def _start(self, generation: int, slot: int) -> None:
         self.waiting = False
         self.workers_generation = generation
-        self.workers = Workers(self.round_epoch, generation, slot)
+        self.workers = Workers(self.round_run, generation, slot)
         self.paused_word = self.stands = None
         self.world.oracle.starts(self, generation, slot)
         self.world.program.joined(self, self.workers)
-        if self.world.looks.on:
-            self.world.looks.watch(self, self.workers)
+        if self.world.hangs.on:
+            self.world.hangs.watch(self, self.workers)
         if self.states.on:
             assert self.outcome is not None and self.outcome.plan is not None
             self._prepare(self.workers, self.outcome.plan)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 STEP_MS = 250
 Group: TypeAlias = tuple[int, int]
-"""The epoch of the records and the generation."""
+"""The oracle's number of the run, and the generation."""
 FLAWS = ("fails", "fails at first", "works only directly", "does not fit", "hurts the end")
 RESIZINGS = ("works", "is refused", "is refused when larger", "fails when larger")
 _BROKEN = (
@@ -72,14 +72,14 @@ class Program:
         self._moved(name)
         self.world.oracle.trains(plan, self._groups[name])
         self.world.log(f"generation {name[1]} trains from step {self.step}")
-        failure = self._way_back_failure(plan) if plan.recovery_step else None
+        failure = self._resume_failure(plan) if plan.recovery_step else None
         if failure is not None:
             process, workers = self._groups[name][0]
             process.worker_failed(workers, exception=failure)
             return
         self.world.after(STEP_MS, lambda: self._tick(name))
 
-    def _way_back_failure(self, plan: Plan) -> tuple[str, str] | None:
+    def _resume_failure(self, plan: Plan) -> tuple[str, str] | None:
         key = (plan.recovery_step, plan.recovery_origin)
         is_first, self._tried = key not in self._tried, self._tried | {key}
         more = len(plan.active) - self.world.states.sizes[plan.recovery_origin]
@@ -113,7 +113,7 @@ class Program:
             for _, (process, workers) in sorted(group.items()):
                 self._finish(process, workers, rng.randint(0, 2500))
             return
-        world.standing.boundary(self.group(name))
+        world.pauses.boundary(self.group(name))
         world.after(STEP_MS, lambda: self._tick(name))
 
     def _finish(self, process: Process, workers: Workers, delay_ms: int) -> None:

@@ -28,7 +28,7 @@ def run_seed(
     if evicted:
         faults.evict_store_host(world, evicted)
     if everything:
-        for part in (world.states, world.links, world.looks, world.doubts, world.cluster):
+        for part in (world.states, world.links, world.hangs, world.findings, world.cluster):
             part.on = True
     with mock.patch("lmres.rendezvous.protocol.removal.KEPT_GENERATIONS", KEPT_GENERATIONS):
         play(world, faults.schedule)
@@ -79,7 +79,7 @@ def settle(world: World) -> None:
     world.calm = True
     world.thaw()
     world.links.calm()
-    world.looks.calm()
+    world.hangs.calm()
     for process in world.living():
         process.resume()
     world.after(REST_MS, world.oracle.at_rest)
@@ -95,7 +95,7 @@ def bring(world: World, number: int) -> None:
     head = world.oracle.newest_plan()
     aside = {q.node_id for q in head.quarantined} if head is not None else set()
     active = {n.node_id for n in head.active} if head is not None else set()
-    unfit = {p.node_id for p in world.living() if world.doubts.is_unfit(p)} - active  # who has a slot keeps it
+    unfit = {p.node_id for p in world.living() if world.findings.is_unfit(p)} - active  # who has a slot keeps it
     usable = [p for p in world.living() if p.node_id not in aside | unfit and p.leave is None and p.notice is None]
     if len({p.node_id for p in usable}) < world.scenario.min_nodes:
         world.launch(f"spare{number}")

@@ -1,4 +1,4 @@
-"""The vaults of a simulated run: which images are where. Played after the rules of ``lmres/gemini/README.md``.
+"""The vaults of a simulated run: which snapshots are where. Played after the rules of ``lmres/gemini/README.md``.
 
 The coordinator, its verdicts and the placement are the shipped ones. A vault belongs to a node on a host: it outlives
 its agent and is found again by the next agent there, unless the host crashes or the vault itself is killed. What it
@@ -33,7 +33,7 @@ KEEP = 2
 
 
 @dataclass(slots=True)
-class Image:
+class Snapshot:
     key: Key
     has: tuple[str, ...] = PART_NAMES
     corrupt: bool = False
@@ -45,7 +45,7 @@ class Vault:
 
     states: States
     name: str
-    epoch: int = 0
+    run_number: int = 0
     alive: bool = True
     frozen: bool = False
     ever: bool = False
@@ -58,17 +58,17 @@ class Vault:
     verdict: GroupVerdict = field(default_factory=GroupVerdict)
     passed: int = -1
     forced: int = -1
-    buffers: dict[int, list[Image | None]] = field(default_factory=dict)
+    buffers: dict[int, list[Snapshot | None]] = field(default_factory=dict)
     held: set[tuple[str, Key]] = field(default_factory=set)
     waiting: dict[tuple[int, Key], Vault] = field(default_factory=dict)
     persisted: set[Key] = field(default_factory=set)
     deleted: set[Key] = field(default_factory=set)
 
-    def images(self) -> Iterable[tuple[int, Image]]:
+    def snapshots(self) -> Iterable[tuple[int, Snapshot]]:
         return ((r, i) for r, pair in sorted(self.buffers.items()) for i in pair if i is not None)
 
-    def find(self, rank: int, key: Key) -> Image | None:
-        return next((i for r, i in self.images() if r == rank and i.key == key), None)
+    def find(self, rank: int, key: Key) -> Snapshot | None:
+        return next((i for r, i in self.snapshots() if r == rank and i.key == key), None)
 
     def send(self, to: Vault, action: Callable[[], None]) -> None:
         """Who does not know of the generation yet hears of it later; who has gone on does not care."""
@@ -87,7 +87,7 @@ class Vault:
     # -- a generation -------------------------------------------------------------------------------------------------
 
     def begin(self, plan: Plan) -> None:
-        """Known images that are newer than the restored one are of no use any more."""
+        """Known snapshots that are newer than the restored one are of no use any more."""
         self.states.note(plan)
         start = Key(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
         self.origin, self.frozen, self.rank, self.coordinator, self.coordinator_at = (
@@ -134,7 +134,7 @@ class Vault:
             self.alive
             and not self.frozen
             and step >= self.verdict.steps.not_before
-            and self._put(self.rank, Image(key))
+            and self._put(self.rank, Snapshot(key))
         ):
             self._offer(key)
         self.report()
@@ -149,7 +149,7 @@ class Vault:
         if self.verdict.accepted_step < step:
             return False
         if self.find(self.rank, key) is None:
-            if not self.alive or self.frozen or not self._put(self.rank, Image(key)):
+            if not self.alive or self.frozen or not self._put(self.rank, Snapshot(key)):
                 return False
             self.passed = max(self.passed, step)
             self._offer(key)
@@ -169,11 +169,11 @@ class Vault:
         else:
             self.passed = min(self.passed, step - 1)
 
-    def _put(self, rank: int, image: Image) -> bool:
+    def _put(self, rank: int, snapshot: Snapshot) -> bool:
         pair = self.buffers.setdefault(rank, [None, None])
         for i, old in enumerate(pair):
             if old is None or self.verdict.reusable(old.key):
-                pair[i] = image
+                pair[i] = snapshot
                 return True
         return False
 
@@ -188,7 +188,7 @@ class Vault:
                 del self.waiting[rank, key]
                 continue
             twin = self.states.ddp and self.rank is not None and self.find(self.rank, key) is not None
-            if self.find(rank, key) or self._put(rank, Image(key, has=("own",) if twin else PART_NAMES)):
+            if self.find(rank, key) or self._put(rank, Snapshot(key, has=("own",) if twin else PART_NAMES)):
                 del self.waiting[rank, key]
                 self.send(owner, lambda o=owner, k=key: o.confirmed(self.name, k))  # type: ignore[misc]
 
@@ -201,7 +201,7 @@ class Vault:
     def report(self) -> None:
         if self.rank is None or self.coordinator_at is None or not self.alive:
             return
-        seen = frozenset(i.key for r, i in self.images() if r == self.rank)
+        seen = frozenset(i.key for r, i in self.snapshots() if r == self.rank)
         whole = frozenset(k for k in seen if all((p.name, k) in self.held for p in self.peers if p.alive))
         pending = [k.step - 1 for k in seen - whole if not self.verdict.reusable(k)]
         report = VaultReport(
@@ -292,10 +292,10 @@ class States:
         place = (process.host.name, process.node_id)
         vault = self.vaults.get(place)
         if vault is None or not vault.alive:
-            ever = process.round_epoch in process.ever
+            ever = process.round_run in process.ever
             vault = self.vaults[place] = Vault(states=self, name=process.node_id, ever=ever)
-            vault.epoch = process.round_epoch
-        if vault.epoch != process.round_epoch:
+            vault.run_number = process.round_run
+        if vault.run_number != process.round_run:
             self.lose(vault)
             return self.vault(process)
         return vault
@@ -349,9 +349,9 @@ class States:
             if missing or (left and not vault.alive):
                 problem = f"{key} of rank {missing} is not here"
             if self.durable_interval is not None:
-                image = self._copy(0, key, PART_NAMES, "durable")
+                snapshot = self._copy(0, key, PART_NAMES, "durable")
                 if any(k > key for k in self.files):
-                    self._remove(key.origin, lambda directory: layout.discard_after(directory, RUN, image))
+                    self._remove(key.origin, lambda directory: layout.discard_after(directory, RUN, snapshot))
                 if not problem:
                     self.files.setdefault(key, set()).update(order.ranks)
             self.world.log(f"{process.name} has saved {key} of ranks {order.ranks}: {problem or 'well'}")
@@ -371,7 +371,7 @@ class States:
             vault.begin(plan)
 
     def _set_aside(self, vault: Vault, key: Key) -> None:
-        ranks = {rank for rank, image in vault.images() if image.key == key}
+        ranks = {rank for rank, snapshot in vault.snapshots() if snapshot.key == key}
         if ranks or key in self.files:
             self.files.setdefault(key, set()).update(ranks)
             self.aside.add(key)
@@ -379,17 +379,17 @@ class States:
     def assign(self, process: Process, plan: Plan, slot: int) -> None:
         by_node = {}
         for other in self.world.living():
-            if other.agent.cache.registered and other.round_epoch == process.round_epoch:
+            if other.agent.cache.registered and other.round_run == process.round_run:
                 by_node[other.node_id] = self.vault(other)
         self.vault(process).assign(plan, slot, by_node)
 
     def prepare(self, process: Process, plan: Plan, slot: int) -> str:
-        """Puts the chosen image in place. Says what is missing, if anything."""
+        """Puts the chosen snapshot in place. Says what is missing, if anything."""
         vault = self.vault(process)
         if not plan.recovery_step:
             return ""
         key = Key(plan.recovery_step, plan.recovery_origin)
-        near = [self.vault(p) for p in self.world.living() if p.round_epoch == process.round_epoch]
+        near = [self.vault(p) for p in self.world.living() if p.round_run == process.round_run]
         size = self.sizes[key.origin]
         ranks = [slot] if size == len(plan.active) else range(size)  # a new shard may have rows of any old one
         needed = {part for rank in ranks for part in part_names(rank, key, ddp=self.ddp)}
@@ -399,14 +399,14 @@ class States:
         pair = vault.buffers.setdefault(donor_of(slot, size), [None, None])
         there = next((i for i, old in enumerate(pair) if old is not None and old.key == key), None)
         free = there if there is not None else next((i for i, old in enumerate(pair) if old is None), 0)
-        pair[free] = Image(key)
+        pair[free] = Snapshot(key)
         return ""
 
     def holdings(self, process: Process, generation: int, problem: str, *, lists_all: bool = True) -> Holdings:
         vault = self.vault(process)
         if vault.ever or self.files:
-            process.ever.add(process.round_epoch)
-        copies = [self._copy(r, i.key, i.has, "memory") for r, i in vault.images()]
+            process.ever.add(process.round_run)
+        copies = [self._copy(r, i.key, i.has, "memory") for r, i in vault.snapshots()]
         files = [
             (r, k) for k, ranks in sorted(self.files.items()) for r in sorted(ranks) if lists_all or r == vault.rank
         ]
@@ -419,7 +419,7 @@ class States:
             port=1,
             copies=tuple(copies),
             problem=problem,
-            ever=process.round_epoch in process.ever,
+            ever=process.round_run in process.ever,
             is_partial=not lists_all and self.durable_interval is not None,
         )
 
@@ -444,9 +444,9 @@ class States:
         """All that these vaults and the files have."""
         found = {p for k, ranks in self.files.items() for r in ranks for p in part_names(r, k, ddp=self.ddp)}
         for vault in vaults:
-            for rank, image in vault.images() if vault.alive else ():
-                if not (intact and image.corrupt):
-                    found |= {p for p in part_names(rank, image.key, ddp=self.ddp) if p[0] in image.has}
+            for rank, snapshot in vault.snapshots() if vault.alive else ():
+                if not (intact and snapshot.corrupt):
+                    found |= {p for p in part_names(rank, snapshot.key, ddp=self.ddp) if p[0] in snapshot.has}
         return found
 
     def is_whole(self, key: Key, plan: Plan, vaults: Iterable[Vault]) -> bool:
@@ -456,11 +456,11 @@ class States:
         return fits and all(part_names(r, key, ddp=self.ddp) <= parts for r in range(ranks))
 
     def keys(self, vaults: Iterable[Vault]) -> set[Key]:
-        return set(self.files) | {i.key for v in vaults if v.alive for _, i in v.images()}
+        return set(self.files) | {i.key for v in vaults if v.alive for _, i in v.snapshots()}
 
 
 def part_names(rank: int, key: Key, *, ddp: bool) -> set[tuple[str, str]]:
-    """Name and digest of each part of an image."""
+    """Name and digest of each part of a snapshot."""
     return {(n, _digest(n, key, None if ddp and n == "shared" else rank)) for n in PART_NAMES}
 
 

@@ -11,8 +11,8 @@ from unittest import mock
 import pytest
 
 from tests.sim.cluster import Cluster
-from tests.sim.doubts import Doubts
-from tests.sim.looks import Looks
+from tests.sim.findings import Findings
+from tests.sim.hangs import Hangs
 from tests.sim.run import run_seed
 from tests.sim.world import World
 
@@ -39,7 +39,7 @@ def test_same_log_under_two_hash_seeds() -> None:
     assert first == digests("2")
 
 
-@pytest.mark.parametrize("part", [Looks, Doubts, Cluster])
+@pytest.mark.parametrize("part", [Hangs, Findings, Cluster])
 def test_a_part_that_is_off_changes_nothing(part: type) -> None:
     """Each has a source of chance of its own, so that a seed without it means what it meant before there was one."""
     seed = next(s for s in range(50) if not _drawn(part, World(s)).on)

@@ -35,7 +35,7 @@ def sights(world: World) -> set[str]:
         if gone.how == "lost":
             found.add(f"lost by {min(len(gone.witnesses), 2)} witnesses" if gone.witnesses else "lost by its lease")
     found |= {f"connections {'back' if p.back else 'broke'}" for p in world.oracle.of_kind(PeerLoss)}
-    if world.looks.withdrawn:
+    if world.hangs.withdrawn:
         found.add("alarm withdrawn")
     for plan in world.oracle.plans.values():
         read = world.oracle.reads.get(plan.plan_id)
@@ -63,7 +63,7 @@ def sights(world: World) -> set[str]:
         if "at most (--nnodes)" in process.end_reason:
             found.add("too many")
     found |= {f"etcd: {observation}" for observation in world.cluster.sights}
-    if world.oracle.epoch > 1:
+    if world.oracle.run_number > 1:
         found.add("wiped")
     if any(f.outcome == "succeeded" for f in world.oracle.finished):
         found.add("succeeded")

@@ -23,8 +23,8 @@ def test_any_fault_while_the_group_changes_its_size(seed: int) -> None:
 
 def sights(world: World) -> set[str]:
     found = {"declined"} if world.oracle.declined_growths else set()
-    for (epoch, generation), plan in world.oracle.plans.items():
-        before = world.oracle.plans.get((epoch, generation - 1), plan)
+    for (run_number, generation), plan in world.oracle.plans.items():
+        before = world.oracle.plans.get((run_number, generation - 1), plan)
         is_refusal = fallback.is_refusal(plan.cause)
         happened = {
             "shrinks with its state": plan.action == "shrink" and plan.recovery_topology,

@@ -20,15 +20,15 @@ from lmres.rendezvous.protocol.records import Keys
 from lmres.store.api import Delete, DeletePrefix, Put, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
 from tests.sim.cluster import Cluster
-from tests.sim.doubts import Doubts
+from tests.sim.findings import Findings
+from tests.sim.hangs import Hangs
 from tests.sim.links import Links
-from tests.sim.looks import Looks
 from tests.sim.oracle import Oracle
+from tests.sim.pauses import Pauses
 from tests.sim.process import Process
 from tests.sim.program import Program
 from tests.sim.racks import Racks
 from tests.sim.scenario import Scenario, scenario_of
-from tests.sim.standing import MemberProgress
 from tests.sim.states import States
 
 
@@ -63,9 +63,9 @@ class World:
         self.racks = Racks.of(self)
         self.states = States.of(self)
         self.links = Links.of(self)
-        self.looks = Looks.of(self)
-        self.doubts = Doubts.of(self)
-        self.standing = MemberProgress.of(self)
+        self.hangs = Hangs.of(self)
+        self.findings = Findings.of(self)
+        self.pauses = Pauses.of(self)
         self.oracle = Oracle(self)
         self.program = Program(self)
         self.now_ms = 0

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.drill.outages import DAYS, SERVERS, Outage, length_days
+from lmres.drill.outages import DAYS, SERVERS, TracedFault, length_days
 from lmres.drill.schedule import replayed_kind
 from lmres.drill.trace import COLUMNS, parse_trace, read_trace
 from lmres.errors import ConfigError
@@ -31,7 +31,7 @@ def test_the_kind_of_a_fault_in_any_letter_case() -> None:
 
 def test_a_fault_that_has_not_ended() -> None:
     (outage,) = parse_trace(f"{HEAD}\nn1,1.5,,Hardware,GPU,lost\n", source="t")
-    assert outage == Outage(node="n1", start_days=1.5, end_days=math.inf, kind="GPU")
+    assert outage == TracedFault(node="n1", start_days=1.5, end_days=math.inf, kind="GPU")
     assert length_days([outage]) == 1.5
 
 
@@ -81,6 +81,6 @@ GERMAN = TABLE.replace(",", ";").replace(".", ",")
 def test_a_trace_as_spreadsheets_save_it(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "t.csv").write_bytes(data)
     assert read_trace(tmp_path / "t.csv") == (
-        Outage(node="nä", start_days=1.5, end_days=1200.25, kind="GPU"),
-        Outage(node="n2", start_days=2.125, end_days=math.inf, kind="NIC"),
+        TracedFault(node="nä", start_days=1.5, end_days=1200.25, kind="GPU"),
+        TracedFault(node="n2", start_days=2.125, end_days=math.inf, kind="NIC"),
     )

@@ -32,7 +32,7 @@ _POLL_S = 0.05
 _ADVICE = "leave these hosts out, and check their cables, ports and GPUs"
 
 
-class _Verdict(msgspec.Struct):
+class _HostResult(msgspec.Struct):
     name: str
     fault: str | None
     record: PairCheck
@@ -55,8 +55,8 @@ def check_hosts(endpoint: str | None, count: int) -> CheckResult:
         store.set_timeout(timedelta(seconds=CHECK_S))
         store.set(f"verdict/{index}", msgspec.json.encode(_take_part(store, index, count, address)))
         if is_server:
-            verdicts = [msgspec.json.decode(store.get(f"verdict/{n}"), type=_Verdict) for n in range(count)]
-            store.set("result", msgspec.json.encode(_summary(verdicts)))
+            by_host = [msgspec.json.decode(store.get(f"verdict/{n}"), type=_HostResult) for n in range(count)]
+            store.set("result", msgspec.json.encode(_summary(by_host)))
         result = msgspec.json.decode(store.get("result"), type=CheckResult)
         if is_server:
             store.wait([f"left/{n}" for n in range(count) if n != index])
@@ -84,7 +84,7 @@ def _meet(host: str, port: int) -> tuple[Store, bool, str]:
     return store, is_server, advertised_address(local_addr=None, endpoint_host=host, connected_address=local)
 
 
-def _take_part(store: Store, index: int, count: int, address: str) -> _Verdict:
+def _take_part(store: Store, index: int, count: int, address: str) -> _HostResult:
     from lmres.scout.health.probes.ring import RingCheck
     from lmres.scout.health.probes.run import CheckedHost
 
@@ -98,7 +98,7 @@ def _take_part(store: Store, index: int, count: int, address: str) -> _Verdict:
             record = check.record
             store.set(f"check/{me}", msgspec.json.encode(record))
             if record.is_done:
-                return _Verdict(me, check.fault, record)
+                return _HostResult(me, check.fault, record)
             keys = [f"check/{name}" for name in check.partners if store.check([f"check/{name}"])]
             check.see([msgspec.json.decode(store.get(key), type=PairCheck) for key in keys])
             time.sleep(_POLL_S)
@@ -106,12 +106,12 @@ def _take_part(store: Store, index: int, count: int, address: str) -> _Verdict:
         check.cancel(MEET_S)
 
 
-def _summary(verdicts: list[_Verdict]) -> CheckResult:
-    count, results = len(verdicts), [each for verdict in verdicts for each in verdict.record.results.values()]
-    reasons = {v.name: v.fault or (v.record.unchecked and f"no matrix product: {v.record.unchecked}") for v in verdicts}
+def _summary(by_host: list[_HostResult]) -> CheckResult:
+    count, results = len(by_host), [each for host in by_host for each in host.record.results.values()]
+    reasons = {v.name: v.fault or (v.record.unchecked and f"no matrix product: {v.record.unchecked}") for v in by_host}
     if faults := [plain_text(f"{name}: {reason}") for name, reason in reasons.items() if reason]:
         return CheckResult("fail", "\n".join([f"{len(faults)} of {count} hosts are at fault", *faults[:32]]), _ADVICE)
-    unsure = [v.name for v in verdicts if v.fault is None or any(each.error for each in v.record.results.values())]
+    unsure = [v.name for v in by_host if v.fault is None or any(each.error for each in v.record.results.values())]
     if unsure:
         error = next((each.error for each in results if each.error), "a partner has not come")
         found = plain_text(f"collectives fail on {some_names(unsure)}, and no single host is at fault: {error}")

@@ -87,7 +87,7 @@ class PreemptionState:
             return _end(f"{notice.reason}; no time is left to wait for the others")
         if self.cache.me.node_id not in call.going:
             return None
-        self.save = self._own_images(plan, slot, call.target)
+        self.save = self._own_snapshots(plan, slot, call.target)
         if self.save is None or _is_done(inputs, self.save):
             return _end(f"{notice.reason}; the others wait for a standby")
         self.reason = (
@@ -121,7 +121,7 @@ class PreemptionState:
         self.reason = f"{(view.finished or plan).reason}; still writing: {some_names(left)}"
         return None
 
-    def _own_images(self, plan: Plan, slot: int, step: int) -> SaveStep | None:
+    def _own_snapshots(self, plan: Plan, slot: int, step: int) -> SaveStep | None:
         """Return the order to save the step at which the local workers are paused, None if they are not."""
         view, me = self.cache.view, self.cache.me
         paused, config = view.get(Paused, plan.generation, me.node_id), view.config

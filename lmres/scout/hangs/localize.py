@@ -202,11 +202,11 @@ def _has_arrived(group: GroupProgress, moved: set[int], waiting: set[int]) -> bo
 
 def _with_excuses(graph: WaitGraph, found: Localized) -> Localized:
     if found.failure_class == "hang" and not any(r.is_stopped for r in graph.ranks.values()):
-        return replace(found, excused=found.excused or _awaits_way_back(graph) or _all_await_input(graph))
+        return replace(found, excused=found.excused or _awaits_resume(graph) or _all_await_input(graph))
     return found
 
 
-def _awaits_way_back(graph: WaitGraph) -> bool:
+def _awaits_resume(graph: WaitGraph) -> bool:
     """Return whether a rank still seeks its step. A stream is read up to its place, which may take any time."""
     longest_ms = max((r.observation.quiet_ms for r in graph.ranks.values()), default=0)
 

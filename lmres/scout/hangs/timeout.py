@@ -13,8 +13,8 @@ in a thread whose phases are not recorded.) The policy's ``hang_timeout_s`` sets
   wait. The longest pause is kept when workers restart, because the program is the same.
 
 A worker that restores a state runs the set-up and a first step, as earlier workers have. If these ran on the same node,
-it has a shorter limit until its first new step is complete (``way_back_ms``). While a loop seeks, it must mark its
-progress, unless it waits for a data loader.
+it has a shorter limit until its first new step is complete (``resume_timeout_ms``). While a loop seeks, it must mark
+its progress, unless it waits for a data loader.
 
 Only pauses of the worker's own work count (``teaches``). Waiting for other ranks, writing files or being stopped says
 nothing about it. If the workers end during an alarm, the pause that caused the alarm counts too, so that a false alarm
@@ -38,7 +38,7 @@ SLOW_LEAST_MS = 600_000
 """The least limit for phases that may take long: a start, a checkpoint, the program's own code."""
 SET_UP_MS = 7_200_000
 START_FACTOR = 3
-WAY_BACK_LEAST_MS = 45_000
+RESUME_LEAST_MS = 45_000
 """The least limit during a resume with a fixed timeout. Restoring a large state may take half a minute."""
 SETTLED_STEPS = 3
 """Before this many steps a program may still compile."""
@@ -94,7 +94,9 @@ def timeout_ms(
     return fixed_ms
 
 
-def way_back_ms(setting_s: float | Literal["auto"], history: History, *, phase: Phase, in_loop: bool) -> int | None:
+def resume_timeout_ms(
+    setting_s: float | Literal["auto"], history: History, *, phase: Phase, in_loop: bool
+) -> int | None:
     """Return how long a worker that restores a state may be quiet before its first new step.
 
     None if earlier workers say nothing about it: there were none, or it waits for what may be slower this time. That is
@@ -103,7 +105,7 @@ def way_back_ms(setting_s: float | Literal["auto"], history: History, *, phase: 
     if not history.has_stepped or phase in ("loader", "checkpoint_io", "end") or (phase != "start" and not in_loop):
         return None
     least_ms = (
-        _usual_ms(history) if setting_s == "auto" else max(round(START_FACTOR * setting_s * 1000), WAY_BACK_LEAST_MS)
+        _usual_ms(history) if setting_s == "auto" else max(round(START_FACTOR * setting_s * 1000), RESUME_LEAST_MS)
     )
     if not in_loop:  # the program may do more than at its first start, such as look for its checkpoint
         return START_FACTOR * max(least_ms, history.set_up_ms)

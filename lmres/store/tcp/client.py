@@ -24,7 +24,7 @@ from lmres.store.limits import TxnRejected, check_txn, check_wait
 from lmres.store.tcp import wire
 from lmres.store.tcp.connection import StoreChannel
 from lmres.system.auth import Secret
-from lmres.system.sockets import Deadline, Target, lookup, reached
+from lmres.system.sockets import Deadline, SocketAddress, lookup, reached
 
 _MAX_WAIT_SLACK_MS = 250
 _T = TypeVar("_T")
@@ -156,8 +156,8 @@ class TcpStore:
         self._store_id = store_id
         return channel
 
-    def _targets(self, deadline: Deadline) -> tuple[Target, ...]:
-        targets: list[Target] = []
+    def _targets(self, deadline: Deadline) -> tuple[SocketAddress, ...]:
+        targets: list[SocketAddress] = []
         for host in self.addresses or (self._host,):
             targets += lookup(host, self._port, deadline, self._closed)
         return tuple(targets)

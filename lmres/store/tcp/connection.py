@@ -16,7 +16,7 @@ from lmres.store.tcp import wire
 from lmres.system.auth import Secret
 from lmres.system.framing import FrameReader
 from lmres.system.handshake import STORE, ForeignService, Handshake
-from lmres.system.sockets import Connection, Deadline, Target, connect_any
+from lmres.system.sockets import Connection, Deadline, SocketAddress, connect_any
 
 _CHUNK_BYTES = 1 << 16
 _T = TypeVar("_T")
@@ -32,7 +32,7 @@ class StoreChannel(Connection):
         self._secret = secret
         self._frames = FrameReader(wire.MAX_FRAME_BYTES)
 
-    def open(self, targets: tuple[Target, ...], hello: wire.StoreHello, deadline: Deadline) -> str:
+    def open(self, targets: tuple[SocketAddress, ...], hello: wire.StoreHello, deadline: Deadline) -> str:
         """Connect and send the hello. Return the id of the store that answers."""
         try:
             connect_any(targets, deadline, self._register)

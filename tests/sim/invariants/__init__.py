@@ -1,21 +1,22 @@
 """One property a file."""
 
 from tests.sim.invariants.alarm_before_hang import AlarmBeforeHang
-from tests.sim.invariants.all_have_told import AllHaveTold
+from tests.sim.invariants.all_have_reported import AllHaveReported
 from tests.sim.invariants.budgets import Budgets
 from tests.sim.invariants.committed_first import CommittedFirst
-from tests.sim.invariants.doubts_cost_nothing import DoubtsCostNothing
 from tests.sim.invariants.evidence_before_blame import EvidenceBeforeBlame
 from tests.sim.invariants.exit_codes import ExitCodes
+from tests.sim.invariants.failed_resume_ends_nothing import FailedResumeEndsNothing
+from tests.sim.invariants.findings_cost_nothing import FindingsCostNothing
 from tests.sim.invariants.grows_without_loss import GrowsWithoutLoss
 from tests.sim.invariants.honest_success import HonestSuccess
 from tests.sim.invariants.leaves_files import LeavesFiles
 from tests.sim.invariants.liveness import Liveness
 from tests.sim.invariants.names_are_owned import NamesAreOwned
 from tests.sim.invariants.never_step_0 import NeverStep0
+from tests.sim.invariants.no_agent_forgotten import NoAgentForgotten
 from tests.sim.invariants.no_false_loss import NoFalseLoss
 from tests.sim.invariants.no_step_lost import NoStepLost
-from tests.sim.invariants.nobody_forgotten import NobodyForgotten
 from tests.sim.invariants.nothing_dropped import NothingDropped
 from tests.sim.invariants.old_workers_gone import OldWorkersGone
 from tests.sim.invariants.one_owner import OneOwner
@@ -32,7 +33,6 @@ from tests.sim.invariants.stable_slots import StableSlots
 from tests.sim.invariants.state_in_reach import StateInReach
 from tests.sim.invariants.state_is_newest import StateIsNewest
 from tests.sim.invariants.store_ends_last import StoreEndsLast
-from tests.sim.invariants.way_back_ends_nothing import WayBackEndsNothing
 from tests.sim.invariants.witnesses_and_lease import WitnessesAndLease
 from tests.sim.oracle import Invariant
 
@@ -52,19 +52,19 @@ ALL: tuple[type[Invariant], ...] = (
     Budgets,
     EvidenceBeforeBlame,
     ExitCodes,
-    NobodyForgotten,
+    NoAgentForgotten,
     Liveness,
-    AllHaveTold,
+    AllHaveReported,
     StateInReach,
     StateIsNewest,
     SameState,
     AlarmBeforeHang,
     OnlyTheStuck,
-    DoubtsCostNothing,
+    FindingsCostNothing,
     OnlyTheFit,
     OnlyTrustedStates,
     NoStepLost,
-    WayBackEndsNothing,
+    FailedResumeEndsNothing,
     NothingDropped,
     NeverStep0,
     GrowsWithoutLoss,

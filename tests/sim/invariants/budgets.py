@@ -28,7 +28,7 @@ class Budgets(Invariant):
     def charged(self, process: Process, generation: int) -> None:
         if process.restarts_left < 0:
             self.fail(f"{process.name} was charged a restart that it does not have")
-        plans = [p for (e, _), p in sorted(self.oracle.plans.items()) if e == self.oracle.epoch]
+        plans = [p for (e, _), p in sorted(self.oracle.plans.items()) if e == self.oracle.run_number]
         newer = [p for p in plans if process.workers_generation < p.generation <= generation]
         if not any(process.node_id in p.charged for p in newer):
             self.fail(f"{process.name} spends a restart, but no plan charges it")

@@ -18,7 +18,7 @@ class CommittedFirst(Invariant):
         assert plan is not None
         if plan.slot_of(process.node_id, process.agent.me.incarnation) != slot:
             self.fail(f"{process.name} starts workers of slot {slot} in generation {generation}: not named in the plan")
-        if (process.round_epoch, generation) not in self.oracle.formed_ms:
+        if (process.round_run, generation) not in self.oracle.formed_ms:
             self.fail(f"{process.name} starts workers of generation {generation}, which has not formed")
         if generation <= self._last.get(process.name, 0):
             self.fail(f"{process.name} goes back from generation {self._last[process.name]} to {generation}")

@@ -42,7 +42,7 @@ class EvidenceBeforeBlame(Invariant):
             return
         if plan.failure_class == "collective_desync":
             return  # what all were doing says more than how some ended
-        first_ms = self.oracle.failed_ms[(self.oracle.epoch, previous.generation)]
+        first_ms = self.oracle.failed_ms[(self.oracle.run_number, previous.generation)]
         for node in previous.active:
             mine = self.oracle.process_of(node.incarnation) is self.oracle.deciding
             if self.oracle.beat_ms.get(node.incarnation, 0) <= first_ms and not mine:

@@ -46,7 +46,7 @@ class GrowsWithoutLoss(Invariant):
         steps = {read.paused[n.node_id].step if n.node_id in read.paused else None for n in previous.active}
         if steps != {plan.recovery_step} or plan.recovery_origin != previous.origin:
             self.fail(f"{plan.plan_id} grows at step {plan.recovery_step}, but the workers stood at {steps}")
-        group = self.world.program.group((self.oracle.epoch, previous.generation))
+        group = self.world.program.group((self.oracle.run_number, previous.generation))
         if self.world.program.step != plan.recovery_step and not any(workers.ignored for _, workers in group):
             self.fail(f"{plan.plan_id} grows at step {plan.recovery_step}, but {self.world.program.step} were made")
         if plan.charged or plan.strikes != previous.strikes or plan.failure_class != "none":
@@ -54,7 +54,9 @@ class GrowsWithoutLoss(Invariant):
 
     def _check_return(self, plan: Plan, grown: Plan) -> None:
         read, has_stepped = self.oracle.read(plan), self.world.program.step > grown.recovery_step
-        told_ms = self.oracle.plan_ms[self.oracle.epoch, grown.generation] - 5 * self.world.scenario.client_timeout_ms
+        told_ms = (
+            self.oracle.plan_ms[self.oracle.run_number, grown.generation] - 5 * self.world.scenario.client_timeout_ms
+        )
         is_lost = any(ms >= told_ms for ms in self.world.states.lost_at_ms.values())
         is_spoilt = is_lost or read.banned or any(e.trusted is not None for e in read.evidence)
         if has_stepped or is_spoilt or not any(e.cause.exception is not None for e in read.evidence):

@@ -13,14 +13,14 @@ class HonestSuccess(Invariant):
         record, oracle = write.record, self.oracle
         if write.by is None:
             return
-        if isinstance(record, Done) and (oracle.epoch, record.generation, record.node_id) not in oracle.trained:
+        if isinstance(record, Done) and (oracle.run_number, record.generation, record.node_id) not in oracle.trained:
             self.fail(f"{record.node_id} says that its workers of generation {record.generation} ended well")
         if isinstance(record, Finished) and record.outcome == "succeeded":
             plan = oracle.plan(record.generation)
             missing = [
                 n.node_id
                 for n in (plan.active if plan is not None else ())
-                if (oracle.epoch, record.generation, n.node_id) not in oracle.trained
+                if (oracle.run_number, record.generation, n.node_id) not in oracle.trained
             ]
             if plan is None or missing:
                 self.fail(f"the run is said to have succeeded, but not on {missing}")

@@ -34,7 +34,7 @@ class LeavesFiles(Invariant):
             return
         read = self.oracle.read(plan)
         banned, vaults = set(read.banned), truth.vaults_of(self.world, read.told)
-        banned |= {k for k in states.keys(vaults) if self.world.doubts.is_distrusted(k)}
+        banned |= {k for k in states.keys(vaults) if self.world.findings.is_distrusted(k)}
         newer = [k for k in states.keys(vaults) - banned if states.age(k) > states.age(key)]
         newer = [k for k in newer if states.is_whole(k, plan, vaults)]
         if not plan.writers:  # files that are there already stay, though not every vault has reported them
@@ -56,8 +56,8 @@ class LeavesFiles(Invariant):
                 self.fail(f"{plan.plan_id} ends the job, but {node.incarnation} was not told to end")
 
     def _could_stand(self, plan: Plan, previous: Plan) -> bool:
-        read, group = self.oracle.read(plan), (self.oracle.epoch, previous.generation)
-        asked_ms = self.world.standing.asked_ms.get(group)
+        read, group = self.oracle.read(plan), (self.oracle.run_number, previous.generation)
+        asked_ms = self.world.pauses.asked_ms.get(group)
         late = asked_ms is None or self.world.now_ms - asked_ms >= PAUSE_MS * 0.93
         failed = any(e.reaction == "recover" for e in read.evidence) or self.world.states.lost_at_ms
         lives = all(self.oracle.is_live(n.node_id, n.incarnation) for n in previous.active)

@@ -25,7 +25,7 @@ class NoFalseLoss(Invariant):
         beat_ms = self.oracle.beat_ms.get(gone.incarnation)
         if self.world.keys.lease(gone.node_id) in self.oracle.torn:
             return  # what was written over a heartbeat hides it
-        if process is None or not process.alive or process.end_epoch or beat_ms is None:
+        if process is None or not process.alive or process.end_run or beat_ms is None:
             return
         if gone.witnesses:
             return  # judged by ``witnesses_and_lease``

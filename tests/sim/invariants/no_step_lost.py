@@ -16,13 +16,13 @@ class NoStepLost(Invariant):
             self._check_rehearsal(plan, previous)
         if previous is None or not states.on or plan.action != "replace":
             return
-        read, group = self.oracle.read(plan), (self.oracle.epoch, previous.generation)
+        read, group = self.oracle.read(plan), (self.oracle.run_number, previous.generation)
         forced = any(e.reaction == "recover" for e in read.evidence) or "in time" in plan.reason
         forced = forced or plan.failure_class not in ("drain", "node_unhealthy", "straggler")
         forced = forced or bool(read.vacated)
         if forced or not read.formed or any(p.problem for p in read.paused.values()):
             return
-        asked_ms = self.world.standing.asked_ms.get(group, self.world.now_ms)
+        asked_ms = self.world.pauses.asked_ms.get(group, self.world.now_ms)
         if self.world.now_ms - asked_ms >= PAUSE_MS * 0.93:
             return
         step = self.world.program.step
@@ -31,7 +31,7 @@ class NoStepLost(Invariant):
             self.fail(f"{plan.plan_id} is made while workers of {[w.slot for w in standing]} do not stand at {step}")
         key = Key(step, previous.origin)
         vaults = truth.vaults_of(self.world, read.told)
-        spoilt = key in states.corrupted or states.lost_at_ms or self.world.doubts.is_distrusted(key)
+        spoilt = key in states.corrupted or states.lost_at_ms or self.world.findings.is_distrusted(key)
         if plan.recovery_step != step and not spoilt and states.is_whole(key, plan, vaults):
             self.fail(f"{plan.plan_id} resumes at {plan.recovery_step}, though all stood at {step}")
         if plan.recovery_step != step and not spoilt:

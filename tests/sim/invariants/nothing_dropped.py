@@ -28,10 +28,10 @@ class NothingDropped(Invariant):
 
 def newest_state(judge: Invariant, plan: Plan, previous: Plan | None, nodes: tuple[str, ...]) -> Key | None:
     """The newest state that the group before this plan could have restored from these nodes."""
-    states, doubts, vaults = judge.world.states, judge.world.doubts, truth.vaults_of(judge.world, nodes)
+    states, findings, vaults = judge.world.states, judge.world.findings, truth.vaults_of(judge.world, nodes)
     keys = states.keys(vaults) - judge.oracle.read(plan).banned if vaults else set()
     group = previous or plan
-    good = (k for k in keys if not doubts.is_distrusted(k, before=plan) and states.is_whole(k, group, vaults))
+    good = (k for k in keys if not findings.is_distrusted(k, before=plan) and states.is_whole(k, group, vaults))
     return max(good, key=states.age, default=None)
 
 

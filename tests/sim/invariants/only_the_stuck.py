@@ -20,9 +20,9 @@ class OnlyTheStuck(Invariant):
             self.fail(f"{plan.plan_id} names {named}, which is innocent: {plan.reason}")
 
     def _is_at_fault(self, plan: Plan, previous: Plan, node_id: str) -> bool:
-        looks, group = self.world.looks, (self.oracle.epoch, previous.generation)
+        hangs, group = self.world.hangs, (self.oracle.run_number, previous.generation)
         if plan.failure_class == "collective_desync":
-            desync = looks.desyncs.get(group)
+            desync = hangs.desyncs.get(group)
             return desync is not None and previous.active[desync.slot].node_id == node_id
-        since = [looks.since_ms[s.incarnation, s.number] for s in self.oracle.read(plan).alarms]
-        return looks.at_fault(group, node_id, min(since, default=0))
+        since = [hangs.since_ms[s.incarnation, s.number] for s in self.oracle.read(plan).alarms]
+        return hangs.at_fault(group, node_id, min(since, default=0))

@@ -10,9 +10,9 @@ from tests.sim.oracle import Invariant
 class OnlyTrustedStates(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
         key = Key(plan.recovery_step, plan.recovery_origin)
-        if plan.action != "stop" and self.world.doubts.is_distrusted(key):
+        if plan.action != "stop" and self.world.findings.is_distrusted(key):
             self.fail(f"{plan.plan_id} resumes at {key}, which is not to be trusted")
         states = self.world.states
         for held in sorted(states.keys(states.vaults.values())) if states.on and plan.action != "stop" else ():
-            if self.world.doubts.is_distrusted(held) and not any(doubt.covers(held) for doubt in plan.doubts):
+            if self.world.findings.is_distrusted(held) and not any(doubt.covers(held) for doubt in plan.doubts):
                 self.fail(f"{plan.plan_id} has forgotten that {held} is not to be trusted")

@@ -52,7 +52,7 @@ class QuietStandbys(Invariant):
         self.fail(f"{plan.plan_id} has no cause: {plan.reason}")
 
     def _late(self, previous: Plan) -> bool:
-        key = (self.oracle.epoch, previous.generation)
+        key = (self.oracle.run_number, previous.generation)
         since_ms, now_ms = self.oracle.plan_ms[key], self.world.now_ms
         outages_ms = sum(max(0, min(b, now_ms) - max(a, since_ms)) for a, b in self.world.freezes)
         waited_ms = now_ms - since_ms - outages_ms + len(self.world.freezes) * 2 * self.world.scenario.interval_ms

@@ -1,5 +1,5 @@
 """The run goes on from the newest state that is left: never older than one that all ranks could get from the vaults
-that were heard, and never older than the newest safe one while each rank's image is still with one of its holders.
+that were heard, and never older than the newest safe one while each rank's snapshot is still with one of its holders.
 
 The program starts by itself for want of a state only if there is none. States that are not to be trusted count for
 nothing."""
@@ -21,7 +21,7 @@ class StateIsNewest(Invariant):
         chosen = Key(plan.recovery_step, plan.recovery_origin)
         read = self.oracle.read(plan)
         banned, vaults = set(read.banned), truth.vaults_of(self.world, read.told)
-        banned |= {k for k in states.keys(vaults) if self.world.doubts.is_distrusted(k)}
+        banned |= {k for k in states.keys(vaults) if self.world.findings.is_distrusted(k)}
         for key in states.keys(vaults) - banned:
             if (lost or states.age(key) > states.age(chosen)) and states.is_whole(key, plan, vaults):
                 self.fail(f"{plan.plan_id} {'gives up' if lost else f'resumes at {chosen}'}, but {key} is there")
@@ -39,7 +39,7 @@ class StateIsNewest(Invariant):
         all_known = len(holders) == states.sizes[key.origin]  # else a vault was killed before it had its rank
         all_known = all_known and (len(holders) == len(plan.active) or not plan.reshard_refused)
         kept = all_known and all(any(v in heard for v in of_rank) for of_rank in holders.values())
-        distrusted = self.world.doubts.is_distrusted(key)
+        distrusted = self.world.findings.is_distrusted(key)
         if kept and not distrusted and key not in banned | states.corrupted and (lost or key > chosen):
             self.fail(
                 f"{plan.plan_id} {'gives up' if lost else f'resumes at {chosen}'}, but {key} was safe and is held"

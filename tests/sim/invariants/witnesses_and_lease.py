@@ -55,13 +55,7 @@ class WitnessesAndLease(Invariant):
         # The heartbeats of those that use a stopped member of etcd wait there.
         held_up = self.world.cluster.held_up_ms > now_ms - 4 * s.interval_ms
         undisturbed = s.clean_network and not self.world.slow_until_ms and not hiccup and not held_up
-        if (
-            undisturbed
-            and process is not None
-            and process.alive
-            and process.paused_ms is None
-            and not process.end_epoch
-        ):
+        if undisturbed and process is not None and process.alive and process.paused_ms is None and not process.end_run:
             self.fail(f"{gone.incarnation} was declared lost by {gone.witnesses} and lives")
 
     def _noted(self, loss: PeerLoss) -> None:
@@ -72,7 +66,11 @@ class WitnessesAndLease(Invariant):
         known = self._since_last_beat(loss)
         if len(known | {loss.by}) < 2 or loss.by in known:
             return
-        s, epoch, beat_ms = self.world.scenario, self.oracle.epoch, self.oracle.beat_ms.get(loss.incarnation, 0)
+        s, run_number, beat_ms = (
+            self.world.scenario,
+            self.oracle.run_number,
+            self.oracle.beat_ms.get(loss.incarnation, 0),
+        )
         if not s.clean_network:
             return
         since_ms = self.world.now_ms
@@ -85,14 +83,14 @@ class WitnessesAndLease(Invariant):
         def found() -> None:
             w = self.world
             disturbed = (
-                self.oracle.epoch != epoch
+                self.oracle.run_number != run_number
                 or w.slow_until_ms > since_ms - 2_000
                 or any(b > since_ms - SETTLED_MS for _, b in w.freezes)
                 or self.oracle.beat_ms.get(loss.incarnation, 0) != beat_ms
                 or beat_ms > died_ms
                 or self.oracle.torn
             )
-            calm = [p for p in deciders if p.alive and p.paused_ms is None and p.leave is None and not p.end_epoch]
+            calm = [p for p in deciders if p.alive and p.paused_ms is None and p.leave is None and not p.end_run]
             if disturbed or len(calm) < 2 or not self.oracle.is_live(loss.node_id, loss.incarnation):
                 return
             if len(self._since_last_beat(loss) & {p.node_id for p in calm}) < 2:

@@ -37,7 +37,7 @@ def kill_vault(world: QuorumWorld, process: Process | None = None) -> None:
 
 
 def corrupt_and_crash_all(world: QuorumWorld) -> None:
-    """An image is damaged just before all replicas need their stored states."""
+    """A snapshot is damaged just before all replicas need their stored states."""
     group: Any = world.rng.choice(world.groups)
     faults.corrupt_copy(group)
     crash_all(world)
@@ -133,7 +133,7 @@ def corruption(world: QuorumWorld) -> None:
     trained = [pair for replica in world.program.with_state() for pair in replica.nodes.values()]
     if trained:
         by, suspect = world.rng.choice(trained)[0], world.rng.choice(trained)
-        world.doubts.find(by, suspect, "silent_corruption", reaction="recover", evict=world.rng.random() < 0.5)
+        world.findings.find(by, suspect, "silent_corruption", reaction="recover", evict=world.rng.random() < 0.5)
 
 
 def at_the_end(world: QuorumWorld) -> None:

@@ -61,8 +61,8 @@ class GroupOracle(Oracle):
             previous = replace(previous, quarantined=before.quarantined)
             empty = {n.incarnation for n in previous.active if not n.node_id}
             self.reads[plan.plan_id] = replace(read, vacated=read.vacated - {""} | empty)
-        self.plans[self.epoch, part.generation] = part
-        self.world.doubts.learned(part)
+        self.plans[self.run_number, part.generation] = part
+        self.world.findings.learned(part)
         for invariant in self.invariants:
             invariant.planned(part, previous)
 
@@ -109,7 +109,9 @@ class RunOracle(Oracle):
             for invariant in group.oracle.invariants:
                 invariant.wrote(write)
         if isinstance(write.record, GroupFormed):
-            self.of(write.record.group).formed_ms.setdefault((self.epoch, write.record.generation), self.world.now_ms)
+            self.of(write.record.group).formed_ms.setdefault(
+                (self.run_number, write.record.generation), self.world.now_ms
+            )
         super()._keep(write)
 
     def _keep_plan(self, plan: Plan, by: Process | None) -> None:

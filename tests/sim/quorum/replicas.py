@@ -166,7 +166,7 @@ class Replicas:
             if any(w.state not in ("starting", "running", "done") for _, w in replica.nodes.values()):
                 self._running.remove(replica)
                 self._break(replica)
-            elif replica.runs and replica.name[0] == self.world.oracle.epoch:
+            elif replica.runs and replica.name[0] == self.world.oracle.run_number:
                 self._watch(replica)
                 if self._has_store:
                     self._go_on(replica)
@@ -287,7 +287,7 @@ class Replicas:
             self._stalled = None
             return
         others = [self.all[member.life] for member in epoch.members if member.life != sender.life]
-        if not all(r.runs and r.phase == "member" and r.name[0] == self.world.oracle.epoch for r in others):
+        if not all(r.runs and r.phase == "member" and r.name[0] == self.world.oracle.run_number for r in others):
             sender.awaited_ms = 0
             return
         sender.awaited_ms = sender.awaited_ms + STEP_MS if epoch == last else 0
@@ -378,7 +378,7 @@ class Replicas:
             for replica in present:
                 self._complete_step(replica, is_captured=is_captured)
         if self.step < world.scenario.total_steps:
-            world.standing.boundary([pair for replica in present for pair in replica.nodes.values()])
+            world.pauses.boundary([pair for replica in present for pair in replica.nodes.values()])
             return
         for replica in present:
             replica.phase, replica.due_ms = "finishing", None

@@ -8,7 +8,7 @@ from typing import Any
 
 from lmres.rendezvous.protocol.rounds import Freeze, Outcome
 from tests import orders
-from tests.sim.doubts import Doubts
+from tests.sim.findings import Findings
 from tests.sim.process import Process
 from tests.sim.quorum.oracle import GroupOracle, RunOracle
 from tests.sim.quorum.replicas import Replicas
@@ -25,7 +25,7 @@ class GroupWorld:
         whole, chance = world.states, random.Random(f"states of {world.seed}.{group}")
         view: Any = self
         self.states = States(view, whole.on, whole.ddp, whole.durable_interval, chance, disk=whole.disk)
-        self.doubts = Doubts(world=view, on=False, chance=chance)
+        self.findings = Findings(world=view, on=False, chance=chance)
         self.oracle = GroupOracle(view, world.oracle)
 
     def __getattr__(self, name: str) -> Any:
@@ -64,7 +64,7 @@ class ReplicaProcess(Process):
             if vault is not None and other.group != group:
                 other.states.lose(vault)
         if self.states.on and freeze is None:
-            self._told_epoch = self.round_epoch
+            self._reported_run = self.round_run
             self.holdings = self.states.holdings(self, 0, "", lists_all=not self.agent.settings.config.is_large)
             self.holdings = replace(self.holdings, group=group)
 
@@ -95,9 +95,9 @@ class QuorumWorld(World):
         super().__init__(seed, scenario=scenario, trace=trace)
         assert scenario.quorum is not None
         self.quorum = quorum = scenario.quorum
-        self.looks.on = False
+        self.hangs.on = False
         self.states.on = self.states.chance.random() < 0.75
-        self.doubts.sick_hosts.clear()
+        self.findings.sick_hosts.clear()
         self.oracle = RunOracle(self)
         self.program = Replicas(self)
         nodes = scenario.min_nodes if quorum.world == "fixed" else scenario.max_nodes

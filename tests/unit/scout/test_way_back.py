@@ -6,7 +6,7 @@ import pytest
 
 from lmres.scout.hangs.localize import localize
 from lmres.scout.hangs.report import NOT_ARMED, Phase, WorkerObservation
-from lmres.scout.hangs.timeout import History, timeout_ms, way_back_ms
+from lmres.scout.hangs.timeout import History, resume_timeout_ms, timeout_ms
 from tests.unit.scout.sights import report_of
 
 QUICK = History(longest_ms=100, set_up_ms=5_000, first_step_ms=1_000, has_stepped=True)
@@ -20,23 +20,26 @@ def test_only_auto_gives_a_first_batch_more_time() -> None:
 
 @pytest.mark.parametrize("phase", ["user", "forward", "backward", "optimizer", "collective"])
 def test_the_way_back_follows_earlier_workers(phase: Phase) -> None:
-    assert way_back_ms("auto", QUICK, phase=phase, in_loop=True) == 60_000
-    assert way_back_ms(3.0, QUICK, phase=phase, in_loop=True) == 45_000
-    assert way_back_ms(100.0, QUICK, phase=phase, in_loop=True) == 300_000
-    assert way_back_ms("auto", History(first_step_ms=400_000, has_stepped=True), phase=phase, in_loop=True) == 1_200_000
-    assert way_back_ms("auto", History(), phase=phase, in_loop=True) is None
+    assert resume_timeout_ms("auto", QUICK, phase=phase, in_loop=True) == 60_000
+    assert resume_timeout_ms(3.0, QUICK, phase=phase, in_loop=True) == 45_000
+    assert resume_timeout_ms(100.0, QUICK, phase=phase, in_loop=True) == 300_000
+    assert (
+        resume_timeout_ms("auto", History(first_step_ms=400_000, has_stepped=True), phase=phase, in_loop=True)
+        == 1_200_000
+    )
+    assert resume_timeout_ms("auto", History(), phase=phase, in_loop=True) is None
 
 
 def test_a_long_set_up_does_not_lengthen_the_limit_of_the_loop() -> None:
     history = History(has_stepped=True)
     history.note_start(900_000, phase="start", in_loop=False)
-    assert way_back_ms("auto", history, phase="start", in_loop=False) == 2_700_000
-    assert way_back_ms("auto", history, phase="forward", in_loop=True) == 60_000
+    assert resume_timeout_ms("auto", history, phase="start", in_loop=False) == 2_700_000
+    assert resume_timeout_ms("auto", history, phase="forward", in_loop=True) == 60_000
 
 
 @pytest.mark.parametrize(("phase", "in_loop"), [("loader", True), ("checkpoint_io", True), ("collective", False)])
 def test_what_may_be_slower_this_time_keeps_its_limit(phase: Phase, in_loop: bool) -> None:
-    assert way_back_ms("auto", QUICK, phase=phase, in_loop=in_loop) is None
+    assert resume_timeout_ms("auto", QUICK, phase=phase, in_loop=in_loop) is None
 
 
 def is_excused(*workers: dict[str, Any], auto: bool = True) -> bool:

@@ -10,7 +10,7 @@ from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
 from lmres.rendezvous.workers.stacks import read_stacks
 from lmres.scout.hangs.report import NOT_ARMED, WORK_PHASES, DevicePace, RankPace, WorkerObservation
-from lmres.scout.hangs.timeout import SET_UP_MS, History, Quiet, teaches, timeout_ms, way_back_ms
+from lmres.scout.hangs.timeout import SET_UP_MS, History, Quiet, resume_timeout_ms, teaches, timeout_ms
 
 FIRST_WORD_MS = 60_000
 _SURE_STATES = frozenset("TtZX")
@@ -100,7 +100,7 @@ class WatchedWorker:
         """Set ``timeout_ms`` for what the worker is doing now."""
         view, history, short_ms = self.view, self._history, None
         if view is not None and self.is_resuming and not self.is_stopped and (view.in_loop or not self._is_replica):
-            short_ms = way_back_ms(setting_s, history, phase=view.phase, in_loop=view.in_loop)
+            short_ms = resume_timeout_ms(setting_s, history, phase=view.phase, in_loop=view.in_loop)
         self.timeout_ms = short_ms or timeout_ms(
             setting_s,
             history,

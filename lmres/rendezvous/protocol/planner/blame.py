@@ -21,7 +21,7 @@ from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Strike
 from lmres.rendezvous.protocol.records import Evidence, Gone, Member
 from lmres.rendezvous.protocol.view import View
-from lmres.scout.device_errors import Origin, origin_of
+from lmres.scout.device_errors import ErrorSource, source_of
 from lmres.scout.evidence import WEIGHT_ORDER
 from lmres.scout.failures import traits_of
 
@@ -54,12 +54,12 @@ class FaultWitness:
     is_network: bool = False
 
 
-def device_origin(cause: Cause | None) -> Origin | None:
-    """Return the origin of a cause that is an error of a GPU or of NCCL, else None."""
+def device_source(cause: Cause | None) -> ErrorSource | None:
+    """Return the source of a cause that is an error of a GPU or of NCCL, else None."""
     if cause is None or cause.exception is None:
         return None
     is_memory = cause.exception.type_name.startswith("torch.") and cause.failure_class == "out_of_memory"
-    return "memory" if is_memory else origin_of(cause.exception.message)
+    return "memory" if is_memory else source_of(cause.exception.message)
 
 
 def witnesses(view: View, newest: Plan, done: frozenset[str]) -> list[FaultWitness]:
@@ -121,8 +121,8 @@ def first_cause(found: list[FaultWitness]) -> FaultWitness | None:
     """
     if not found:
         return None
-    if any(device_origin(w.cause) in ("hardware", "program") for w in found):  # that explains the unclear errors
-        found = [w for w in found if device_origin(w.cause) != "unclear"]
+    if any(device_source(w.cause) in ("hardware", "program") for w in found):  # that explains the unclear errors
+        found = [w for w in found if device_source(w.cause) != "unclear"]
     best = min(found, key=lambda w: (WEIGHT_ORDER[w.weight], w.revision))
     if not best.boot_id:
         return best
@@ -144,8 +144,8 @@ def is_clear(first: FaultWitness | None, found: list[FaultWitness]) -> bool:
     A broken connection blames no node. If workers on several nodes ended with ambiguous exits, all but one are
     consequences, and it is not known which one is the cause. The same holds for unclear errors of GPUs.
     """
-    if first is not None and device_origin(first.cause) == "unclear":
-        return len({w.cause.node_id for w in found if device_origin(w.cause) == "unclear"}) == 1
+    if first is not None and device_source(first.cause) == "unclear":
+        return len({w.cause.node_id for w in found if device_source(w.cause) == "unclear"}) == 1
     if first is None or first.weight == "primary":
         return first is None or first.attributed
     doubtful = {w.cause.node_id for w in found if w.weight == "ambiguous"}
@@ -208,7 +208,7 @@ def _signature(first: FaultWitness, clear: bool, *, restored: bool) -> str:
     traits = traits_of(cause.failure_class)
     if traits.builds_up and cause.step and not restored:
         return ""  # a leak ends every generation after the same number of steps
-    if device_origin(cause) in ("program", "unclear"):
+    if device_source(cause) in ("program", "unclear"):
         return f"{_ON_DEVICE}{_STEP}{cause.step}"  # which call, library or thread meets the error first is chance
     if cause.after_loop:
         return f"after the loop{_STEP}"  # an upload may fail in another way each time
@@ -260,17 +260,17 @@ def _is_striking(cause: Cause, newest: Plan, streak: Streak) -> bool:
         return False
     if newest.group is not None and cause.exit_status == ExitCode.INFRASTRUCTURE_LOST:
         return False  # the worker must start again because of another replica
-    origin, before = device_origin(cause), newest.cause
-    if origin == "unclear" and before is not None and device_origin(before) == "unclear":
+    source, before = device_source(cause), newest.cause
+    if source == "unclear" and before is not None and device_source(before) == "unclear":
         return before.node_id == cause.node_id or all(node.node_id != before.node_id for node in newest.active)
-    return origin != "memory" and traits_of(cause.failure_class).fault_of == "unclear"
+    return source != "memory" and traits_of(cause.failure_class).fault_of == "unclear"
 
 
 def follows_the_step(cause: Cause, newest: Plan, streak: Streak) -> bool:
     """Return whether this is an unclear error of a GPU that two nodes have had at the same step, one after the other.
     ``streak`` includes it."""
     before = newest.cause
-    if before is None or not device_origin(before) == device_origin(cause) == "unclear":
+    if before is None or not device_source(before) == device_source(cause) == "unclear":
         return False
     if not cause.step or streak.signature != newest.streak.signature:
         return False

@@ -32,7 +32,7 @@ from dataclasses import dataclass, replace
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import topology_words
 from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan, Streak
-from lmres.rendezvous.protocol.planner.blame import FEW_STEPS, device_origin
+from lmres.rendezvous.protocol.planner.blame import FEW_STEPS, device_source
 from lmres.scout.failures import traits_of
 
 RESUME_ERROR = "lmres.errors.ResumeError"
@@ -53,7 +53,7 @@ _OF_PROGRAM = "lmres.errors.ProgramError"
 _CONFIGURATION = "lmres.errors.ConfigError"
 DIRECT_AFTER = 2
 MAX_FAILURES = 3
-"""After this many failed ways back in a row, the state is given up."""
+"""After this many failed resumes in a row, the state is given up."""
 CRAWL_FACTOR = 2
 """So many times the limit for equal failures may each gain only a step or two."""
 OUTSIDE_FACTOR = 5
@@ -136,7 +136,7 @@ def _after_program_failed(same: Fallback, cause: Cause, streak: Streak, *, limit
 def _one_down(newest: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> FallbackChoice:
     """Return the fallback after a failed resume, which is number ``failures`` in a row."""
     own, was_back = newest.fallback.own_failure, came_back(cause, streak)
-    # Failed ways back do not interrupt the count of the program's own failure, or the two would take turns for ever.
+    # Failed resumes do not interrupt the count of the program's own failure, or the two would take turns for ever.
     own_streak = newest.streak if own and newest.streak.signature == own else None
     if failures < MAX_FAILURES:
         is_last = failures >= DIRECT_AFTER
@@ -159,15 +159,15 @@ def _one_down(newest: Plan, cause: Cause, streak: Streak, failures: int, *, exac
 
 def resume_failed(newest: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
     """Return whether the workers failed before their first new step, and not for a reason of the program's own."""
-    origin = device_origin(cause)
-    if origin == "hardware":
+    source = device_source(cause)
+    if source == "hardware":
         return False
     if _has_raised(cause, RESUME_ERROR):
         return True
     is_early = cause.on_way_back if cause.step is None else cause.step <= newest.recovery_step
     if not newest.recovery_step or not is_early:
         return False
-    if origin == "unclear" and 0 < streak.count < limit:
+    if source == "unclear" and 0 < streak.count < limit:
         return False  # the node gets its strikes first, so that a bad GPU does not cost the state
     if is_from_outside(cause):
         return cause.on_way_back and streak.count >= limit
@@ -203,7 +203,7 @@ def code_with_state(cause: Cause | None) -> ExitCode:
 
 def code_for(cause: Cause | None, of_program: ExitCode) -> ExitCode:
     """Return the exit code of a run that this failure ends: ``of_program``, unless lmres or a GPU has failed."""
-    if of_program == ExitCode.NO_PROGRESS and device_origin(cause) == "hardware":
+    if of_program == ExitCode.NO_PROGRESS and device_source(cause) == "hardware":
         return ExitCode.INFRASTRUCTURE_LOST
     name = cause.exception.type_name if cause is not None and cause.exception is not None else ""
     if not name.startswith("lmres.") or name == _OF_PROGRAM:
@@ -261,6 +261,6 @@ def is_from_outside(cause: Cause) -> bool:
     traits = traits_of(cause.failure_class)
     if traits.builds_up:
         return False
-    if device_origin(cause) == "hardware":
+    if device_source(cause) == "hardware":
         return True
     return traits.fault_of in ("node", "outside") or cause.exit_status in _SIGNALS_FROM_OUTSIDE

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from lmres.scout.device_errors import origin_of
+from lmres.scout.device_errors import source_of
 from lmres.scout.health import rdma
 from lmres.scout.health.pairs import PairCheck, PairResult, fault_of, is_suspect, partners_of
 from lmres.scout.health.probes import readers
@@ -123,7 +123,7 @@ class RingCheck:
         with started(self._host, None, gpus) as messages:
             found = next((m for _ in self._turns(_limit_s(gpus)) for m in messages.read()), _too_late(gpus))
         error = found.get("error", "")
-        if "wrong" in found or origin_of(error) == "hardware":
+        if "wrong" in found or source_of(error) == "hardware":
             self._say(product=one_line(found.get("wrong", error)))
         elif error:
             log.warning("the matrix product of this host is not checked: %s", one_line(error))

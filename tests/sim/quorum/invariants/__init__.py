@@ -18,7 +18,7 @@ OF_RUN: tuple[type[Invariant], ...] = (
     known.WitnessesAndLease,
     known.QuarantineHolds,
     known.ExitCodes,
-    known.NobodyForgotten,
+    known.NoAgentForgotten,
     known.Liveness,
     known.OnlyTheFit,
     GroupsApart,

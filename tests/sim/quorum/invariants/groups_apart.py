@@ -14,7 +14,7 @@ class GroupsApart(QuorumInvariant):
         replica = self.world.program.of(process.workers)
         assert replica is not None
         head = self.oracle.of(replica.group).newest_plan()
-        is_current = head is not None and (self.oracle.epoch, head.generation) == replica.name
+        is_current = head is not None and (self.oracle.run_number, head.generation) == replica.name
         if (
             is_current
             and outcome.end is None

@@ -17,7 +17,7 @@ class OneResult(QuorumInvariant):
         if head is None or head.generation != record.generation:
             self.fail(f"generation {record.generation} succeeded, but it is not the newest")
         assert head is not None
-        current = [r for r in program.all.values() if r.name == (self.oracle.epoch, head.generations[r.group])]
+        current = [r for r in program.all.values() if r.name == (self.oracle.run_number, head.generations[r.group])]
         results = {r.life: r.result for r in current if r.result is not None}
         ended = [r for r in current if r.result and all(w.state == "done" for _, w in r.nodes.values())]
         if not ended:

@@ -1,7 +1,7 @@
-"""What is wrong though nothing has failed yet: hosts that are not fit, slow ranks, states that are not to be trusted.
+"""Findings without a failure: unfit hosts, slow ranks, and snapshots that may be corrupt.
 
-The checks and the detectors are played: each says what the shipped ones would say, in the records that they have. In
-about half of the seeds nothing is ever found, so that those seeds mean what they always meant.
+The checks and the detectors are simulated, and write the records of the real ones. About half of the seeds have no
+findings.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Taint:
 
     ``given_up_by``: the plan that goes on without them although they are good."""
 
-    epoch: int
+    run_number: int
     trusted: Key
     origin: int
     given_up_by: Plan | None = None
@@ -39,7 +39,7 @@ class Taint:
 
 
 @dataclass(slots=True)
-class Doubts:
+class Findings:
     """``unfit``: by process name; ``sick_hosts``: whoever starts there is unfit before it joins."""
 
     world: World
@@ -51,10 +51,10 @@ class Doubts:
     taints: list[Taint] = field(default_factory=list)
 
     @staticmethod
-    def of(world: World) -> Doubts:
+    def of(world: World) -> Findings:
         chance = random.Random(f"doubts of {world.seed}")
         on = chance.random() < 0.5 and world.scenario.theme != "large"
-        found = Doubts(world=world, on=on, chance=chance)
+        found = Findings(world=world, on=on, chance=chance)
         if on and chance.random() < 0.2:
             found.sick_hosts.add(f"n{chance.randint(0, 3)}")
         return found
@@ -96,12 +96,12 @@ class Doubts:
         oracle = self.world.oracle
         before = oracle.plan(plan.from_generation)
         if plan.fallback.reason and before is not None:
-            self.taints.append(Taint(oracle.epoch, Key(0, 0), before.origin, plan))
+            self.taints.append(Taint(oracle.run_number, Key(0, 0), before.origin, plan))
         if plan.rollback and before is not None:
-            self.taints.append(Taint(oracle.epoch, Key(plan.recovery_step, plan.recovery_origin), before.origin))
+            self.taints.append(Taint(oracle.run_number, Key(plan.recovery_step, plan.recovery_origin), before.origin))
         for evidence in oracle.read(plan).evidence if before is not None else ():
             if evidence.reaction == "recover" and evidence.trusted not in (None, (0, 0)) and before is not None:
-                self.taints.append(Taint(oracle.epoch, Key(*evidence.trusted), before.origin))
+                self.taints.append(Taint(oracle.run_number, Key(*evidence.trusted), before.origin))
         if plan.action != "stop" and self._is_last_resort(plan):
             left = {(d.step, d.origin, d.until) for d in plan.doubts}
             self.taints = [t for t in self.taints if t.given_up_by is not None or (*t.trusted, t.origin) in left]
@@ -118,7 +118,7 @@ class Doubts:
     def is_distrusted(self, key: Key, *, before: Plan | None = None) -> bool:
         """Whether this state must not be restored any more. ``before``: what this plan gives up does not count."""
         taints = (t for t in self.taints if before is None or t.given_up_by != before)
-        return any(t.covers(key) for t in taints if t.epoch == self.world.oracle.epoch)
+        return any(t.covers(key) for t in taints if t.run_number == self.world.oracle.run_number)
 
     # -- detectors ----------------------------------------------------------------------------------------------------
 

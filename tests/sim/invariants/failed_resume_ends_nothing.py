@@ -6,7 +6,7 @@ from lmres.rendezvous.protocol.planner.fallback import MISMATCH, REFUSED, RESUME
 from tests.sim.oracle import Invariant
 
 
-class WayBackEndsNothing(Invariant):
+class FailedResumeEndsNothing(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
         exception = plan.cause.exception if plan.cause is not None else None
         if previous is None or exception is None or exception.type_name not in (RESUME_ERROR, MISMATCH, REFUSED):

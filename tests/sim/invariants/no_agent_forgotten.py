@@ -5,7 +5,7 @@ from tests.sim.oracle import Invariant
 from tests.sim.process import Process
 
 
-class NobodyForgotten(Invariant):
+class NoAgentForgotten(Invariant):
     def wiped(self, by: Process | None) -> None:
         for member in self.oracle.of_kind(Member):
             if self.oracle.torn_and_silent(member):

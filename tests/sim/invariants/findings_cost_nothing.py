@@ -8,7 +8,7 @@ from tests.sim.invariants.truth import LOCALIZED
 from tests.sim.oracle import Invariant
 
 
-class DoubtsCostNothing(Invariant):
+class FindingsCostNothing(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
         if previous is None:
             return

@@ -1,11 +1,11 @@
-"""Workers that stand still, and what their agents see of them: alarms, answers to them, withdrawals.
+"""Workers that hang, and what their agents report about them: alarms, answers to alarms, withdrawals.
 
-What an alarm leads to is the shipped protocol, and who is at fault says the shipped ``localize``. Played are the
-workers and their progress pages. A group uses one process group in which each step makes two collectives; a rank that
-stands still has not entered the next one, or has not come out of the last one, or is inside like all others; who waits
-for it is inside. The page of a worker that has ended can sometimes still be read.
+The protocol and ``localize`` are the real code. The workers and their progress pages are simulated. A group has one
+process group, and each step makes two collectives. A hung rank has not entered the next collective, has not left the
+last one, or is inside like all others. The ranks that wait for it are inside. The page of a worker that has ended can
+sometimes still be read.
 
-In about half of the seeds nobody watches, so that those seeds mean what they always meant.
+About half of the seeds have no hangs.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Desync:
 
 
 @dataclass(slots=True)
-class Looks:
+class Hangs:
     """``deaf``: until when a process does not see or answer. ``frontier``: operations that a group which stands still
     has left behind. ``since_ms``: by incarnation and number of a report with an alarm, when that was first raised."""
 
@@ -78,10 +78,10 @@ class Looks:
     _slow: dict[Group, tuple[Process, Workers]] = field(default_factory=dict)
 
     @staticmethod
-    def of(world: World) -> Looks:
+    def of(world: World) -> Hangs:
         chance = random.Random(f"looks of {world.seed}")
         on = chance.random() < 0.5 and world.scenario.theme != "large"
-        return Looks(world=world, on=on, chance=chance, timeout_ms=chance.choice((1_500, 2_500, 4_000)))
+        return Hangs(world=world, on=on, chance=chance, timeout_ms=chance.choice((1_500, 2_500, 4_000)))
 
     # -- an agent watches ---------------------------------------------------------------------------------------------
 
@@ -138,7 +138,7 @@ class Looks:
         asked = orders.look(process.outcome) if process.outcome is not None else None
         if asked is None or self._is_deaf(process):
             return
-        turn = (process.name, (process.round_epoch, asked))
+        turn = (process.name, (process.round_run, asked))
         if turn in self._answering:
             return
         self._answering.add(turn)

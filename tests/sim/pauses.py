@@ -1,8 +1,8 @@
-"""Workers that are asked to stand still at a boundary before a plan that nothing forces.
+"""Workers that are asked to pause at the end of a step, before a plan that no failure forces.
 
-What is asked, and when all stand, is the shipped protocol; played are the agent's word on the page, the worker that
-looks at it once a step, saves and says so, or does not, late, or can not. Steps are made by a group together, so one
-that stands holds up the others within their next step.
+The real protocol decides what is asked, and when all have paused. The worker is simulated: it reads the request once a
+step, and then takes a snapshot and pauses, does so late, can not, or ignores it. A group makes its steps together, so a
+paused worker holds up the others in their next step.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ KINDS: tuple[Kind, ...] = ("good", "late", "can not", "does not")
 
 
 @dataclass(slots=True)
-class MemberProgress:
+class Pauses:
     """``asked_ms``: when an agent was first asked, since it was last let go, in a generation."""
 
     world: World
@@ -37,8 +37,8 @@ class MemberProgress:
     kinds: dict[tuple[Group, int], Kind] = field(default_factory=dict)
 
     @staticmethod
-    def of(world: World) -> MemberProgress:
-        return MemberProgress(world=world, chance=random.Random(f"standing of {world.seed}"))
+    def of(world: World) -> Pauses:
+        return Pauses(world=world, chance=random.Random(f"standing of {world.seed}"))
 
     def kind(self, workers: Workers) -> Kind:
         key = (workers.group, workers.slot)

@@ -7,7 +7,7 @@ from lmres.rendezvous.protocol.records import Evidence, Gone, Member
 from tests.sim.oracle import Invariant, Write
 
 
-class AllHaveTold(Invariant):
+class AllHaveReported(Invariant):
     def __init__(self, oracle) -> None:  # type: ignore[no-untyped-def]
         super().__init__(oracle)
         self._trouble_ms: dict[tuple[int, int], int] = {}
@@ -20,12 +20,12 @@ class AllHaveTold(Invariant):
         if isinstance(record, Member):
             self._joined_ms.setdefault(record.incarnation, now_ms)
         if isinstance(record, (Evidence, Gone, Member)):
-            self._trouble_ms.setdefault((self.oracle.epoch, generation), now_ms)
+            self._trouble_ms.setdefault((self.oracle.run_number, generation), now_ms)
 
     def planned(self, plan: Plan, previous: Plan | None) -> None:
         if plan.action == "stop" or not self.world.states.on:
             return
-        read, group = self.oracle.read(plan), (self.oracle.epoch, plan.from_generation)
+        read, group = self.oracle.read(plan), (self.oracle.run_number, plan.from_generation)
         busy = {n.node_id for n in (*previous.active, *plan.active)} if previous is not None else set()
         # A group that does not form is trouble too, of which no record tells.
         since_ms = min(self._trouble_ms.get(group, 0), self.oracle.asked_ms.get(group, self.world.now_ms))
