@@ -167,8 +167,11 @@ class AgentMetrics:
         self._provider = MeterProvider([PeriodicExportingMetricReader(exporter())], shutdown_on_exit=False)
         meter = self._provider.get_meter("lmres", __version__)
         for metric in METRICS:
-            create = meter.create_observable_counter if metric.kind == "counter" else meter.create_observable_gauge
-            create(metric.name, [partial(self._observe, metric)], description=metric.help)
+            callbacks = [partial(self._observe, metric)]
+            if metric.kind == "counter":
+                meter.create_observable_counter(metric.name, callbacks, description=metric.help)
+            else:
+                meter.create_observable_gauge(metric.name, callbacks, description=metric.help)
         log.debug("the metrics are sent to the OTLP endpoint")
 
     def _observe(self, metric: Metric, _options: object) -> Iterable[Observation]:

@@ -25,7 +25,7 @@ class ReplicaStory(Story):
         self.group = group
         return self
 
-    def head(self) -> Plan:
+    def newest_plan(self) -> Plan:
         head = group_view(self.view, self.group).newest_plan()
         assert head is not None
         return head

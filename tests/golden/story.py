@@ -104,7 +104,7 @@ class Story:
     def incarnation(self, node: str) -> str:
         return f"{node}.{self._incarnations[node]}"
 
-    def head(self) -> Plan:
+    def newest_plan(self) -> Plan:
         head = self.view.newest_plan()
         assert head is not None
         return head

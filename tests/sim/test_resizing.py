@@ -54,7 +54,7 @@ SUFFICIENT = (1, 15, 16)
 """In these seeds every way was seen when this was written."""
 PLANTED: dict[str, tuple[Any, str, Any, int]] = {
     "failed_growth_is_kept": (growth, "undone", lambda *_, **__: (), 1),
-    "grows_without_pause": (restarts, "_paused_state", _newest_state, 1),
+    "grows_without_pause": (restarts, "paused_state", _newest_state, 1),
     "grows_despite_refusal": (growth, "obstacle", lambda *_: "", 1),
 }
 """What is patched, and the seed that found the bug when this was written."""

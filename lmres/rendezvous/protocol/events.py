@@ -164,9 +164,9 @@ class EventDeriver:
         self._read_epoch(view)
         self._read_declined(view, newest)
         for own in group_views(view) if has_reports else ():
-            if self._group_versions.get(own.group) is not own.version and (part := own.newest_plan()) is not None:
+            if self._group_versions.get(own.group) is not own.version and (in_force := own.newest_plan()) is not None:
                 self._group_versions[own.group] = own.version
-                self._read_present(own, part)
+                self._read_present(own, in_force)
 
     def _read_causes(self, view: View, plan: Plan, *, has_reports: bool) -> None:
         if has_reports:

@@ -24,6 +24,7 @@ from lmres.rendezvous.protocol.records import Member, Refused, RegistrationFence
 from lmres.rendezvous.protocol.rounds import Asked, End, Inputs, Requests
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
+from lmres.system.words import counted
 
 
 @dataclass(slots=True)
@@ -204,8 +205,8 @@ class Joining:
             return
         view, me = self.cache.view, self.cache.me
         plan = view.newest_plan()
-        counted = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
-        ahead = list(takewhile(lambda member: member.node_id != me.node_id, counted))
+        usable = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
+        ahead = list(takewhile(lambda member: member.node_id != me.node_id, usable))
         limit = self.config.max_nodes
         active = plan is not None and plan.slot_of(me.node_id, me.incarnation) is not None
         watched = {m.node_id for m in self.cache.watched()}

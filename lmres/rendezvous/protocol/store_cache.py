@@ -406,7 +406,7 @@ class StoreCache:
         yield Txn(compares=compares, success=(DeletePrefix(prefix=self.keys.base),))
         self._forget()
 
-    # -- deciders ----------------------------------------------------------------------------------------------------
+    # -- deciders -----------------------------------------------------------------------------------------------------
 
     def deciders(self) -> tuple[str, ...]:
         """Return the node ids of the agents that watch all members and decide: active nodes in slot order, then

@@ -148,7 +148,7 @@ def newest_request(prefix: str) -> bytes:
     return msgspec.json.encode({**_keys_with(prefix), **only})
 
 
-def _op(op: Op, prefix: str, lease: int) -> dict[str, object]:
+def _op(op: Op, prefix: str, lease: int) -> dict[str, dict[str, object]]:
     kind, message = "request_range", dict[str, object]()
     match op:
         case Put():

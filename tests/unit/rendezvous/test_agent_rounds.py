@@ -108,7 +108,7 @@ def test_an_agent_can_join_a_large_run_after_many_failures(engine: StoreEngine) 
         for node in (a, b):
             node.starts()
     assert head(a).generation == 13
-    read = engine.apply(Txn(success=(Range(prefix=KEYS.ctl), Range(prefix=KEYS.reg))))
+    read = engine.apply(Txn(success=(Range(prefix=KEYS.ctl), Range(prefix=KEYS.reg), Range(prefix=KEYS.reports))))
     assert len(wire.encode_frame(wire.Reply(id=1, ok=read))) <= wire.MAX_FRAME_BYTES
     kept = {e.generation for _, e in a.agent.view.under(Evidence)}
     assert 12 in kept, "that of the last failure"
