@@ -28,6 +28,7 @@ from lmres.cli.text import table
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import agent as protocol
+from lmres.rendezvous.protocol import decider
 from lmres.rendezvous.protocol.codec import encode, packed
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.replicas import decide_run
@@ -203,7 +204,7 @@ def measure(run: Run) -> dict[str, float]:
         took_s.append(time.process_time() - began_s)
         return decision
 
-    with mock.patch.object(protocol, "decide_run", timed):
+    with mock.patch.object(decider, "decide_run", timed):
         run.train()
         run.active.moved.clear()
         run.tick()

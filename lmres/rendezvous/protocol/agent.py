@@ -193,6 +193,8 @@ class Agent:
             yield from self.cache.restore_lasting()
             yield from self._declare_lost(inputs)
             yield from self.cache.name_deciders()
+            yield from self.joining.leave_if_too_many()
+            self.end = self.end or self.joining.end
             yield from self._advance(inputs)
             yield from self._report_holdings(inputs)
             yield from self.removal.follow()
@@ -313,8 +315,6 @@ class Agent:
             found = self.peer_losses.find(self.view, leases, member, now_ms)
             if found is not None:
                 yield from self.cache.give_up(member, found.reason, quiet_ms=found.quiet_ms, witnesses=found.witnesses)
-        yield from self.joining.leave_if_too_many()
-        self.end = self.end or self.joining.end
 
     # -- moving on ----------------------------------------------------------------------------------------------------
 
@@ -426,7 +426,8 @@ class Agent:
         takers = [call.group for call in parts if self.me.node_id in call.takes]
         self._kept_group = takers[0] if takers and self._kept_group not in takers else self.group
         wanted = (self.group, self.own.generation)
-        return next((call for call in parts if (call.group, call.generation) == wanted), Call(generation=wanted[1]))
+        nothing = Call(node_id="", incarnation="", generation=wanted[1])
+        return next((call for call in parts if (call.group, call.generation) == wanted), nothing)
 
     def _answer_call(self, *, inspect: bool, is_lister: bool) -> None:
         """Turn the call into orders for this host.

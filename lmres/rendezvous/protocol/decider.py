@@ -37,7 +37,7 @@ class Decider:
     """
 
     def __init__(self, settings: AgentSettings, cache: StoreCache) -> None:
-        self.call = Call(generation=0)
+        self.call = Call(node_id="", incarnation="", generation=0)
         self.commit_in_ms: int | None = None
         self.gave_up = ""
         self._settings = settings
@@ -112,6 +112,8 @@ class Decider:
         view, plan = timing.view, timing.view.newest_plan()
         needs_vaults = wait.freeze or (isinstance(decision, Commit) and decision.plan.action != "stop")
         return Call(
+            node_id="",
+            incarnation="",
             generation=view.generation,
             freeze=needs_vaults and self._settings.checkpointing.enabled,
             look_since=wanted_since(view, plan) if plan is not None and timing.awaited_reports else 0,
@@ -192,6 +194,8 @@ def _merged(calls: Sequence[Call], generation: int, group: int | None = None) ->
     for part in (part for call in calls for part in call.parts):
         parts.setdefault((part.generation, part.group), []).append(part)
     return Call(
+        node_id="",
+        incarnation="",
         generation=generation,
         group=group,
         parts=tuple(_merged(found, *key) for key, found in parts.items()),

@@ -207,8 +207,8 @@ class Call:
 
     OPTIONAL = ("parts", "group", "takes", "beyond")
 
-    node_id: str = ""
-    incarnation: str = ""
+    node_id: str
+    incarnation: str
     generation: int
     freeze: bool = False
     look_since: int = 0

@@ -21,7 +21,7 @@ class Bench:
         self.evidence: list[corruption.Charge] = []
         self.events: list[dict[str, Any]] = []
         self.pokes = 0
-        view = SimpleNamespace(head=lambda: PLAN, plans_after=lambda generation: (), member=lambda node_id: None)
+        view = SimpleNamespace(newest_plan=lambda: PLAN, plans_after=lambda generation: (), member=lambda node_id: None)
         agent = SimpleNamespace(own=view, me=None, cache=SimpleNamespace(leases=None))
         worker_group = SimpleNamespace(
             generation=3, faults=SimpleNamespace(add_charge=lambda charge, at_ms: self.evidence.append(charge))

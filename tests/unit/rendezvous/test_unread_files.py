@@ -1,4 +1,4 @@
-"""In a large run no vault reports the files of a departed node, until the first observer reads the whole directory."""
+"""In a large run no vault reports the files of a departed node, until the first decider reads the whole directory."""
 
 from dataclasses import replace
 
