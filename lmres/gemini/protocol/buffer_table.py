@@ -135,9 +135,6 @@ class BufferTable:
         assert self._pins[buffer] > 0
         self._pins[buffer] -= 1
 
-    def is_pinned(self, buffer: int) -> bool:
-        return self._pins[buffer] > 0
-
     def _move(self, buffer: int, state: BufferState, key: Key | None) -> None:
         assert (self._states[buffer], state) in TRANSITIONS, f"buffer {buffer}: {self._states[buffer]} to {state}"
         self._states[buffer] = state
