@@ -71,7 +71,7 @@ class Membership:
         self._deletes, self._groups = deletes, groups
         self._lost_after_s = lost_after_s
         self._is_new = False
-        self._holders = StateHolders(store, f"{groups}holders/{rank}")
+        self.holders = StateHolders(store, f"{groups}holders/{rank}")
         self._watch: HeartbeatWatch | None = None
         self._watched: EpochMember | None = None
         self._changed = threading.Condition()
@@ -118,7 +118,7 @@ class Membership:
 
     def note_holders(self, members: Iterable[EpochMember], step: int) -> None:
         """Write to the store that these replicas train on from this step."""
-        self._holders.note([each.heartbeat(self.rank) for each in members], step)
+        self.holders.note([each.heartbeat(self.rank) for each in members], step)
 
     def is_deserted(self) -> bool:
         """Return whether no replica of another slot lives. False if the store does not answer."""
@@ -134,7 +134,7 @@ class Membership:
         runs again. True if the store does not answer."""
         members = {each.heartbeat(self.rank) for each in epoch.members}
         try:
-            return any(at >= step and each not in members and exists(each) for each, at in self._holders.read().items())
+            return any(at >= step and each not in members and exists(each) for each, at in self.holders.read().items())
         except StoreError:
             return True
 
@@ -275,7 +275,7 @@ class Membership:
             return 0.0
         assert self._newest is not None
         try:
-            holders = self._holders.read()
+            holders = self.holders.read()
         except StoreError:  # nor could the members change
             return STOPPED_S
         members = (each.heartbeat(self.rank) for each in self._newest.members if each.life != self.me.life)

@@ -72,7 +72,7 @@ def test_a_new_replica_at_the_address_of_the_last_one_is_watched() -> None:
 
 def test_a_change_keeps_the_members_that_an_older_epoch_does_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
     """After others have written there, several members restore what they know, and some know only an older epoch."""
-    monkeypatch.setattr(Membership, "_follow", lambda self, store: None)
+    monkeypatch.setattr(Membership, "_follow", lambda self: None)
     store, heartbeat = MemoryStore(), Heartbeat(HOST)
     first, second = (member(store, EpochMember(slot=s, life=f"{s}", pulses=(heartbeat.address,))) for s in range(2))
     older = first.join()
