@@ -21,11 +21,11 @@ class UsableAgents:
         if self._version is view.version:
             return None
         self._version, before = view.version, self._usable
-        head, is_over = view.newest_plan(), view.finished is not None or view.stop_request() is not None
-        if head is None or head.action == "stop" or is_over or told_to_leave(view, head):
+        plan, is_over = view.newest_plan(), view.finished is not None or view.stop_request() is not None
+        if plan is None or plan.action == "stop" or is_over or told_to_leave(view, plan):
             self._usable = ()
         else:
             self._usable = tuple(
-                filter(None, (*(n.incarnation for n in head.active), *(m.incarnation for m in view.standbys())))
+                filter(None, (*(n.incarnation for n in plan.active), *(m.incarnation for m in view.standbys())))
             )
         return None if self._usable == before else self._usable

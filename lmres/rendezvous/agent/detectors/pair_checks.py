@@ -206,10 +206,10 @@ class PairChecks:
 
     def _ask_for_partners(self) -> None:
         """Only deciders read such a request. Nodes with a slot come first, since their links are known to work."""
-        view, me, head = self._agent.view, self._agent.me, self._agent.view.newest_plan()
+        view, me, plan = self._agent.view, self._agent.me, self._agent.view.newest_plan()
         self._count += 1
         token = f"{me.incarnation}.{self._count}"
-        active = {node.node_id for node in head.active} if head is not None else set()
+        active = {node.node_id for node in plan.active} if plan is not None else set()
         others = (n for n in self._agent.cache.deciders() if n != me.node_id)
         usable = [n for n in others if view.unfit_reason(n) is None and view.quarantine_reason(n) is None]
         usable.sort(key=lambda n: (n not in active, zlib.crc32(f"{n} {token}".encode())))
