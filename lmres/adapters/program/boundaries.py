@@ -1,9 +1,9 @@
-"""Decide at which boundaries of a live program a state can be captured.
+"""Decide at which boundaries of a live program a snapshot can be taken.
 
 A boundary lies between an optimizer step and the next training forward. With several optimizers, a forward from before
 the boundary may still be needed after it: a GAN computes a fake image once, for the step of its critic and then for the
 step of its generator. A graph cannot be captured, so such a boundary is not restorable. This shows only when the
-backward runs. The state captured there is then discarded, and boundaries after steps of the same optimizer are skipped
+backward runs. The snapshot from there is then discarded, and boundaries after steps of the same optimizer are skipped
 from then on.
 """
 
@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import Any
 
 PATIENCE = 8
 TRIES = 3
@@ -57,7 +56,7 @@ class Boundaries:
     def begin(self, step: int, after: int, *, may_capture: bool = True) -> bool:
         """Add a boundary after a step of this optimizer. Return whether to capture there, at most once per step."""
         if self._past and self._past[-1].captured is not None:
-            self._discarded = 0  # no backward has reached behind the last capture
+            self._discarded = 0  # no backward has reached behind the last snapshot
         self.number += 1
         self._skipped = self._skipped + 1 if after in self._unfit else 0
         if self._skipped >= PATIENCE:
@@ -98,5 +97,5 @@ class ForwardUse:
         self._boundaries = boundaries
         self._born = boundaries.number
 
-    def __call__(self, gradient: Any) -> None:
+    def __call__(self, gradient: object) -> None:
         self._boundaries.used(self._born)

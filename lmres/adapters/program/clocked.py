@@ -60,8 +60,8 @@ class Clocked:
                 self._known[key] = set()  # it may be made of itself
                 for source, within in self.sources(*key):
                     is_variable = within.code.co_name != name.lstrip(".") and (not is_local or within in self.running)
-                    names = self.names(source, within, depth + 1)
-                    self._known[key] |= names and names | {name * is_variable}
+                    if names := self.names(source, within, depth + 1):
+                        self._known[key] |= names | {name if is_variable else ""}
             found = self._known[key]
         parts = [] if name else [each for each in ast.iter_child_nodes(value) if isinstance(each, ast.expr)]
         if isinstance(value, ast.Call):
@@ -108,7 +108,7 @@ class Clocked:
                     yield value, function
 
 
-def name_of(node: Any) -> str:
+def name_of(node: ast.AST) -> str:
     """Return the name of a variable, or that of an attribute or a key after a dot. An item has its list's name."""
     match node:
         case ast.Name(id=name):

@@ -4,7 +4,7 @@
 phase   ends                                                             what the program does
 ======= ================================================================ ==========================================
 setup   at the first training forward, or the first loop of the route    it runs as in any start
-seek    when the state is restored                                       its first round and the heads of its loops
+seek    when the snapshot is restored                                    its first round and the heads of its loops
                                                                          run, in a sandbox
 live    with the process                                                 it trains
 ======= ================================================================ ==========================================
@@ -20,15 +20,17 @@ import functools
 import os
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
+
+import torch
 
 from lmres.adapters.program.boundaries import CROSSED, STEPLESS, STEPLESS_FORWARDS, Boundaries
 from lmres.adapters.program.loop_end import Exit
-from lmres.adapters.program.registry import ProgramObjects
-from lmres.adapters.program.route import NO_LOOP, LoopWatch
+from lmres.adapters.program.registry import ProgramObjects, Roots, WeakRegistry
+from lmres.adapters.program.route import LoopWatch
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.profiling import profiled
@@ -38,11 +40,14 @@ from lmres.adapters.spi.released import ReleasedEngine
 from lmres.errors import ResumeError
 from lmres.system.torch_names import describe
 
+_R = TypeVar("_R")
+
 ROUND_BEGAN = "steps before the present round of the outermost loop"
 """A key of ``learned``."""
 BLIND_STEPS = 3
 ASIDE = 1 << 30  # more than any depth of calls
-Arguments = tuple[Any, Any]
+Arguments = tuple[Sequence[object], Mapping[str, object]]
+"""The positional and the named arguments of a forward."""
 Moment = tuple[FrameType, Arguments | None]
 """The innermost frame at a boundary, and the arguments of the forward if the boundary is at one."""
 
@@ -56,7 +61,7 @@ class Protection(Protocol):
     def states(self) -> dict[str, Any]: ...
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None: ...
     def note_difference(self, reason: str) -> None: ...
-    def at_backward(self, tensors: Sequence[Any]) -> None: ...
+    def at_backward(self, tensors: Sequence[torch.Tensor]) -> None: ...
     def stepped(self, step: int) -> None: ...
     def wants_head(self, step: int) -> bool: ...
     def at_boundary(self, step: int, moment: Moment | None) -> None: ...
@@ -66,21 +71,32 @@ class Protection(Protocol):
 
 
 class ResumeListener(Protocol):
-    """What the engine tells the ``Resumer``, until that has called ``go_on``."""
+    """Leads a new process to its step. The engine tells it what the program does, until it has called ``go_on``."""
 
-    def before_module(self, module: Any) -> None: ...
-    def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None: ...
-    def stepped_in_loop(self) -> None: ...
-    def ended(self) -> None: ...
-    def starts_at_step(self) -> None: ...
-    def stop(self) -> None: ...
+    def before_module(self, module: torch.nn.Module) -> None:
+        """The program calls a module, to train or not."""
+
+    def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
+        """A training forward begins."""
+
+    def stepped_in_loop(self) -> None:
+        """An optimizer has stepped in a loop with training forwards."""
+
+    def ended(self) -> None:
+        """The program has ended without an error."""
+
+    def starts_at_step(self) -> None:
+        """The program has said that it starts its loop at the step by itself."""
+
+    def stop(self) -> None:
+        """The program has failed, or this is a forked child."""
 
 
 class Replica(Protocol):
     """Quorum mode. It is called at each boundary, at the head of the loop if there is one, also without protection."""
 
     def at_boundary(self, step: int, frame: FrameType, arguments: Arguments | None) -> None: ...
-    def before_change(self, optimizer: Any) -> None: ...
+    def before_change(self, optimizer: torch.optim.Optimizer | None) -> None: ...
 
 
 class Ending(Protocol):
@@ -94,13 +110,17 @@ class Ending(Protocol):
 
 
 class _Ours:
-    """Marks code of the main thread as not the program's own while entered."""
+    """Marks code of the main thread as not the program's own while entered. ``limit`` bounds the time of such code."""
 
-    __slots__ = ("_engine", "_main", "on_change")
+    __slots__ = ("_engine", "_main", "limit", "on_change")
 
-    def __init__(self, engine: ProgramEngine) -> None:
-        self._engine, self._main = engine, threading.get_ident()
+    def __init__(self, engine: ProgramEngine, limit: AbstractContextManager[None]) -> None:
+        self._engine, self._main, self.limit = engine, threading.get_ident(), limit
         self.on_change: Callable[[], None] | None = None
+
+    def watch(self, on_change: Callable[[], None] | None) -> None:
+        """Call this function whenever our code begins or ends. None ends that."""
+        self.on_change = on_change
 
     def __enter__(self) -> None:
         if threading.get_ident() == self._main:
@@ -119,8 +139,53 @@ class _Ours:
             self.on_change()
 
 
-class ProgramEngine(ReleasedEngine):
-    """Keeps the program's position. ``spi.engine`` describes what has no description here."""
+class _PresentStep(Rounds):
+    """The count of the steps, and how far the present one is."""
+
+    __slots__ = ("has_forward", "stepped_by")
+
+    def __init__(self, count: int = 0, stepped: Iterable[int] = ()) -> None:
+        super().__init__(count, stepped)
+        self.stepped_by: int | None = None
+        """The optimizer that has stepped since the last boundary."""
+        self.has_forward = False
+        """A training forward has begun since the last optimizer step."""
+
+
+class RunMemory:
+    """What a process knows from before its restart. ``spi.engine.Memory`` describes the members."""
+
+    def __init__(self, resume_step: int) -> None:
+        self.resume_step = resume_step
+        self.learned: dict[str, Any] = {}
+        self.lost_times: Sequence[tuple[float, float]] = []
+
+    def recall(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
+        """Take over what the earlier process knew."""
+        self.learned, self.lost_times = learned, lost_times
+
+    def aim_at(self, step: int) -> None:
+        self.resume_step = step
+
+    def is_lost(self, path: str) -> bool:
+        try:
+            written = os.stat(path).st_mtime  # noqa: PTH116
+        except OSError:
+            return False
+        return any(captured < written < began for captured, began in self.lost_times)
+
+
+class ProgramEngine(RunMemory, ReleasedEngine):
+    """Knows the program's phase and step, and tells the checkpointer, the resumer and the replica what it does.
+
+    It is the ``spi.engine.Engine`` of the adapters, which describes the members that have no description here.
+
+    Args:
+        resume_step: The step to return to, 0 for a start from the beginning.
+        on_step: Gets each new step.
+        on_problem: Gets why protection ends.
+        limit: Bounds the time of everything that ``guarded`` runs.
+    """
 
     def __init__(
         self,
@@ -130,34 +195,24 @@ class ProgramEngine(ReleasedEngine):
         on_problem: Callable[[str], None],
         limit: AbstractContextManager[None] | None = None,
     ) -> None:
-        """``on_step`` gets each new step, ``on_problem`` why protection ends. ``limit`` bounds the time of everything
-        that ``guarded`` runs."""
+        super().__init__(resume_step)
         self.inside = 0
-        self.ours = _Ours(self)
+        self.ours = _Ours(self, limit if limit is not None else nullcontext())
         self.phase: Phase = "setup"
-        self.resume_step = resume_step
         self.steps = self.attempts = 0
-        self.rounds = Rounds()
+        self.rounds = _PresentStep()
         self.evaluation_counts = False
         """Count forwards in evaluation mode as training, because the program steps without any other forwards."""
         self.objects = ProgramObjects()
-        self.loops = LoopWatch(self._left_loop)
-        self.loops.end.on_header = lambda: self.learned.update({ROUND_BEGAN: self.steps})
+        self.loops = LoopWatch(self._left_loop, lambda: self.learned.update({ROUND_BEGAN: self.steps}))
         self.boundaries = Boundaries()
-        self.learned: dict[str, Any] = {}
-        self.lost_times: Sequence[tuple[float, float]] = []
-        """For each restart, when the restored state was captured and when the next process began (Unix seconds)."""
         self.checkpointer: Protection | None = None
         self.resumer: ResumeListener | None = None
         self.replica: Replica | None = None
         self.ending: Ending | None = None
-        self.has_left_loop = False
         self.refused: str | None = None
         """Why protection ends as soon as the program is live."""
-        self._limit: AbstractContextManager[None] = limit if limit is not None else nullcontext()
         self._on_step, self._on_problem = on_step, on_problem
-        self._stepped_by: int | None = None  # the optimizer that has stepped since the last boundary
-        self._has_forward = False  # since the last step
         self._on_aside: Callable[[], None] | None = None
 
     @property
@@ -171,16 +226,21 @@ class ProgramEngine(ReleasedEngine):
     def outside(self) -> bool:
         return self.inside == 0 and threading.get_ident() == self.ours._main
 
-    def is_lost(self, path: str) -> bool:
-        try:
-            written = os.stat(path).st_mtime  # noqa: PTH116
-        except OSError:
-            return False
-        return any(captured < written < began for captured, began in self.lost_times)
+    @property
+    def roots(self) -> Roots:
+        return self.objects.roots
+
+    @property
+    def optimizers(self) -> WeakRegistry:
+        return self.objects.optimizers
+
+    @property
+    def schedulers(self) -> WeakRegistry:
+        return self.objects.schedulers
 
     def protect_with(self, checkpointer: Protection) -> None:
         self.checkpointer = checkpointer
-        self.objects.roots.on_drop = self.objects.optimizers.on_drop = checkpointer.release
+        self.objects.report_drops(checkpointer.release)
 
     def lead_with(self, resumer: ResumeListener | None) -> None:
         """Tell ``resumer`` what the program does until it has arrived. None: it has given up."""
@@ -192,13 +252,6 @@ class ProgramEngine(ReleasedEngine):
     def follow_with(self, replica: Replica) -> None:
         self.replica = replica
 
-    def recall(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
-        """Take over what the earlier process knew."""
-        self.learned, self.lost_times = learned, lost_times
-
-    def aim_at(self, step: int) -> None:
-        self.resume_step = step
-
     def count_evaluations(self, *, counts: bool) -> None:
         self.evaluation_counts = counts
 
@@ -208,8 +261,9 @@ class ProgramEngine(ReleasedEngine):
     def go_on(self, step: int, stepped: Sequence[int] = ()) -> None:
         """Let the program train from this step on. ``stepped``: the optimizers that have made it, by their numbers."""
         is_judged = self.resumer is not None  # after the next step, which needs protection until then
-        self.phase, self.resumer, self.steps, self.started_at = "live", None, step, step
-        self.rounds, self._stepped_by, self._has_forward = Rounds(step, stepped), None, False
+        self.phase, self.resumer = "live", None
+        self.steps = self.started_at = step
+        self.rounds = _PresentStep(step, stepped)
         if not is_judged:
             self._give_up_if_refused()
         elif self.checkpointer is not None:
@@ -221,7 +275,7 @@ class ProgramEngine(ReleasedEngine):
 
     # -- called by the patches -----------------------------------------------------------------------------------------
 
-    def forward(self, module: Any, arguments: Arguments) -> None:
+    def forward(self, module: torch.nn.Module, arguments: Arguments) -> None:
         """Handle the start of a training forward of a module that the program calls. May raise ResumeError."""
         if graphs.is_recording():
             return
@@ -237,7 +291,7 @@ class ProgramEngine(ReleasedEngine):
             roots.use(module, self.steps)
         if is_new and self.checkpointer is not None:
             self.checkpointer.forget()
-        if not self._has_forward:
+        if not self.rounds.has_forward:
             self._first_forward(sys._getframe(1), arguments)
         elif not self.attempts and self.boundaries.count_stepless() >= STEPLESS_FORWARDS and self.is_protected:
             self.give_up(STEPLESS)
@@ -251,9 +305,9 @@ class ProgramEngine(ReleasedEngine):
         elif self.phase == "setup":
             self.go_on(self.steps)
             self._tell_replica(frame, arguments)
-        self._has_forward = is_in_loop or self._stepped_by is not None  # else it may be one of the set-up
-        if is_in_loop and self.loops.problem == NO_LOOP and self.attempts == 1:
-            self.loops.problem = ""  # the set-up has made that step
+        self.rounds.has_forward = is_in_loop or self.rounds.stepped_by is not None  # else it may be one of the set-up
+        if is_in_loop and self.attempts == 1:
+            self.loops.excuse_set_up_step()
         self.loops.stop_tracing()
         self._boundary(frame, arguments)
         if self.checkpointer is not None:
@@ -261,13 +315,13 @@ class ProgramEngine(ReleasedEngine):
 
     def _boundary(self, frame: FrameType, arguments: Arguments | None = None) -> None:
         """``arguments``: those of the forward that begins, None at the head of the loop."""
-        after, self._stepped_by = self._stepped_by, None
+        after, self.rounds.stepped_by = self.rounds.stepped_by, None
         if after is None:
             return
         self._tell_replica(frame, arguments)
         if self.checkpointer is None:
             return
-        # A new process can be brought to a head. It gets the state at a forward only if it cannot be.
+        # A new process can be brought to a head. It gets the snapshot at a forward only if it cannot be.
         may_capture = arguments is None or bool(self.loops.problem) or self.checkpointer.is_at_forwards
         is_fit = self.boundaries.begin(self.steps, after, may_capture=may_capture)
         if self.boundaries.hopeless:
@@ -276,7 +330,6 @@ class ProgramEngine(ReleasedEngine):
             self.checkpointer.at_boundary(self.steps, (frame, arguments) if is_fit else None)
 
     def _left_loop(self, frame: FrameType, found: Exit) -> None:
-        self.has_left_loop |= not found.is_inner
         if self.ending is not None and self.is_protected:
             self.ending.left_loop(frame, found)
 
@@ -285,24 +338,25 @@ class ProgramEngine(ReleasedEngine):
             with self.ours:
                 self.replica.at_boundary(self.steps, frame, arguments)
 
-    def attempted(self, optimizer: Any) -> None:
+    def attempted(self, optimizer: torch.optim.Optimizer | None) -> None:
         """Count an outermost optimizer step, even if it changed nothing. ``optimizer`` is None when the program changes
         its parameters without one."""
         if graphs.is_recording() and graphs.with_replays(functools.partial(self.attempted, optimizer)):
             self.refuse("an optimizer step is part of a CUDA graph, where the state cannot be captured")
             return
         self.attempts += 1
-        self.has_left_loop, watches = False, self.is_protected and self.resumer is None
+        watches = self.is_protected and self.resumer is None
         is_in_loop = self.tried("its loops cannot be inspected", self.loops.at_step, sys._getframe(1), watches)
         if self.resumer is not None:
             if is_in_loop:
                 self.rounds.add(id(optimizer))
                 self.resumer.stepped_in_loop()
-            self.evaluation_counts |= self.ours.on_change is None
+            if self.ours.on_change is None:  # no round runs, so the set-up steps without a training forward
+                self.evaluation_counts = True
             return
-        had_forward, self._has_forward = self._has_forward, False
-        self._stepped_by = -1 if optimizer is None else self.objects.optimizers.use(optimizer, self.steps)
-        if self.rounds.add(self._stepped_by):
+        had_forward, self.rounds.has_forward = self.rounds.has_forward, False
+        self.rounds.stepped_by = -1 if optimizer is None else self.objects.optimizers.use(optimizer, self.steps)
+        if self.rounds.add(self.rounds.stepped_by):
             self.steps = self.rounds.count
             self.evaluation_counts = self.evaluation_counts or self.phase == "setup" or not had_forward
             self._count()
@@ -311,7 +365,7 @@ class ProgramEngine(ReleasedEngine):
 
     def stop_at_head(self) -> None:
         """Let the boundary after the last step be at the head of the loop, if it is still to come."""
-        if self._stepped_by is not None and self.phase == "live" and not self.loops.problem and self.outside():
+        if self.rounds.stepped_by is not None and self.phase == "live" and not self.loops.problem and self.outside():
             self.loops.stop_at_head(self._boundary)
 
     def _count(self) -> None:
@@ -326,7 +380,7 @@ class ProgramEngine(ReleasedEngine):
             self._give_up_if_refused()
         self._on_step(self.steps)
 
-    def before_step(self, optimizer: Any = None) -> None:
+    def before_step(self, optimizer: torch.optim.Optimizer | None = None) -> None:
         if self.replica is not None and self.phase == "live":
             self.replica.before_change(optimizer)
         if self.checkpointer is not None and not graphs.is_recording():
@@ -334,11 +388,11 @@ class ProgramEngine(ReleasedEngine):
 
     # -- whose code runs -----------------------------------------------------------------------------------------------
 
-    def guarded(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        with self._limit, self.ours, profiled("lmres"):
+    def guarded(self, call: Callable[..., _R], *arguments: object) -> _R:
+        with self.ours.limit, self.ours, profiled("lmres"):
             return call(*arguments)
 
-    def tried(self, problem: str, call: Callable[..., Any], *arguments: Any) -> Any:
+    def tried(self, problem: str, call: Callable[..., _R], *arguments: object) -> _R | None:
         """Run internal code. If it fails, protection ends."""
         try:
             return self.guarded(call, *arguments)
@@ -350,7 +404,7 @@ class ProgramEngine(ReleasedEngine):
                 self.give_up(f"{problem}: {describe(error)}")
             return None
 
-    def as_program(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def as_program(self, call: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         outer, self.inside = self.inside, 0
         self.ours.changed()
         try:
@@ -368,12 +422,12 @@ class ProgramEngine(ReleasedEngine):
         self.loops.stop_tracing()
 
     def step_aside_at_forward(self, then: Callable[[], None]) -> None:
-        """The same, when the present step is over. Nothing more is captured."""
+        """Take no more snapshots. At the next training forward, switch all patches off and call ``then``."""
         self.checkpointer, self._on_aside = None, then
 
     def ended(self) -> None:
         """Handle the end of the program."""
-        self.objects.roots.on_drop = self.objects.optimizers.on_drop = None  # from now on Python drops everything
+        self.objects.report_drops(None)  # from now on Python drops everything
         self.loops.end.stop()
         self.loops.stop_tracing()
         if self.resumer is not None:
@@ -386,7 +440,7 @@ class ProgramEngine(ReleasedEngine):
             self.give_up(reason)
 
     def give_up(self, reason: str) -> None:
-        if self.resumer is not None:  # the state is restored first
+        if self.resumer is not None:  # the snapshot is restored first
             self.refused = reason
             return
         self.checkpointer = None

@@ -1,4 +1,4 @@
-"""Which random generators a new replica or a new rank keeps when it gets the state of another one.
+"""Which random generators a new replica or a new rank keeps when it gets the snapshot of another one.
 
 Many programs seed their generators differently on each rank, so that the ranks draw different data and noise. A replica
 that took over the generators of another one would repeat its numbers from then on. Other programs seed all ranks alike,
@@ -23,7 +23,7 @@ from lmres.adapters.capture.tensors import as_bytes
 
 _CUDA = "cuda "
 
-States: TypeAlias = dict[str, tuple[Any, Callable[[], object]]]
+States: TypeAlias = dict[str, tuple[object, Callable[[], object]]]
 """For each generator its state, and what sets it to this state again."""
 
 
@@ -31,7 +31,7 @@ def states(named: Mapping[str, Any]) -> States:
     """Return the states of the process's generators, and of those in the program's variables (``named``, by path)."""
     found: States = {}
 
-    def add(name: str, state: Any, put_back: Callable[[Any], object]) -> None:
+    def add(name: str, state: object, put_back: Callable[[Any], object]) -> None:
         found[name] = state, lambda: put_back(state)
 
     add("torch", torch.default_generator.get_state(), torch.default_generator.set_state)
@@ -62,7 +62,7 @@ def origins(found: States) -> dict[str, str]:
     return {name: _digest(_origin(state)) for name, (state, _) in found.items()}
 
 
-def _origin(state: Any) -> Any:
+def _origin(state: Any) -> object:
     """torch keeps the seed, and PCG an increment that follows from it. A Mersenne Twister keeps 624 words, which it
     renews at its first number and after each 624."""
     if torch.is_tensor(state):
@@ -71,7 +71,8 @@ def _origin(state: Any) -> Any:
         words = state[1] if len(state) == 3 else (*state[1].tolist(), state[2])
         twister = random.Random()
         twister.setstate((3, tuple(words), None))
-        twister.getrandbits(32 * (words[-1] == len(words) - 1))
+        if words[-1] == len(words) - 1:  # no number was drawn yet
+            twister.getrandbits(32)
         return twister.getstate()[1][:-1]
     return re.findall(r"""inc['"]\W+(\d+)""", repr(state)) or state
 
@@ -83,6 +84,12 @@ def began_alike(name: str, mine: Mapping[str, str], others: Mapping[str, str]) -
         return mine.get(name) == others.get(name)
     here, there = ({text for key, text in each.items() if key.startswith(_CUDA)} for each in (mine, others))
     return here == there
+
+
+def kept_by_rank(mine: Mapping[str, str], donors: Mapping[str, str]) -> list[Callable[[], object]]:
+    """Return what sets those generators of the process to their present state that the two ranks have seeded
+    differently. The arguments are as for ``began_alike``."""
+    return [again for name, (_, again) in states({}).items() if not began_alike(name, mine, donors)]
 
 
 def _digest(state: Any) -> str:

@@ -1,8 +1,8 @@
 """See the program leave its training loops, and bring a new process back to that moment.
 
-A loop is left at its header, or by a block that ends with ``break``, ``return`` or ``sys.exit``. The state is captured
-as it was at the header, or at the ``if`` or ``try`` of that block: that statement is the route's ``exit``. A new
-process arrives there, and the statement decides again. So the loop ends at once, unless it now goes further.
+A loop is left at its header, or by a block that ends with ``break``, ``return`` or ``sys.exit``. The snapshot has the
+program as it was at the header, or at the ``if`` or ``try`` of that block: that statement is the route's ``exit``. A
+new process arrives there, and the statement decides again. So the loop ends at once, unless it now goes further.
 """
 
 from __future__ import annotations
@@ -20,13 +20,12 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from lmres.adapters.interpose.lines import RETURNS, SUSPENDS, Lines
-from lmres.adapters.program.source import Function, Loop, Statement, blocks, function_of
+from lmres.adapters.program.source import RANGE_ITERATOR, Function, SourceLoop, Statement, blocks, function_of
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import Flow, flow_of
 from lmres.adapters.variables.scopes import scope_of
 
 _EXITS = ("sys.exit(0)", "sys.exit()", "exit(0)", "exit()", "quit()", "raise SystemExit(0)", "raise SystemExit")
-_RANGE = type(iter(range(0)))
 
 
 class Exit(NamedTuple):
@@ -35,7 +34,7 @@ class Exit(NamedTuple):
 
     statement: Statement
     offset: int
-    iterators: dict[int, Any]
+    iterators: dict[int, object]
     is_counted: bool = False
     is_inner: bool = False
 
@@ -45,23 +44,26 @@ class _Watched:
     """``frame``: its id. ``deciding`` is set for one line: if the next one is outside, the loop has ended."""
 
     frame: int
-    loop: Loop
+    loop: SourceLoop
     exits: dict[int, Statement]
     is_inner: bool
     deciding: Exit | None = None
 
 
 class LoopEnd:
-    """Calls ``on_left`` in the frame of the loop. Meanwhile that frame shows as it was at the ``Exit``."""
+    """Watches the lines of the training loops, to see them end.
 
-    def __init__(self, on_left: Callable[[FrameType, Exit], None]) -> None:
-        self.on_header: Callable[[], None] = lambda: None
-        """Called when the outermost loop is about to begin another round, or to end."""
-        self._on_left, self._lines = on_left, Lines(self._at_line)
+    Args:
+        on_left: Called in the frame of a loop that has ended. Meanwhile that frame shows as it was at the ``Exit``.
+        on_header: Called when the outermost loop is about to begin another round, or to end.
+    """
+
+    def __init__(self, on_left: Callable[[FrameType, Exit], None], on_header: Callable[[], None]) -> None:
+        self._on_left, self._on_header, self._lines = on_left, on_header, Lines(self._at_line)
         self._watched: list[_Watched] = []
         self.renew = self._lines.renew
 
-    def watch(self, loops: Sequence[tuple[FrameType, Loop]], *, has_arrived: bool = False) -> None:
+    def watch(self, loops: Sequence[tuple[FrameType, SourceLoop]], *, has_arrived: bool = False) -> None:
         """``loops``: outermost first. ``has_arrived``: the present line of its frame is about to begin."""
         if loops[0][0].f_code.co_flags & SUSPENDS or not frames.has_known_layout():
             return
@@ -91,7 +93,8 @@ class LoopEnd:
                     if not _is_one_line(statement):
                         self._leave(frame, each, each.deciding)
             elif loop.has(line):
-                self.on_header() if not each.is_inner else None
+                if not each.is_inner:
+                    self._on_header()
                 if each.deciding is None and not (each.is_inner and loop.target):
                     each.deciding = _at_header(frame, loop)
             else:
@@ -107,7 +110,7 @@ class LoopEnd:
                 self._on_left(frame, found._replace(is_inner=watched.is_inner))
 
 
-def _at_header(frame: FrameType, loop: Loop) -> Exit | None:
+def _at_header(frame: FrameType, loop: SourceLoop) -> Exit | None:
     if loop.target is None:
         compares = getattr(loop.statement.node.test, "ops", [None])[0]
         return Exit(loop.statement, frame.f_lasti, {}, isinstance(compares, (ast.Lt, ast.LtE, ast.Gt, ast.GtE)))
@@ -133,7 +136,7 @@ def _beginning(flow: Flow, statement: Statement, offset: int) -> int:
     return flow.instructions[next(begins, flow.index(offset))].offset
 
 
-def _by_handler(frame: FrameType, loop: Loop, line: int) -> Exit | None:
+def _by_handler(frame: FrameType, loop: SourceLoop, line: int) -> Exit | None:
     """Return the exit by ``except StopIteration: break``. Before Python 3.12 the lines of a handler are not seen."""
     function, flow = function_of(frame), flow_of(frame.f_code)
     is_outermost = loop.statement.node.col_offset == function.statements[0].node.col_offset
@@ -151,10 +154,10 @@ def _asking(flow: Flow, at: int) -> tuple[int, int]:
     return offset, flow.iterators(offset)[-1]
 
 
-def _ranges(iterator: Any) -> list[Any]:
+def _ranges(iterator: Any) -> list[object]:
     """Return the iterators of ranges that end this one. One without any is captured as empty."""
     parts = iterator.__reduce__()[1] if type(iterator) in (zip, enumerate) else ()
-    return [iterator] if type(iterator) is _RANGE else [each for part in parts for each in _ranges(part)]
+    return [iterator] if type(iterator) is RANGE_ITERATOR else [each for part in parts for each in _ranges(part)]
 
 
 def _is_raising(frame: FrameType, line: int) -> bool:
@@ -170,7 +173,7 @@ def _is_one_line(statement: Statement) -> bool:
 
 
 @functools.lru_cache(maxsize=16)
-def _exits(function: Function, loop: Loop) -> dict[int, Statement]:
+def _exits(function: Function, loop: SourceLoop) -> dict[int, Statement]:
     """Return for the first line of each block that leaves the loop the statement that decides it."""
     by_node = {id(each.node): each for each in function.statements}
     found = {}
@@ -195,15 +198,15 @@ def _exits(function: Function, loop: Loop) -> dict[int, Statement]:
 # -- a new process -----------------------------------------------------------------------------------------------------
 
 
-def leaves_at(frame: FrameType, loop: Loop) -> bool:
+def leaves_at(frame: FrameType, loop: SourceLoop) -> bool:
     """Return whether the frame's line begins a block that leaves the loop."""
     statement = _exits(function_of(frame), loop).get(frame.f_lineno)
     return statement is not None and not _is_one_line(statement)
 
 
 @contextlib.contextmanager
-def at_header(frame: FrameType, loop: Loop) -> Iterator[None]:
-    """Let the state be written into a frame that is about to ask its loop's header for the first time."""
+def at_header(frame: FrameType, loop: SourceLoop) -> Iterator[None]:
+    """Let the snapshot be written into a frame that is about to ask its loop's header for the first time."""
     if loop.target is None:
         yield
         return
@@ -217,7 +220,7 @@ def at_header(frame: FrameType, loop: Loop) -> Iterator[None]:
         frames.put_on_stack(frame, slot, fresh)
 
 
-def _counts_up_to(numbers: Iterator[Any], last: int) -> bool:
+def _counts_up_to(numbers: Iterator[object], last: int) -> bool:
     """Take numbers while they rise, as from a progress bar around a range. Return whether ``last`` was among them."""
     before = None
     for number in numbers:
@@ -227,7 +230,7 @@ def _counts_up_to(numbers: Iterator[Any], last: int) -> bool:
     return False
 
 
-def go_to(frame: FrameType, loop: Loop, statement: Statement | None) -> int:
+def go_to(frame: FrameType, loop: SourceLoop, statement: Statement | None) -> int:
     """Jump from the head of the loop to this statement, and return 0. Python allows no jump into a block, and 3.10 none
     past a ``break``. Then return its line, to which the program must run, or jump out of the loop. -1: nothing works.
     """

@@ -40,9 +40,9 @@ _moved: set[float] = set()
 """The moments of earlier processes, as ``move_clocks`` has written them."""
 
 
-def settings() -> dict[str, Any]:
+def settings() -> dict[str, object]:
     """Return the environment variables, and torch's settings that change the bits of results."""
-    found: dict[str, Any] = {f"${name}": value for name, value in os.environ.items()}
+    found: dict[str, object] = {f"${name}": value for name, value in os.environ.items()}
     for name, (read, _) in _FLAGS.items():
         try:
             found[name] = read()
@@ -51,7 +51,7 @@ def settings() -> dict[str, Any]:
     return found
 
 
-def changed_since(first: Mapping[str, Any]) -> dict[str, Any]:
+def changed_since(first: Mapping[str, object]) -> dict[str, object]:
     now = settings()
     differing = (name for name in first.keys() | now.keys() if first.get(name) != now.get(name))
     return {name: now.get(name) for name in sorted(differing) if not _NOT_CARRIED.search(name[1:])}
@@ -61,8 +61,12 @@ def put(changed: Mapping[str, Any]) -> None:
     for name, value in changed.items():
         if name in _FLAGS:
             _FLAGS[name][1](value)
-        elif not _NOT_CARRIED.search(name[1:]):
-            os.environ.pop(name[1:], None) if value is None else os.environ.update({name[1:]: value})
+        elif _NOT_CARRIED.search(name[1:]):
+            continue
+        elif value is None:
+            os.environ.pop(name[1:], None)
+        else:
+            os.environ[name[1:]] = value
 
 
 def lifetime() -> tuple[float, ...]:
@@ -73,7 +77,7 @@ def lifetime() -> tuple[float, ...]:
 def move_clocks(
     graph: Graph, first: Graph, then: Iterable[float], unit_of: Callable[[str], int], *, is_new_job: bool
 ) -> None:
-    """Move the monotonic times in a graph, so that each is as far away as it was at the capture. Each host has a clock
+    """Move the monotonic times in a graph, so that each is as far away as it was at the snapshot. Each host has a clock
     of its own. A new job has its own time limit: there past times are its start, and those of the set-up (``first``)
     are its own. ``then``: the ``lifetime`` of the graph's process. ``unit_of``: see ``Clocked.unit``."""
     (began, last, *earlier), now = then, time.monotonic()

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import torch
+
 from lmres.adapters.capture.program import walk
 
 KINDS = ("roots", "optimizers", "schedulers", "scalers")
@@ -21,7 +23,7 @@ class WeakRegistry:
     def __init__(self) -> None:
         self.count = 0
         """How many there have been."""
-        self.built: dict[int, dict[str, Any]] = {}
+        self.built: dict[int, dict[str, object]] = {}
         """The settings with which the program's set-up has built each one, by its number."""
         self._numbers: dict[int, int] = {}
         self._found: dict[int, weakref.ref[Any]] = {}
@@ -29,7 +31,7 @@ class WeakRegistry:
         self.on_drop: Callable[[], None] | None = None
         """Called when the program has dropped an object, perhaps in another thread."""
 
-    def use(self, thing: Any, step: int) -> int:
+    def use(self, thing: object, step: int) -> int:
         """Return the object's number, a new one for a new object, and note the step of its use."""
         key = id(thing)
         number = self._numbers.get(key)
@@ -40,7 +42,7 @@ class WeakRegistry:
         self._used[number] = step
         return number
 
-    def reset(self, things: Sequence[Any], used: Sequence[int]) -> None:
+    def reset(self, things: Sequence[object], used: Sequence[int]) -> None:
         """Know exactly these objects from now on, in this order. ``used``: the step of each one's last use."""
         self._numbers, self._found, self._used = {}, {}, {}
         for thing, step in zip(things, used, strict=True):
@@ -53,7 +55,7 @@ class WeakRegistry:
         if self.on_drop is not None:
             self.on_drop()
 
-    def __contains__(self, thing: Any) -> bool:
+    def __contains__(self, thing: object) -> bool:
         return id(thing) in self._numbers
 
     def __len__(self) -> int:
@@ -73,14 +75,16 @@ class Roots(WeakRegistry):
 
     def __init__(self) -> None:
         super().__init__()
-        self._parts: weakref.WeakKeyDictionary[Any, weakref.ref[Any]] = weakref.WeakKeyDictionary()
+        self._parts: weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[torch.nn.Module]] = (
+            weakref.WeakKeyDictionary()
+        )
         """Modules that the program calls separately, each with the root that contains it."""
 
-    def in_use(self) -> Any:
+    def in_use(self) -> torch.nn.Module | None:
         """Return the first root of the latest step, or None. Earlier ones may belong to a finished fold or phase."""
         return max(self.all(), key=lambda found: found[1], default=(0, 0, None))[2]
 
-    def contain(self, module: Any) -> bool:
+    def contain(self, module: torch.nn.Module) -> bool:
         """Return whether this module is inside a root, so that its state is known already. Some programs call a part of
         their model separately, such as the last layer for one piece of a long text after the other."""
         known = self._parts.get(module)
@@ -101,10 +105,14 @@ class ProgramObjects:
     schedulers: WeakRegistry = field(default_factory=WeakRegistry)
     scalers: WeakRegistry = field(default_factory=WeakRegistry)
 
-    def modules(self) -> list[Any]:
+    def report_drops(self, on_drop: Callable[[], None] | None) -> None:
+        """Call this function when the program has dropped a model or an optimizer. None ends that."""
+        self.roots.on_drop = self.optimizers.on_drop = on_drop
+
+    def modules(self) -> list[torch.nn.Module]:
         return [module for root in self.roots for _, module in walk(root)]
 
-    def parameters(self, modules: Sequence[Any]) -> list[Any]:
+    def parameters(self, modules: Sequence[torch.nn.Module]) -> list[torch.Tensor]:
         """Return the parameters of these modules and of the optimizers. Some are in the list twice."""
         found = [each for module in modules for each in module._parameters.values() if each is not None]
         return found + [each for kept in self.optimizers for group in kept.param_groups for each in group["params"]]

@@ -1,8 +1,8 @@
 """Know the loops in which a live program trains, and stop it at the head of one.
 
-A state is captured at a *head*: where the body of the innermost loop around a forward and its step begins again. No
-function is called there, so the lines of that one function are traced, from the step on, and only when a capture is
-due. The *route* to a head is captured with the state: the loops that run, and those that have made steps and have
+A snapshot is taken at a *head*: where the body of the innermost loop around a forward and its step begins again. No
+function is called there, so the lines of that one function are traced, from the step on, and only when a snapshot is
+due. The *route* to a head is part of the snapshot: the loops that run, and those that have made steps and have
 ended.
 """
 
@@ -19,7 +19,7 @@ import torch
 
 from lmres.adapters.interpose.tracing import OnEvent, Tracing
 from lmres.adapters.program.loop_end import Exit, LoopEnd
-from lmres.adapters.program.source import Loop, Text, function_of
+from lmres.adapters.program.source import SourceLoop, Statement, Text, function_of
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.nodes import NUMBERS
@@ -44,7 +44,8 @@ class Site(NamedTuple):
 
 
 class Route(NamedTuple):
-    """``running``: outermost first; the last one is at its head, or at the statement ``exit`` (``loop_end``)."""
+    """The loops that lead to a snapshot. ``running``: outermost first; the last one is at its head, or at the statement
+    ``exit`` (``loop_end``)."""
 
     running: Sequence[Site]
     ended: Sequence[Site]
@@ -59,10 +60,10 @@ class Route(NamedTuple):
 
 
 class Running(NamedTuple):
-    """``depth``: of the loop's frame, counted from the innermost frame of any kind."""
+    """A loop that runs. ``depth``: of the loop's frame, counted from the innermost frame of any kind."""
 
     site: Site
-    loop: Loop
+    loop: SourceLoop
     code: CodeType
     depth: int
 
@@ -75,10 +76,10 @@ class StackPlace:
     problem: str
 
 
-def calls_to(frame: FrameType) -> list[tuple[FrameType, Any]]:
+def calls_to(frame: FrameType) -> list[tuple[FrameType, Statement]]:
     """Return the frames below this one that have a source, each with the statement that it runs."""
     found = ((each, function_of(each).statement_at(each.f_lineno or 0)) for each in stack(frame) if each is not frame)
-    return [pair for pair in found if pair[1] is not None]
+    return [(each, statement) for each, statement in found if statement is not None]
 
 
 def _place(innermost: FrameType) -> StackPlace:
@@ -133,20 +134,26 @@ def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
 
 
 class LoopWatch:
-    """Learns the loops from the stacks of forwards and steps. ``on_left``: called when one of them ends."""
+    """Learns the loops from the stacks of forwards and steps. ``LoopEnd`` describes the two callbacks."""
 
-    def __init__(self, on_left: Callable[[FrameType, Exit], None] = lambda frame, found: None) -> None:
+    def __init__(
+        self,
+        on_left: Callable[[FrameType, Exit], None] = lambda frame, found: None,
+        on_header: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.has_left = False
+        """The program has left its outermost loop since the last step."""
         self.problem = ""
         """Why the last step has no head."""
         self.training: Sequence[Running] = ()
         """The loops of the last step, outermost first."""
-        self.end = LoopEnd(self._left)
+        self.end = LoopEnd(self._left, on_header)
         self._on_left = on_left
         self._exit: Exit | None = None
         self._places: dict[tuple[int, ...], StackPlace] = {}
         self._with_forwards: set[Site] = set()
         self._homes: dict[Site, Running] = {}
-        self._stepped: dict[Site, Mapping[str, Any]] = {}
+        self._stepped: dict[Site, Mapping[str, object]] = {}
         self._known: set[int] = set()
         self._on_head: Callable[[FrameType], None] = lambda frame: None
         self._heads: dict[int, set[int]] = {}
@@ -175,6 +182,7 @@ class LoopWatch:
 
     def at_step(self, frame: FrameType, watches_end: bool = False) -> bool:
         """Note an optimizer step. Return whether it is in a loop with training forwards."""
+        self.has_left = False
         place = self.place(frame)
         training = [each for each in place.loops if each.site in self._with_forwards]
         self.problem = place.problem or ("" if training else NO_LOOP)
@@ -182,17 +190,25 @@ class LoopWatch:
             self.problem = f"the frames of Python {sys.version.split()[0]} cannot be read"
         if training:
             self._homes[training[-1].site] = training[-1]
-        depth, inner, left, framed = 0, None, {}, []
+        left: Mapping[str, object] = {}
+        depth, inner, framed = 0, None, []
         for each in reversed(training):
             for _ in range(each.depth - depth):
                 frame = frame.f_back  # type: ignore[assignment]
-            depth, left = each.depth, left if each.code is inner else _left_by_loops(frame)
-            self._stepped[each.site], inner = left, each.code
+            if each.code is not inner:  # the loops of one function share its variables
+                left = _left_by_loops(frame)
+            self._stepped[each.site] = left
+            depth, inner = each.depth, each.code
             framed.append((frame, each.loop))
         self.training = training
         if training and watches_end and not self.problem:
             self.end.watch(framed[::-1])
         return bool(training)
+
+    def excuse_set_up_step(self) -> None:
+        """Note that the set-up has made the last step, so it needed no loop."""
+        if self.problem == NO_LOOP:
+            self.problem = ""
 
     def may_cut_rounds(self) -> bool:
         """Return whether an inner loop of the last step can end early while the outermost one goes on."""
@@ -212,6 +228,7 @@ class LoopWatch:
 
     def _left(self, frame: FrameType, found: Exit) -> None:
         if not found.is_inner:
+            self.has_left = True
             self.stop_tracing()
         self._exit = found
         try:
@@ -219,17 +236,19 @@ class LoopWatch:
         finally:
             self._exit = None
 
-    def route(self, frame: FrameType) -> tuple[Route, list[Mapping[str, Any]]]:
+    def route(self, frame: FrameType) -> tuple[Route, list[Mapping[str, object]]]:
         """Return the route to this head, and what each ended loop had assigned at its last step."""
         running = [each.site for each in self.place(frame).loops]
-        if (leaving := self._exit and self._exit.statement) is not None:
+        leaving = None
+        if self._exit is not None:
+            leaving = self._exit.statement
             calls, loops = tuple(statement.text for _, statement in calls_to(frame)), function_of(frame).loops
-            running = [each.site for each in self.place(frame).loops if each.depth and self._exit.is_inner]  # type: ignore[union-attr]
+            running = [each.site for each in self.place(frame).loops if each.depth and self._exit.is_inner]
             running += [Site(calls, loop.statement.text) for loop in loops if loop.has(leaving.first)]
         ended = [site for site in self._stepped if site not in running]
         return Route(running, ended, leaving.text if leaving else None), [self._stepped[site] for site in ended]
 
-    def recall(self, ended: Sequence[Site], left: Sequence[Mapping[str, Any]]) -> None:
+    def recall(self, ended: Sequence[Site], left: Sequence[Mapping[str, object]]) -> None:
         """Take over the ended loops of the earlier process."""
         self._stepped.update(zip(ended, left, strict=False))
 
@@ -260,7 +279,7 @@ class LoopWatch:
                 self._on_head(frame)
 
 
-def _left_by_loops(frame: FrameType) -> dict[str, Any]:
+def _left_by_loops(frame: FrameType) -> dict[str, object]:
     """Return the single numbers that the frame's running loops have assigned. No other value is kept alive."""
     assigned = flow_of(frame.f_code).variables(frame.f_lasti)[0]
     names = scope_of(frame).names

@@ -6,11 +6,12 @@ A loop and a call are known by their function and their text, so that an edited 
 from __future__ import annotations
 
 import ast
+import contextlib
 import difflib
 import dis
 import functools
 import tokenize
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
@@ -20,6 +21,7 @@ from lmres.adapters.variables.scopes import module_of
 
 MAX_TEXT = 200
 LEAST_LIKENESS = 0.5
+RANGE_ITERATOR = type(iter(range(0)))
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 _JUMPS_IF = {"TRUE": (True, False), "FALSE": (False, True), "NOT_NONE": (True, None), "NONE": (None, True)}
 """The values with which a conditional jump is taken, and is not."""
@@ -40,8 +42,9 @@ class Text(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Statement:
-    """``first`` to ``last``: its own lines, without those of its blocks. ``branches``: the ``if`` statements around it,
-    each with the branch. ``after``: the line of the next statement in its block, 0 if there is none."""
+    """A statement of a function. ``first`` to ``last``: its own lines, without those of its blocks. ``branches``: the
+    ``if`` statements around it, each with the branch. ``after``: the line of the next statement in its block, 0 if
+    there is none."""
 
     node: Any
     first: int
@@ -55,18 +58,42 @@ class Statement:
 
 
 @dataclass(eq=False, slots=True)
-class Loop:
-    """``head``: the offset at which its body begins, -1 if that is not known. ``gates``: for some offsets, the value on
-    top of the stack with which the loop ends before its first round."""
+class SourceLoop:
+    """A ``for`` or ``while`` statement. ``head``: the offset at which its body begins, -1 if that is not known.
+    ``gates``: for some offsets, the value on top of the stack with which the loop ends before its first round."""
 
     statement: Statement
     end: int
     head: int
-    gates: dict[int, Any]
+    gates: dict[int, object]
 
     @property
     def target(self) -> ast.expr | None:
         return getattr(self.statement.node, "target", None)
+
+    @property
+    def names(self) -> list[str]:
+        """The names in the target of a ``for`` loop."""
+        return [each.id for each in ast.walk(self.target) if isinstance(each, ast.Name)] if self.target else []
+
+    def take_until(self, items: Iterator[object], variables: dict[str, object], is_there: Callable[[], bool]) -> bool:
+        """Assign items to the target of a ``for`` loop in ``variables``, without running its body, until ``is_there``.
+        Return False if the items end first."""
+        unpack = compile(f"({ast.unparse(self.statement.node.target)}) = __item__", "<lmres>", "exec")
+        while not is_there():
+            try:
+                variables["__item__"] = next(items)
+            except StopIteration:
+                return False
+            exec(unpack, variables)
+        return True
+
+    def jump_out(self, frame: FrameType) -> None:
+        """Leave the loop in this frame, if Python allows a jump to any exit. Call it from a trace function."""
+        for line in self.exits():
+            with contextlib.suppress(ValueError):  # Python allows no jump into a block
+                frame.f_lineno = line  # type: ignore[misc]
+                return
 
     def has(self, line: int) -> bool:
         return self.statement.first <= line <= self.end
@@ -100,7 +127,7 @@ class Function:
     def statement_at(self, line: int) -> Statement | None:
         return next((each for each in reversed(self.statements) if each.first <= line <= each.last), None)
 
-    def running(self, frame: FrameType) -> list[Loop]:
+    def running(self, frame: FrameType) -> list[SourceLoop]:
         """Return the loops whose bodies the frame is in, outermost first."""
         line = frame.f_lineno or 0
         return [
@@ -124,6 +151,11 @@ class Function:
         texts = [each.text.text for each in among]
         close = difflib.get_close_matches(wanted.text, texts, 1, LEAST_LIKENESS)
         return among[texts.index(close[0])] if close else None
+
+
+def stored_names(node: ast.AST) -> list[str]:
+    """Return the variables that a statement or a target assigns."""
+    return [each.id for each in ast.walk(node) if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)]
 
 
 def function_of(frame: FrameType) -> Function:
@@ -159,7 +191,7 @@ def _definition(code: CodeType) -> Any:
     return None
 
 
-def blocks(node: Any) -> list[list[Any]]:
+def blocks(node: ast.stmt) -> list[list[ast.stmt]]:
     """Return the blocks of a statement that run in its frame."""
     return [] if isinstance(node, _DEFINITIONS) else _blocks(node)
 
@@ -181,28 +213,31 @@ def _statements(block: Sequence[Any], branches: dict[int, bool]) -> Iterator[Sta
             )
 
 
-def _text(node: Any) -> str:
+def _text(node: ast.stmt) -> str:
     if isinstance(node, _DEFINITIONS):
         return node.name
     header = [getattr(node, name) for name in ("target", "iter", "test", "subject") if hasattr(node, name)]
-    parts = [*header, *getattr(node, "items", ())] if _blocks(node) else [node]
-    return (f"{type(node).__name__.lower()} " * bool(_blocks(node)) + " in ".join(map(ast.unparse, parts)))[:MAX_TEXT]
+    parts = map(ast.unparse, [*header, *getattr(node, "items", ())])
+    text = f"{type(node).__name__.lower()} {' in '.join(parts)}" if _blocks(node) else ast.unparse(node)
+    return text[:MAX_TEXT]
 
 
-def _loop(statement: Statement, flow: Flow) -> Loop:
+def _loop(statement: Statement, flow: Flow) -> SourceLoop:
     node, listed = statement.node, flow.instructions
     end, lines = node.body[-1].end_lineno, flow.lines
     header = [at for at in sorted(flow.depths) if statement.first <= lines[at] <= statement.last]
     if isinstance(node, ast.For):
         asks = min((at for at in header if listed[at].opname == "FOR_ITER"), key=flow.depths.__getitem__, default=None)
         if asks is None:
-            return Loop(statement, end, -1, {})
+            return SourceLoop(statement, end, -1, {})
         head = next((at for at in range(asks + 1, len(listed)) if flow.depths.get(at) == flow.depths[asks]), None)
-        return Loop(statement, end, listed[head].offset if head is not None else -1, {_begin(listed, asks): iter(())})
+        return SourceLoop(
+            statement, end, listed[head].offset if head is not None else -1, {_begin(listed, asks): iter(())}
+        )
     head = next((at for at in sorted(flow.depths) if statement.last < lines[at] <= end), None)
     if head is None:
-        return Loop(statement, end, -1, {})
-    gates = {}
+        return SourceLoop(statement, end, -1, {})
+    gates: dict[int, object] = {}
     for at in (at for at in header if at < head and listed[at].opname.startswith("POP_JUMP")):
         taken, not_taken = _JUMPS_IF[listed[at].opname.partition("_IF_")[2]]
         is_inside = (
@@ -210,7 +245,7 @@ def _loop(statement: Statement, flow: Flow) -> Loop:
             and listed[at].argval > listed[at].offset
         )
         gates[_begin(listed, at)] = not_taken if is_inside else taken
-    return Loop(statement, end, listed[head].offset, gates)
+    return SourceLoop(statement, end, listed[head].offset, gates)
 
 
 def _begin(listed: Sequence[dis.Instruction], at: int) -> int:

@@ -2,8 +2,8 @@
 
 The *structure* is what decides which code runs: the classes of the modules and their children, replaced forwards, the
 hooks of modules, parameters and optimizers, and the parameter groups. A new process can lack a change although all
-variables are restored, since a library may keep it where no walk looks. So each state lists the changes. If they are
-others than in the state before, that one's variables are kept too: a new process can run the rounds in between.
+variables are restored, since a library may keep it where no walk looks. So each snapshot lists the changes. If they are
+others than in the snapshot before, that one's variables are kept too: a new process can run the rounds in between.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import weakref
 import zlib
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
@@ -48,19 +48,24 @@ class StructureChange(NamedTuple):
     first: str
     now: str
 
+    @property
+    def result(self) -> tuple[str, str]:
+        """The part as it is, whatever it was before."""
+        return self.name, self.now
+
 
 class Stretch(NamedTuple):
-    """The rounds from the state of ``step`` to that of ``end_step``, in which the structure has changed.
+    """The rounds from the snapshot of ``step`` to that of ``end_step``, in which the structure has changed.
 
-    ``route``, ``graph``, ``first``, ``changes``: of the earlier state. ``end``: the route of the later one."""
+    ``route``, ``graph``, ``first``, ``changes``: of the earlier snapshot. ``end``: the route of the later one."""
 
     step: int
-    route: Any
+    route: Route
     graph: bytes
     first: bytes
     changes: Sequence[StructureChange]
     end_step: int = 0
-    end: Any = None
+    end: Route | None = None
 
 
 def pack(stretches: Sequence[Stretch]) -> str:
@@ -75,10 +80,14 @@ class Structure:
     """Follows the structure of one process."""
 
     def __init__(self, engine: ProgramEngine) -> None:
-        self.last: Stretch | None = None
-        """The beginning of the next stretch: the last state that was captured or restored."""
+        self._last: Stretch | None = None
+        """The beginning of the next stretch: the last snapshot that was taken or restored."""
         self._engine = engine
-        self._first: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+        self._first: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
+
+    def go_on(self, restored: Stretch) -> None:
+        """Let the next stretch begin at a restored snapshot."""
+        self._last = restored
 
     def look(self, walked: Walk | None = None) -> list[StructureChange]:
         """Describe all parts. What a loop has added counts as changed if it is a whole model, or has hooks.
@@ -92,7 +101,7 @@ class Structure:
             found.append(StructureChange(name, self._first[part] if is_recent else text, text))
         return found
 
-    def _parts(self, walked: Walk | None) -> Iterator[tuple[str, Any, bool]]:
+    def _parts(self, walked: Walk | None) -> Iterator[tuple[str, object, bool]]:
         """Yield each part with its name, and whether it is in use. The others may be garbage."""
         engine, seen = self._engine, set()
         models = [(root, used >= engine.steps - 1) for _, used, root in engine.objects.roots.all()]
@@ -107,18 +116,18 @@ class Structure:
             yield "the optimizer", optimizer, used >= engine.steps - 1
 
     def changes(self, walked: Walk, route: Route, graph: bytes, first: bytes) -> list[StructureChange]:
-        """Return the changes for a state with this route and these graphs. Keep the stretch that has led to them."""
-        engine, last = self._engine, self.last
-        known = {each[::2]: each for each in last.changes} if last is not None else {}
-        found = sorted({known.get(each[::2], each) for each in self.look(walked)})  # a restore may have made them
+        """Return the changes for a snapshot with this route and these graphs. Keep the stretch that has led to them."""
+        engine, last = self._engine, self._last
+        known = {each.result: each for each in last.changes} if last is not None else {}
+        found = sorted({known.get(each.result, each) for each in self.look(walked)})  # a restore may have made them
         changes = [each for each in found if each.first != each.now]
-        has_rounds = last is not None and last.step < engine.steps and last.route[0] and route.running
+        has_rounds = last is not None and last.step < engine.steps and last.route.running and route.running
         if last is not None and has_rounds and not route.exit and changes != list(last.changes):
             stretches = unpack(engine.learned.get(BUILDING, ""))
             undone = [at for at, each in enumerate(stretches) if list(each.changes) == changes]
             made = last._replace(end_step=engine.steps, end=route)
             engine.learned[BUILDING] = pack(stretches[: undone[0]] if undone else [*stretches, made][-MAX_STRETCHES:])
-        self.last = Stretch(engine.steps, route, graph, first, changes)
+        self._last = Stretch(engine.steps, route, graph, first, changes)
         return changes
 
     def differences(
@@ -127,17 +136,19 @@ class Structure:
         """Return how this process differs from one with these changes. With new settings a part may be another one
         from the start, so it differs only if it is as it was before the change."""
         here = self.look(walked)
-        present, wanted = {each[::2] for each in here}, {each[::2] for each in changes}
+        present, wanted = {each.result for each in here}, {each.result for each in changes}
         texts = {each.name: each.now for each in here}
         lacking = [
-            each for each in changes if each[::2] not in present and (not has_new_settings or each[:2] in present)
+            each
+            for each in changes
+            if each.result not in present and (not has_new_settings or (each.name, each.first) in present)
         ]
         found = [f"{each.name} was {each.now}, is {texts.get(each.name, 'absent')}" for each in lacking]
-        more = [each for each in here if each.first not in ("", each.now) and each[::2] not in wanted]
+        more = [each for each in here if each.first not in ("", each.now) and each.result not in wanted]
         return found + [f"{each.name} has become {each.now}" for each in more if not (has_new_settings or found)]
 
 
-def _describe(part: Any) -> str:
+def _describe(part: torch.nn.Module | torch.optim.Optimizer) -> str:
     own = vars(part)
     found = [f"{kind} {each}" for name, kind in _HOOKS.items() if own.get(name) for each in _names(own[name])]
     if isinstance(part, torch.nn.Module):
@@ -153,15 +164,15 @@ def _describe(part: Any) -> str:
         found.append(f"{len(part.param_groups)} groups")
     counted = Counter(each for each in found if not each.endswith(" "))
     listed = ", ".join(each if count == 1 else f"{count} x {each}" for each, count in counted.items())
-    return f"a {class_name(part)}" + f" ({listed})" * bool(listed)
+    return f"a {class_name(part)} ({listed})" if listed else f"a {class_name(part)}"
 
 
-def _names(hooks: Mapping[int, Any]) -> Iterator[str]:
+def _names(hooks: Mapping[int, object]) -> Iterator[str]:
     for name, count in Counter(map(_name, hooks.values())).items():
         yield from [name] * min(count, MAX_COPIES)
 
 
-def _name(function: Any) -> str:
+def _name(function: object) -> str:
     """Return the name of a hook; an empty one if it is ours, or only reports."""
     inner = function.func if isinstance(function, functools.partial) else function
     named = inner if hasattr(inner, "__code__") else type(inner)

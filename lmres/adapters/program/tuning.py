@@ -1,4 +1,4 @@
-"""Let new settings of optimizers and schedulers take effect, although the captured state has the old ones.
+"""Let new settings of optimizers and schedulers take effect, although the snapshot has the old ones.
 
 The values that the loop has left in them do not show what the user has changed. The values with which they were built
 do. A schedule with new settings is stepped from its beginning to where the captured one was.
@@ -13,6 +13,7 @@ import warnings
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from lmres.adapters.capture.program import without_code
@@ -23,7 +24,7 @@ from lmres.adapters.variables.nodes import same
 
 _OF = " of "
 _Groups = list[dict[str, Any]]
-_Schedules = list[tuple[Any, Any]]
+_Schedules = list[tuple[LRScheduler, object]]
 
 
 class EpochChange(NamedTuple):
@@ -47,7 +48,7 @@ class EpochChange(NamedTuple):
         return int(steps * self.ratio)
 
 
-def settings_of(built: Any) -> dict[str, Any]:
+def settings_of(built: Optimizer | LRScheduler) -> dict[str, object]:
     """Return the plain settings of a new scheduler, or of each group of a new optimizer."""
     groups = getattr(built, "param_groups", None)
     if groups:
@@ -60,7 +61,7 @@ def settings_of(built: Any) -> dict[str, Any]:
     return {key: copy.copy(value) for key, value in found.items() if _is_plain(value)}
 
 
-def built_settings(objects: ProgramObjects) -> dict[str, Any]:
+def built_settings(objects: ProgramObjects) -> dict[str, object]:
     """Return the settings with which the program's optimizers and schedulers were built, by a name for messages."""
     return {
         f"{key}{_OF}{kind} {place}": value
@@ -70,7 +71,7 @@ def built_settings(objects: ProgramObjects) -> dict[str, Any]:
     }
 
 
-def changes(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[VariableDifference]:
+def changes(then: Mapping[str, object], now: Mapping[str, object]) -> list[VariableDifference]:
     return [
         VariableDifference(path, then[path], now[path])
         for path in now
@@ -78,13 +79,14 @@ def changes(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[VariableDif
     ]
 
 
-def is_schedule(thing: Any) -> bool:
+def is_schedule(thing: object) -> bool:
     """Return whether this is a scheduler whose rate depends only on its count."""
     return issubclass(type(thing), LRScheduler) and not isinstance(thing, ReduceLROnPlateau)
 
 
 class Tuning:
-    """Create it at the end of the set-up. ``found``: all objects that the program holds."""
+    """The optimizers and schedulers as the set-up has built them. Create it at the end of the set-up. ``found``: all
+    objects that the program holds."""
 
     def __init__(self, objects: ProgramObjects, found: Iterable[Any]) -> None:
         schedules = list(filter(is_schedule, found))
@@ -120,7 +122,9 @@ class Tuning:
                     group["lr"] = fresh["lr"] if rate == then or not then else rate * fresh["lr"] / then
 
 
-def _nearest(optimizer: Any, groups: _Groups, schedules: _Schedules, options: list[tuple[int, ...]]) -> tuple[int, ...]:
+def _nearest(
+    optimizer: Optimizer, groups: _Groups, schedules: _Schedules, options: list[tuple[int, ...]]
+) -> tuple[int, ...]:
     """Return the first of these counts for the schedules, unless others come much nearer to the present rates."""
     then, best, least = _factors(optimizer), options[0], math.inf
     present = [dict(group) for group in optimizer.param_groups]
@@ -136,11 +140,11 @@ def _nearest(optimizer: Any, groups: _Groups, schedules: _Schedules, options: li
     return best
 
 
-def _state_of(schedule: Any) -> Any:
+def _state_of(schedule: LRScheduler) -> object:
     return copy.deepcopy(without_code(schedule.state_dict()))
 
 
-def _step_to(optimizer: Any, groups: _Groups, schedules: _Schedules, goals: tuple[int, ...]) -> None:
+def _step_to(optimizer: Optimizer, groups: _Groups, schedules: _Schedules, goals: tuple[int, ...]) -> None:
     """Load these groups and states, and step each schedule on until its goal."""
     for group, fresh in zip(optimizer.param_groups, groups, strict=False):
         group.update({k: v for k, v in fresh.items() if k != "params" and _is_plain(v)})
@@ -154,11 +158,11 @@ def _step_to(optimizer: Any, groups: _Groups, schedules: _Schedules, goals: tupl
                 schedule.step()
 
 
-def _factors(optimizer: Any) -> list[float]:
+def _factors(optimizer: Optimizer) -> list[float]:
     return [float(group["lr"]) / (float(group.get("initial_lr", 0)) or 1) for group in optimizer.param_groups]
 
 
-def _steps_of(schedule: Any) -> int:
+def _steps_of(schedule: LRScheduler) -> int:
     return int(schedule.last_epoch if hasattr(schedule, "last_epoch") else schedule._schedulers[0].last_epoch)
 
 

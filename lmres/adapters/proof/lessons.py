@@ -7,11 +7,11 @@ from typing import Any
 
 LESSONS_BYTES = 1024
 READS_AGAIN, SKIPS_ROUNDS = "a resume reads the data again", "a resume runs no round"
-"""Keys of ``learned``: the lessons that a resume has taken. They are stored with the state."""
+"""Keys of ``learned``: the lessons that a resume has taken. They are stored with the snapshot."""
 
 
 class Lessons:
-    """``before``: what the earlier processes have left. These keys are used:
+    """The lessons of one rank. ``before``: what the earlier processes have left. These keys are used:
 
     - ``in_round``: it has ended in a round that it ran for the resume.
     - ``hides``: its set-up has not seen the program's checkpoints. False: it has failed all the same.
@@ -25,7 +25,7 @@ class Lessons:
         self.before: dict[str, Any] = json.loads(bytes(memory).rstrip(b"\0") or b"{}")
         self._now = dict(self.before)
 
-    def keep(self, **lessons: Any) -> None:
+    def keep(self, **lessons: object) -> None:
         self._now |= lessons
         self._memory[:] = json.dumps(self._now).encode().ljust(len(self._memory), b"\0")
 

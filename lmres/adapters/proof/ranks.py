@@ -10,7 +10,6 @@ import json
 import time
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
-from typing import Any
 
 import torch
 
@@ -92,12 +91,22 @@ def first_texts(texts: Sequence[str], subject: str, *, is_patient: bool = False)
     return list(store.get(agreed).decode().split("\0", len(texts) - 1))
 
 
+def of_any_rank(flags: Sequence[bool], subject: str) -> list[bool]:
+    """Return for each flag whether any rank has set it. All ranks call this, and wait as in ``ask``."""
+    return [bool(each) for each in first_texts([as_text(each) for each in flags], subject, is_patient=True)]
+
+
+def as_text(flag: bool) -> str:
+    """Return a flag as ``first_texts`` takes it."""
+    return "yes" if flag else ""
+
+
 def _rank() -> int | None:
     distributed = torch.distributed
     return distributed.get_rank() if distributed.is_available() and distributed.is_initialized() else None
 
 
-def _store() -> Any:
+def _store() -> torch.distributed.Store:
     from torch.distributed.distributed_c10d import _get_default_store
 
     return _get_default_store()

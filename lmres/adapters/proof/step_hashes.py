@@ -1,9 +1,9 @@
-"""Keep hashes of the steps after each capture, so that the process that repeats them can show that it is exact.
+"""Keep hashes of the steps after each snapshot, so that the process that repeats them can show that it is exact.
 
-For ``STEPS`` steps after a capture, the arguments of the step's first forward are hashed, and a sample of the
+For ``STEPS`` steps after a snapshot, the arguments of the step's first forward are hashed, and a sample of the
 parameters and buffers after it. On a device the loss is kept too, and which of these tensors have changed, and which
 of the variables that the loop updates in place. All that lies in memory of the rank's vault, which outlives
-the worker. It is no part of a state, and does not leave the host. No step waits for a device: its samples are hashed
+the worker. It is no part of a snapshot, and does not leave the host. No step waits for a device: its samples are hashed
 when they have arrived.
 """
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import struct
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 import torch
@@ -61,7 +61,7 @@ class Losses:
     def __init__(self) -> None:
         self._parts: list[Arriving] = []
 
-    def add(self, tensors: Sequence[Any]) -> None:
+    def add(self, tensors: Sequence[torch.Tensor]) -> None:
         for each in tensors[: MAX_LOSSES - len(self._parts)]:
             if isinstance(each, torch.Tensor) and each.is_cuda and each.numel() == 1 and each.is_floating_point():
                 self._parts.append(Arriving(sampled(each)))
@@ -73,7 +73,8 @@ class Losses:
     def number(self) -> int:
         """Return the bits of the sum, which ``as_loss`` reads. 0 if there is none."""
         total = sum(float(each.wait()) for each in self._parts)
-        return int.from_bytes(struct.pack("<d", total), "little") | bool(self._parts)
+        bits = int.from_bytes(struct.pack("<d", total), "little")
+        return bits | 1 if self._parts else 0  # so a loss of 0.0 is not taken for none
 
 
 def as_loss(number: int) -> float:
@@ -93,7 +94,9 @@ class Moved:
     def number(self) -> int:
         before, after = self._before.pieces(), self._after.pieces()
         bits = sum((before.get(key, now) != now) << (_MARK_BITS + key[0]) for key, now in after.items())
-        return (bits | self._after.seed % (1 << _MARK_BITS) | 1) * (self._before.seed == self._after.seed)
+        if self._before.seed != self._after.seed:  # the samples are of other tensors
+            return 0
+        return bits | self._after.seed % (1 << _MARK_BITS) | 1
 
 
 def standing(then: int, now: int) -> int:
@@ -109,15 +112,17 @@ def awaited(number: Number) -> int:
     return number if isinstance(number, int) else number.number()
 
 
-def hash_of_batch(arguments: tuple[Any, Any]) -> Number:
+def hash_of_batch(arguments: tuple[Sequence[object], Mapping[str, object]]) -> Number:
     """Return a hash of the shapes and of some elements of the tensors, 0 if there are none."""
     tensors = [each for each in leaves((*arguments[0], *arguments[1].values()), 3) if isinstance(each, torch.Tensor)]
     try:
         samples = [sampled(each) for each in tensors[:MAX_TENSORS]]
     except CaptureError:
         return 0
+    if not samples:
+        return 0
     late = LateBatch(samples, xxhash.xxh3_64_intdigest(repr([list(each.shape) for each in tensors]).encode()))
-    return 0 if not samples else late if any(each.is_cuda for each in samples) else late.number()
+    return late if any(each.is_cuda for each in samples) else late.number()
 
 
 def _new_process() -> int:
@@ -125,7 +130,8 @@ def _new_process() -> int:
 
 
 class StepHashes:
-    """``memory``: ``WorkerVault.step_hashes``. ``process`` tells this process's entries from those of earlier ones."""
+    """The table of the hashes of one rank. ``memory``: ``WorkerVault.step_hashes``. ``process`` tells this process's
+    entries from those of earlier ones."""
 
     def __init__(self, memory: memoryview) -> None:
         self.process = _new_process()
@@ -134,6 +140,14 @@ class StepHashes:
         self._memory = memory[len(memory) - len(_SUBJECTS) * _ENTRIES * _ENTRY.size :]
         self.lessons = Lessons(memory[: len(memory) - len(self._memory)][-LESSONS_BYTES:])
         self._late: deque[tuple[Any, Subject, int]] = deque()
+
+    def follow(self, step: int) -> None:
+        """Hash the steps after this one, which was captured or restored."""
+        self.until = step + STEPS
+
+    def continue_as(self, process: int) -> None:
+        """Keep the entries of this earlier process as our own, so that they serve the next attempt too."""
+        self.process = process
 
     def begin_anew(self) -> None:
         """Let nothing count that was kept until now, or that earlier attempts have left."""
@@ -152,9 +166,8 @@ class StepHashes:
 
     def _write(self, subject: Subject, step: int, number: int) -> None:
         process = _ANY_PROCESS if subject == "saved" else self.process
-        _ENTRY.pack_into(
-            self._memory, (_SUBJECTS.index(subject) * _ENTRIES + step % _ENTRIES) * _ENTRY.size, process, step, number
-        )
+        entry = _SUBJECTS.index(subject) * _ENTRIES + step % _ENTRIES
+        _ENTRY.pack_into(self._memory, entry * _ENTRY.size, process, step, number)
 
     def of(self, process: int, subject: Subject) -> dict[int, int]:
         """Return the hashes that this process has left, by step."""

@@ -12,7 +12,6 @@ from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.layout import equals
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import quiet
-from lmres.adapters.program.engine import Arguments
 from lmres.adapters.replay import machine
 from lmres.adapters.replay.digests import LateDigest
 from lmres.adapters.replay.player import Player
@@ -32,7 +31,7 @@ class TimedPlayer(Player):
 
     _spent_s = 0.0
 
-    def at_boundary(self, step: int, roots: list[Any], arguments: Arguments) -> None:
+    def at_boundary(self, step: int, roots: list[Any], arguments: tuple[object, object]) -> None:
         began_s = time.perf_counter()
         super().at_boundary(step, roots, arguments)
         self._spent_s += time.perf_counter() - began_s + self.take_device_s()

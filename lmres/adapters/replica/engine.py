@@ -86,7 +86,7 @@ class ReplicaEngine:
         # A state is given at the head of the loop, also if the program could start its loop at a step by itself.
         self._parts = build(replace(settings, resume="auto"), vault, None, report, self._stepped, on_failure=fail)
         self._parts.end.has_vault = not isinstance(vault, NoVault)
-        self._parts.proof.is_alone = True
+        self._parts.proof.judge_alone()
         self._engine = engine = self._parts.engine
         self.ours, self.roots, self.optimizers = engine.ours, engine.objects.roots, engine.objects.optimizers
         self._variables: OwnVariables | None = None
@@ -206,7 +206,7 @@ class ReplicaEngine:
         """Continue from the state that another replica has stored, or else from the one here, if there is one."""
         stored, parts = self.stored, self._parts
         state = received.as_restored() if received is not None else stored
-        if received is not None and Captured(state).has_graph:
+        if received is not None and Captured(received.as_restored()).has_graph:
             self.catch_up(donors, received)
         elif state is not None:  # as after a restart
             self._engine.aim_at(state.step)

@@ -22,11 +22,10 @@ from torch.nn.parallel import DistributedDataParallel
 from lmres.adapters.bootstrap.assemble import Attachment
 from lmres.adapters.capture import rng
 from lmres.adapters.program.engine import Arguments, ProgramEngine
-from lmres.adapters.program.loaders.passes import pass_of
 from lmres.adapters.program.outputs import clearing, places, repeats
 from lmres.adapters.program.registry import KINDS
 from lmres.adapters.program.route import Route, Site
-from lmres.adapters.program.source import Loop
+from lmres.adapters.program.source import SourceLoop
 from lmres.adapters.program.structure import StructureChange
 from lmres.adapters.replica import buckets
 from lmres.adapters.replica.boundary import DonorState, StepBoundary
@@ -127,9 +126,8 @@ class Newcomer:
         engine.aim_at(received.step if received is not None else stored.step if stored is not None else 1)
         if self._own is not None:
             notes, now = self._own.notes, dividing_time()
-            engine.recall(notes["learned"], [*notes["lost_times"], (now, now)])  # none is lost
-            contents.initial_rng = self._own.initial_rng
-            rng.set_rng(rng.unpack(contents.initial_rng))
+            engine.recall(notes.learned, [*notes.lost_times, (now, now)])  # none is lost
+            contents.seed_as_at_first(self._own.initial_rng)
         self._seeker = Seeker(self._route, self, self._sandbox, is_loose=False) if self._route.running else None
         if self._seeker is not None:
             self._seeker.start()
@@ -147,7 +145,9 @@ class Newcomer:
         if not self._has_joined and (route := self._donors.route()) is not None:
             return Route.read(route)
         self._join()
-        return Captured(self._answer.as_restored() if self._answer is not None else self._stored).route
+        state = self._answer.as_restored() if self._answer is not None else self._stored
+        assert state is not None
+        return Captured(state).route
 
     def _join(self) -> None:
         if not self._has_joined:
@@ -192,13 +192,13 @@ class Newcomer:
             self._end_set_up(frame)
             self._sandbox.begin()
 
-    def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
-        self._sandbox.excuses += 1
+    def at_ended(self, frame: FrameType, loop: SourceLoop, number: int) -> None:
+        self._sandbox.excuse()
         with self._failing():
             assert self._early is not None
             self._early.leave_out(frame, loop, number, is_deep=False)
 
-    def at_head(self, frame: FrameType, loop: Loop, *, is_last: bool) -> None:
+    def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
         names = ast.walk(loop.target) if loop.target is not None else ()
         self._unchanged.of_loops.update(each.id for each in names if isinstance(each, ast.Name))
         with self._failing():
@@ -248,7 +248,7 @@ class Newcomer:
             rules = OwnSlotRules(own, contents)
             self._of_own = self._writer(own, rules), rules
             with self._sandbox.at_ends():
-                places.complete(engine, self._of_own[0].renames, own.notes["set_up"]["files"], contents.set_up["files"])
+                places.complete(engine, self._of_own[0].renames, own.notes.set_up.files, contents.set_up.files)
             self._unchanged.add(captured)
 
     @property
@@ -258,22 +258,25 @@ class Newcomer:
 
     def _read(self) -> Captured:
         """Return the state of the last answer, or the stored one. End this process if it is in another loop."""
-        answer = self._answer
-        captured = Captured(self._stored) if answer is None else Captured(answer.as_restored(), answer.lacking)
+        if self._answer is not None:
+            captured = Captured(self._answer.as_restored(), self._answer.lacking)
+        else:
+            assert self._stored is not None
+            captured = Captured(self._stored)
         if list(captured.route.running) != list(self._route.running):
             self._donors.start_again(captured.route)
         return captured
 
     def _writer(self, captured: Captured, rules: OtherRank) -> ProgramWriter:
         changes = Changes(
-            then=captured.notes["set_up"],
+            then=captured.notes.set_up,
             now=self._contents.set_up,
             before_load=self._parts.saves.before_load if isinstance(rules, OwnSlotRules) else None,
             is_new_job=False,
         )
         return ProgramWriter(self._engine, captured, self._contents, self._fresh, changes, self._parts.proof, rules)
 
-    def _arrive(self, frame: FrameType, arguments: Arguments | None, loop: Loop | None) -> None:
+    def _arrive(self, frame: FrameType, arguments: Arguments | None, loop: SourceLoop | None) -> None:
         contents, boundary = self._contents, StepBoundary(self._parts, frame, arguments)
         if self._seeker is not None:
             self._seeker.stop()
@@ -302,7 +305,7 @@ class Newcomer:
             self._variables.put_back(frame, captured, own_step)
         self._take_part(captured, answer.as_restored(), began_s, is_at_forward=arguments is not None)
 
-    def _restore_own(self, boundary: StepBoundary, loop: Loop | None, taken: TakenBatches) -> int:
+    def _restore_own(self, boundary: StepBoundary, loop: SourceLoop | None, taken: TakenBatches) -> int:
         """Restore the state of this slot, and return its step. 0: there is none that fits."""
         of_own, self._of_own = self._of_own, None
         if of_own is None or self._own is None:
@@ -318,12 +321,12 @@ class Newcomer:
         rules: OtherRank,
         writer: ProgramWriter,
         boundary: StepBoundary,
-        loop: Loop | None,
+        loop: SourceLoop | None,
         *,
         is_complete: bool,
     ) -> None:
         frame, arguments, engine, objects = boundary.frame, boundary.arguments, self._engine, self._engine.objects
-        is_own, differences = isinstance(rules, OwnSlotRules), self._parts.proof.differences
+        is_own, differences = isinstance(rules, OwnSlotRules), self._parts.proof.findings.differences
         is_last = is_complete and (not is_own or self._answer is None)
         own_rng = [] if is_own else rules.own_generators()
         if loop is not None and (problem := writer.take_items(frame, loop)):
@@ -356,7 +359,7 @@ class Newcomer:
     def _put_internals(self, captured: Captured, found: restore.Found) -> None:
         modules = self._donors.ddp_modules().values()
         if not self._is_together:  # else they agree on the order of DDP's buckets, with a collective
-            for root, states in zip(found["roots"], captured.notes["internals"], strict=False):
+            for root, states in zip(found["roots"], captured.notes.internals, strict=False):
                 for (_, part), state in zip(managed(root) if root is not MISSING else (), states, strict=False):
                     if isinstance(part, DistributedDataParallel) and part in modules and not state[1]:
                         state[0] = None
@@ -367,25 +370,24 @@ class Newcomer:
         engine, proof = self._engine, self._parts.proof
         self._donors.take_part()
         if is_at_forward:
-            proof.differences.append(captured.notes.get("unsought") or "the state was restored at the first forward")
-        proof.differences += misfits(engine.objects.roots, "exactness", "position")
-        changes = [StructureChange(*each) for each in captured.notes.get("changes", ())]
-        proof.after_step = functools.partial(self._check_structure, changes)
+            proof.findings.differences.append(captured.notes.unsought or "the state was restored at the first forward")
+        proof.findings.differences.extend(misfits(engine.objects.roots, "exactness", "position"))
+        proof.call_after_step(functools.partial(self._check_structure, list(captured.notes.changes or ())))
         self._report.restored(captured.step, restored.source, restored.bytes, (time.perf_counter() - began_s) * 1000)
         proof.restored(captured.step, self._contents.fingerprint(with_buffers=True))
         places.note_loop(engine)
         repeats.allow(engine)
-        for mine in filter(None, map(pass_of, self._contents.passes)):
-            mine.batches.clear()
+        self._contents.passes.drop_batches()
         self._answer = self._own = self._stored = self._fresh = self._seeker = None
         numbers = [number for number, _, _ in engine.objects.optimizers.all()]
         engine.aim_at(captured.step)
-        engine.count_evaluations(counts=captured.notes["evaluation_counts"])
-        engine.go_on(captured.step, [numbers[at] for at in captured.notes["stepped"] if 0 <= at < len(numbers)])
+        engine.count_evaluations(counts=captured.notes.evaluation_counts)
+        engine.go_on(captured.step, [numbers[at] for at in captured.notes.stepped if 0 <= at < len(numbers)])
 
     def _check_structure(self, changes: list[StructureChange]) -> None:
         """Call it after the first step, which may still make a change. The donor may have other hooks throughout."""
-        self._parts.proof.faults += self._contents.structure.differences(changes, None, has_new_settings=True)
+        faults = self._contents.structure.differences(changes, None, has_new_settings=True)
+        self._parts.proof.findings.faults.extend(faults)
         self._parts.proof.before_step()
 
 

@@ -186,7 +186,7 @@ class OwnVariables:
         graph = nodes.decode(donor.note(GRAPH))  # the write has changed ``donor.graph``
         changed = {key for key, each in _variables(graph, donor.first).items() if each.is_changed}
         digests = {key: _digest(value) for key, value in self._values(walk).items() if key in changed}
-        taken_at, taken = donor.notes["learned"].get(_TAKEN, (0, {}))
+        taken_at, taken = donor.notes.learned.get(_TAKEN, (0, {}))
         borrowed = {key for key, digest in digests.items() if taken.get(key) == digest and taken_at <= own.step}
         owners = {path: walk.objects[index] for index, path in own_paths(walk.graph).items()}
         for key in sorted(own.values.keys() - self._of_witness.values.keys()) if own.step <= donor.step else ():

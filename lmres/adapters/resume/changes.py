@@ -15,11 +15,12 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from lmres.adapters.program.process import CLOCKS
+from lmres.adapters.snapshots.notes import SetUpNotes
 from lmres.adapters.variables.compare import Description, VariableDifference
 from lmres.adapters.variables.frames import MISSING
 
@@ -32,29 +33,26 @@ MIN_TELLING = 4
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Changes:
-    """``then``, ``now``: ``ProgramContents.set_up`` of both processes. ``before_load``: the plain variables when the
-    program began to load a checkpoint, each with its name; None if it has loaded none."""
+    """Sorts the differences between the earlier set-up (``then``) and this one (``now``). ``before_load``: the plain
+    variables when the program began to load a checkpoint, each with its name; None if it has loaded none."""
 
-    then: Mapping[str, Any]
-    now: Mapping[str, Any]
-    before_load: Collection[tuple[str, Any]] | None
+    then: SetUpNotes
+    now: SetUpNotes
+    before_load: Collection[tuple[str, object]] | None
     is_new_job: bool
     exists: Callable[[str], bool] = os.path.lexists
-
-    def _pairs(self, what: str) -> list[tuple[Any, Any]]:
-        then, now = self.then.get(what, {}), self.now[what]
-        return [(then[key], now[key]) for key in then.keys() & now.keys() if then[key] != now[key]]
 
     @property
     def lives(self) -> list[tuple[Any, Any]]:
         """The values that identify the two processes, as texts and as numbers."""
-        texts = self._pairs("life")
+        then, now = self.then.life, self.now.life
+        texts = [(then[key], now[key]) for key in then.keys() & now.keys() if then[key] != now[key]]
         return [*texts, *((int(a), int(b)) for a, b in texts if a.isdigit() and b.isdigit())]
 
     @property
     def typed(self) -> list[VariableDifference]:
         """The numbers of the command line that differ."""
-        then, now = self.then.get("numbers", {}), self.now["numbers"]
+        then, now = self.then.numbers, self.now.numbers
         return [
             VariableDifference(key, then.get(key, MISSING), value)
             for key, value in now.items()
@@ -63,8 +61,9 @@ class Changes:
 
     def has_read_step(self, found: Collection[VariableDifference]) -> bool:
         """Return whether the program holds the step to resume at. It may start its loop there, like one that loads."""
-        then, now = (int(each.get("life", {}).get("LMRES_RESUME_STEP") or 0) for each in (self.then, self.now))
-        return then != now and any((each.then, each.now) in ((then, now), (then + 1, now + 1)) for each in found)
+        then, now = (int(each.life.get("LMRES_RESUME_STEP") or 0) for each in (self.then, self.now))
+        pairs = ((each.then, each.now) for each in found if each.is_settled)
+        return then != now and any(pair in ((then, now), (then + 1, now + 1)) for pair in pairs)
 
     def sort(self, found: VariableDifference) -> Sort:
         a, b = found.then, found.now
@@ -76,6 +75,10 @@ class Changes:
         if not found.is_own or self._is_of_process(found):
             return "process"
         return "loaded" if self.before_load is not None else "setting"
+
+    def settled(self, found: Iterable[VariableDifference], sort: Sort) -> list[VariableDifference]:
+        """Return the differences of this sort among the values that the loop had not changed."""
+        return [each for each in found if each.is_settled and self.sort(each) == sort]
 
     def other_data(
         self, found: Collection[VariableDifference], job_began_s: float, parameters: Iterable[str]
@@ -117,8 +120,8 @@ class Changes:
             return True  # nobody types such a delta
         return is_large and "seed" not in found.path.lower()
 
-    def overrules(self, name: Any, then: Any, now: Any) -> bool:
-        """Return whether a value comes from the program's own checkpoint, which the captured state replaces. In a new
+    def overrules(self, name: object, then: object, now: object) -> bool:
+        """Return whether a value comes from the program's own checkpoint, which the snapshot replaces. In a new
         job it may be a new setting too, unless it was that of a start without a checkpoint."""
         if self.before_load is None or type(then) is str:
             return False

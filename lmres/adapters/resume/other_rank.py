@@ -1,4 +1,4 @@
-"""Decide what a rank keeps when it continues from the state of another one, its *donor*.
+"""Decide what a rank keeps when it continues from the snapshot of another one, its *donor*.
 
 That happens when the number of ranks has changed, and when a replica is healed in quorum mode.
 
@@ -37,7 +37,7 @@ _OF_RANK = re.compile(
 
 
 class OtherRank:
-    """The rules for one state. A ``ProgramWriter`` asks for them."""
+    """The rules for one snapshot. A ``ProgramWriter`` asks for them."""
 
     may_end_elsewhere = True
     """Whether the outermost loop ends where this process would end it."""
@@ -51,9 +51,7 @@ class OtherRank:
 
     def own_generators(self) -> list[Callable[[], object]]:
         """Return what sets those generators of the process to their present state that this rank must keep."""
-        mine, donors = self._contents.set_up["generators"], self._captured.notes["set_up"]["generators"]
-        present = generators.states({})
-        return [again for name, (_, again) in present.items() if not generators.began_alike(name, mine, donors)]
+        return generators.kept_by_rank(self._contents.set_up.generators, self._captured.notes.set_up.generators)
 
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
         """Return the nodes in whose place this rank keeps what it has. ``twins``: the node in ``present`` of each.
@@ -68,13 +66,8 @@ class OtherRank:
             if self._is_own(node, here, live):
                 own.add(index)
             elif node.kind is here.kind is Kind.ITERATOR and node.items and here.items:
-                _keep_offset(
-                    *(
-                        g[each[0]]
-                        for g, each in ((graph, node.items[0]), (present.graph, here.items[0]))
-                        if is_node(each)
-                    )
-                )
+                if is_node(node.items[0]) and is_node(here.items[0]):
+                    _keep_offset(graph[node.items[0][0]], present.graph[here.items[0][0]])
             elif places := set(self._own_parts(index, here, live)):
                 places &= here.parts().keys()
                 node.values = [
@@ -85,14 +78,14 @@ class OtherRank:
                 ]
         return own
 
-    def _is_own(self, node: GraphNode, here: GraphNode, live: Any) -> bool:
+    def _is_own(self, node: GraphNode, here: GraphNode, live: object) -> bool:
         if node.kind is Kind.STATE and _is_random(live):
             if node.first is not None and here.first is not None:
                 node, here = self._captured.first[node.first], self._contents.baseline.graph[here.first]
             return _origin(node) != _origin(here)
         return node.kind is Kind.FILE or (is_made_data(node) and self._is_taken(live))
 
-    def _is_taken(self, tensor: Any) -> bool:
+    def _is_taken(self, tensor: object) -> bool:
         """Return whether this process's loop has made a tensor that it holds."""
         return True
 
@@ -121,7 +114,7 @@ def is_made_data(node: GraphNode) -> bool:
     )
 
 
-def _is_random(value: Any) -> bool:
+def _is_random(value: object) -> bool:
     return isinstance(value, torch.Generator) or rng.is_generator(value)
 
 
@@ -129,9 +122,9 @@ def _origin(node: GraphNode) -> str:
     return generators.origins(generators.states({"": values.with_state(node, MISSING)}))[""]
 
 
-def _keep_offset(*ranges: GraphNode) -> None:
+def _keep_offset(donors: GraphNode, mine: GraphNode) -> None:
     """Shift what is left of the donor's ``range(rank, count, ranks)`` to this rank."""
-    if [each.label for each in ranges] == ["range"] * 2:
-        (start, stop, step), (my_start, _, my_step) = (each.data for each in ranges)
+    if donors.label == mine.label == "range":
+        (start, stop, step), (my_start, _, my_step) = donors.data, mine.data
         if step == my_step > 1:
-            ranges[0].data = [start - start % step + my_start % step, stop, step]
+            donors.data = [start - start % step + my_start % step, stop, step]

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import ast
 import copy
 import itertools
 import types
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
@@ -19,13 +18,18 @@ from lmres.adapters.program.loaders.mover import IN_THREAD, Mover
 from lmres.adapters.program.loaders.passes import PassPlace
 from lmres.adapters.program.loaders.sources import SourceCount
 from lmres.adapters.program.outputs import bars, places
-from lmres.adapters.program.source import Loop, function_of
+from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, function_of, stored_names
+from lmres.adapters.proof import ranks
+from lmres.adapters.proof.lessons import READS_AGAIN
 from lmres.adapters.proof.proof import ResumeProof, sentence
 from lmres.adapters.proof.step_hashes import awaited, hash_of_batch
+from lmres.adapters.resume import restore
+from lmres.adapters.resume.attempt import MAX_ITEMS_A_STEP, ResumeAttempt, SnapshotWriter
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.progress import Head
 from lmres.adapters.resume.sandbox import NOTHING
+from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.contents import ARGUMENTS, LEFT, ProgramContents, states_of
 from lmres.adapters.spi.engine import Memory
@@ -41,17 +45,25 @@ from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
 from lmres.system.log_output import say
 
-MAX_ITEMS_A_STEP = 256
-"""A loop that cannot be seen into gives up after so many items for each step of the run."""
 _MOVED = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
 _NOT_OF_STRETCH = (Kind.TENSOR, Kind.ARRAY, Kind.FILE, Kind.STATE)
 _NOTHING = f"a {type(NOTHING).__name__}"
 _CROSSED = "a backward needs a forward from before the restored step, and a graph cannot be captured"
 
 
-class ProgramWriter:
-    """``fresh``: the walk at the end of this process's set-up. ``reads_again``: see ``Mover``; it holds for all counted
-    sources too."""
+class ProgramWriter(SnapshotWriter):
+    """Writes the graph of the variables, which snapshots have since format 5.
+
+    Args:
+        fresh: The walk at the end of this process's set-up.
+        changes: Sorts what that set-up has made differently.
+        other: The rules for the snapshot of another rank; None for this rank's own.
+        is_last_try: No further attempt follows, so no object of a library is made without its constructor.
+        names_of_rank_0: The new names of the outputs of rank 0.
+        reads_again: No state of a stream, a loader or a counted source is trusted.
+    """
+
+    HAS_OTHER_WAYS = True
 
     def __init__(
         self,
@@ -67,38 +79,32 @@ class ProgramWriter:
         names_of_rank_0: Sequence[str] = (),
         reads_again: bool = False,
     ) -> None:
-        self.has_read = False
-        """A source was read up to its place."""
+        super().__init__(captured)
         self._fresh, self._reads_again = fresh, reads_again
-        self._taken = [SourceCount(*each) for each in captured.notes.get("taken", ())] if other is None else []
+        self._taken = (captured.notes.taken or ()) if other is None else ()
         self.written: dict[str, Any] = {}
         """What the last write has returned."""
         self.at_set_up = list(compare.differences(captured.graph, captured.first, fresh.graph, is_own_module))
-        self._captured, self._contents, self._changes, self._proof = captured, contents, changes, proof
-        self._other = other
-        settled = [each for each in self.at_set_up if each.is_settled]
-        settings = [each for each in settled if changes.sort(each) == "setting"]
-        self._has_read_step = changes.has_read_step(settled)
+        self._captured, self._contents, self._changes = captured, contents, changes
+        self._findings, self._other = proof.findings, other
+        settings = changes.settled(self.at_set_up, "setting")
+        self._has_read_step = changes.has_read_step(self.at_set_up)
         self.has_new_settings = bool(settings or changes.typed) and not self._has_read_step
-        names = [each for each in settled if changes.sort(each) == "name"]
+        names = changes.settled(self.at_set_up, "name")
         # Each rank may name a folder by its own clock, and get that of rank 0 too. Then all must take the same one.
         names.sort(key=lambda each: each.now in names_of_rank_0)
         self.renames = places.renames(engine, {each.then: each.now for each in names}, names_of_rank_0)
         if self.renames and changes.is_new_job:
-            say(
-                "lmres: this job continues with other names: "
-                + sentence([each for each in names if each.then in self.renames])
-            )
-        mover = Mover(
-            contents.passes, captured.graph, reads_again=reads_again, has_loaded=changes.before_load is not None
-        )
+            renamed = [each for each in names if each.then in self.renames]
+            say(f"lmres: this job continues with other names: {sentence(renamed)}")
+        has_loaded = changes.before_load is not None
+        mover = Mover(contents.passes, captured.graph, reads_again=reads_again, has_loaded=has_loaded)
         self._mover = other.mover if other is not None else mover
         self._rules = WriteRules(
             renames=self.renames,
             replaced=[*changes.lives, *((each.then, each.now) for each in settings)],
             overrules=changes.overrules,
-            has_new_length=(changes.is_new_job or changes.before_load is None)
-            and (other is None or other.may_end_elsewhere),
+            has_new_length=(changes.is_new_job or not has_loaded) and (other is None or other.may_end_elsewhere),
             move_pass=self._mover,
             makes_objects=not is_last_try,
             is_switched_off=changes.is_new_job and any(each.now in (None, MISSING, 0) for each in settings),
@@ -107,12 +113,40 @@ class ProgramWriter:
         self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: proof.differs(_CROSSED))
         self._writer = GraphWriter(captured.graph, self._tensors, self._rules, captured.first, fresh)
 
-    @property
-    def has_written(self) -> bool:
-        return bool(self.written)
+    @classmethod
+    def prepare(cls, attempt: ResumeAttempt, seeker: Seeker, *, moves: bool) -> None:
+        seeker.start()
+
+    @classmethod
+    def after_set_up(cls, attempt: ResumeAttempt, frame: FrameType, fresh: Walk, changes: Changes) -> ProgramWriter:
+        if attempt.settings.is_new_job:
+            restore.check_model(attempt.captured, fresh.graph)
+        return cls(
+            attempt.engine,
+            attempt.captured,
+            attempt.contents,
+            fresh,
+            changes,
+            attempt.proof,
+            attempt.old_rank,
+            is_last_try=attempt.settings.direct,
+            names_of_rank_0=ranks.told_names() if attempt.asks_rank_0 else (),
+            reads_again=READS_AGAIN in attempt.engine.learned,
+        )
+
+    def compare_jobs(self, job_began_s: float) -> Sequence[compare.VariableDifference]:
+        modules = (each for each in self._fresh.objects if issubclass(type(each), torch.nn.Module))
+        parameters = {name for each in modules for name in each._parameters}
+        data = self._changes.other_data(self.at_set_up, job_began_s, parameters)
+        if data and ranks.decides():
+            step = self._captured.step
+            say(f"lmres: this job has other data than the one that has made step {step}: {sentence(data)}")
+        if not (data or self.has_new_settings):
+            return ()
+        return [*data, *self._changes.settled(self.at_set_up, "setting")] or self._changes.typed
 
     @property
-    def shards(self) -> dict[str, torch.Tensor]:
+    def shards(self) -> Mapping[str, torch.Tensor]:
         return self._tensors.shards
 
     @property
@@ -129,13 +163,13 @@ class ProgramWriter:
         return any(each.node not in in_loops or each.taken > self._captured.step - each.since for each in due)
 
     def for_stretch(self, earlier: Captured) -> ProgramWriter:
-        """Return a writer that sets the counters and the loops as they were in an earlier state, perhaps of another
+        """Return a writer that sets the counters and the loops as they were in an earlier snapshot, perhaps of another
         rank. All that trains stays as it is, and so do streams."""
         made, graph = copy.copy(self), earlier.graph
         stays = {at for at, node in enumerate(graph) if node.kind in _NOT_OF_STRETCH or node.data == views.NAMED}
         stays |= {at for at, node in enumerate(graph) if "training" in node.names or "param_groups" in node.names}
         stays |= {at for at, node in enumerate(graph) if node.kind is Kind.PASS and not PassPlace(*node.data).length}
-        made.written, made._captured, made._other, made._taken = {}, earlier, None, []
+        made.written, made._captured, made._other, made._taken = {}, earlier, None, ()
         made._mover = Mover(self._contents.passes, graph, reads_again=True)
         made._rules = WriteRules(
             own=stays, overrules=self._changes.overrules, move_pass=made._mover, makes_objects=False
@@ -143,11 +177,11 @@ class ProgramWriter:
         made._writer = GraphWriter(graph, TensorWriter({}), made._rules, earlier.first, self._fresh)
         return made
 
-    def fill_in_place(self, objects: Sequence[Any]) -> None:
+    def fill_in_place(self, objects: Sequence[object]) -> None:
         """See ``WriteRules.in_place``."""
         self._rules.in_place = {id(each): each for each in objects}
 
-    def has_taken(self, thing: Any) -> bool:
+    def has_taken(self, thing: object) -> bool:
         return self._writer.has_taken(thing)
 
     def release(self) -> None:
@@ -155,7 +189,7 @@ class ProgramWriter:
         for each in (self._writer, self._tensors, self._mover, self._rules, self):
             vars(each).clear()
 
-    def _roots(self, frame: FrameType, arguments: Arguments | None = None) -> dict[str, Any]:
+    def _roots(self, frame: FrameType, arguments: Arguments | None = None) -> dict[str, object]:
         return scopes(frame) | self._contents.beside() | {ARGUMENTS: arguments}
 
     def _scope(self, frame: FrameType) -> GraphNode | None:
@@ -168,19 +202,14 @@ class ProgramWriter:
     def write_early(self, frame: FrameType, *, is_deep: bool) -> None:
         self.written = self._writer.write_early(self._roots(frame), is_deep=is_deep)
 
-    def leave_out(self, frame: FrameType, loop: Loop, number: int, *, is_deep: bool) -> None:
+    def leave_out(self, frame: FrameType, loop: SourceLoop, number: int, *, is_deep: bool) -> None:
         """Give the variables of a loop that is left out the numbers of its last step. The others get ``NOTHING``."""
-        self._rules.has_new_length &= (
-            self.has_new_settings
-        )  # else the next loop's length may follow from restored values
+        if not self.has_new_settings:  # the next loop's length may follow from restored values
+            self._rules.has_new_length = False
         self.write_early(frame, is_deep=is_deep)
         scope, node = scope_of(frame), self._scope(frame)
         left = self.written[LEFT][number] if is_deep else {}
-        stored = {
-            each.id
-            for each in ast.walk(loop.statement.node)
-            if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)
-        }
+        stored = set(stored_names(loop.statement.node))
         is_running = node is not None and not any(
             site.loop[:2] == loop.statement.text[:2] and site.calls != self._captured.route.ended[number].calls
             for site in self._captured.route.running
@@ -192,71 +221,66 @@ class ProgramWriter:
             elif name not in present:
                 scope.assign(name, NOTHING)
 
-    def rounds_ahead(self, frame: FrameType, loop: Loop) -> int:
+    def rounds_ahead(self, frame: FrameType, loop: SourceLoop) -> int:
         """Return by how many rounds the program's first loop begins after the captured round."""
         node, name = self._scope(frame), getattr(loop.target, "id", "")
         if self.written or node is None or not node.items:
             return 0
         then, now = node.parts().get(name, MISSING), scope_of(frame).variables().get(name, MISSING)
         is_counted = self._captured.graph[node.items[0][0]].kind is Kind.ITERATOR and type(then) is type(now) is int
-        slot = flow_of(frame.f_code).iterators(frame.f_lasti)[:1]
-        return (
-            now - then if is_counted and slot and type(frames.on_stack(frame, slot[0])) is type(iter(range(0))) else 0
-        )
+        slots = flow_of(frame.f_code).iterators(frame.f_lasti)
+        if is_counted and slots and type(frames.on_stack(frame, slots[0])) is RANGE_ITERATOR:
+            return int(now - then)
+        return 0
 
-    def is_in_round(self, frame: FrameType, loop: Loop) -> bool | None:
+    def is_in_round(self, frame: FrameType, loop: SourceLoop) -> bool | None:
         """Return whether the variables of a ``for`` loop have their captured values. None: they do not show that."""
         node, present = self._scope(frame), scope_of(frame).variables()
         parts = node.parts() if node is not None else {}
-        names = [each.id for each in ast.walk(loop.target) if isinstance(each, ast.Name)] if loop.target else []
-        plain = [name for name in names if name in parts and type(present.get(name)) in (int, str)]
+        plain = [name for name in loop.names if name in parts and type(present.get(name)) in (int, str)]
         return all(nodes.same(parts[name], present[name]) for name in plain) if plain else None
 
     def replace_nothing(self, frame: FrameType) -> None:
         """Give the variables that a refused call has filled their captured values."""
         scope, node = scope_of(frame), self._scope(frame)
-        for name, value in scope.variables().items() if node is not None else ():
-            if value is NOTHING and name in node.names:  # type: ignore[union-attr]
-                made = self._writer.make(node.parts()[name])  # type: ignore[union-attr]
-                scope.assign(name, made) if made is not MISSING else None
+        if node is None:
+            return
+        for name, value in scope.variables().items():
+            if value is NOTHING and name in node.names:
+                made = self._writer.make(node.parts()[name])
+                if made is not MISSING:
+                    scope.assign(name, made)
 
-    def take_items(self, frame: FrameType, loop: Loop, *, is_last: bool = False) -> str:
+    def take_items(self, frame: FrameType, loop: SourceLoop, *, is_last: bool = False) -> str:
         """Move a loop whose iterator cannot be seen into: take its items up to the captured one, without its body.
         Return why it is not at its place, or an empty text."""
         graph, node, slots = self._captured.graph, self._scope(frame), flow_of(frame.f_code).iterators(frame.f_lasti)
         around = [each for each in function_of(frame).loops if each.target and each.has(loop.statement.first)]
         slots = slots[: len(around)]  # after a round, the frame may still be in an inner loop
-        if self._other is not None and node is not None:
-            iterator = node.items[len(slots) - 1] if loop.target and 0 < len(slots) <= len(node.items) else None
+        if node is None:
+            return ""
+        iterator = node.items[len(slots) - 1] if loop.target and 0 < len(slots) <= len(node.items) else None
+        if self._other is not None:
             self._other.at_head(Head(loop, node, iterator))
-        if (
-            loop.target is None
-            or node is None
-            or len(node.items) < len(slots)
-            or not hides(graph, node.items[len(slots) - 1])
-        ):
+        if loop.target is None or iterator is None or not hides(graph, iterator):
             return ""
         counted = [each.node for each in self._taken]
-        if node.items[len(slots) - 1][0] not in counted and not hides(graph, node.items[len(slots) - 1], counted):
+        if iterator[0] not in counted and not hides(graph, iterator, counted):
             return ""  # it is written around a source that is read again
-        unpack = compile(f"({ast.unparse(loop.target)}) = __item__", "<lmres>", "exec")
-        names = [
-            each.id for each in ast.walk(loop.target) if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)
-        ]
-        parts, present = node.parts(), scope_of(frame).variables()
-        counts = {name: parts[name] for name in names if type(parts.get(name)) is int}
-        if is_last and not counts and node.items[len(slots) - 1][0] in counted:
+        parts = node.parts()
+        names = [name for name in stored_names(loop.target) if name in parts]
+        counts = {name: parts[name] for name in names if type(parts[name]) is int}
+        if is_last and not counts and iterator[0] in counted:
             return ""  # ``read_again`` knows how many
-        goal = counts or {name: _content(self._writer.make(parts[name])) for name in names if name in parts}
+        present = scope_of(frame).variables()
+        goal = counts or {name: _content(self._writer.make(parts[name])) for name in names}
+        if not goal:
+            return ""
+        shown = (lambda value: value) if counts else _content
         items = itertools.islice(frames.on_stack(frame, slots[-1]), MAX_ITEMS_A_STEP * (self._captured.step + 1))
-        while goal and any(
-            (present.get(name) if counts else _content(present.get(name))) != value for name, value in goal.items()
-        ):
-            present["__item__"] = next(items, MISSING)
-            if present["__item__"] is MISSING:
-                return f"the loop '{loop.statement.text.text}' has not given the captured item again"
-            exec(unpack, present)
-        self._rules.own = {*self._rules.own, node.items[len(slots) - 1][0]} if goal else self._rules.own
+        if not loop.take_until(items, present, lambda: all(shown(present.get(name)) == goal[name] for name in goal)):
+            return f"the loop '{loop.statement.text.text}' has not given the captured item again"
+        self._rules.own = {*self._rules.own, iterator[0]}
         return ""
 
     # -- at the arrival ------------------------------------------------------------------------------------------------
@@ -270,30 +294,30 @@ class ProgramWriter:
         return next((path for path, node in nodes.below(graph, [0]) if node is graph[then.node]), "a source")
 
     def read_again(self, frame: FrameType, own_step: int, alive: Callable[[], None]) -> None:
-        """Take the items that lie between the counted sources and their places. Call it before ``write``.
-        ``own_step``: that of the checkpoint which the program has loaded, or 0."""
-        graph, sources, proof = self._captured.graph, self._contents.sources, self._proof
+        graph, sources, findings = self._captured.graph, self._contents.sources, self._findings
         due = [each for each in self._taken if self._must_read(each) and each.node not in self._rules.own]
         present = self._contents.walk(scopes(frame)) if due else self._fresh
         twins = compare.pairs(graph, present.graph) if due else {}
         for then in (each for each in due if each.node in twins):
             source, name = present.objects[twins[then.node]], self._name(then)
             count, is_estimated = sources.lacking(source, then, self._captured.step, own_step)
-            proof.unseen += [f"the place of {name} is estimated"] * is_estimated
+            if is_estimated:
+                findings.unseen.append(f"the place of {name} is estimated")
             if not own_step and sources.begins_otherwise(source, then):
-                proof.unseen.append(f"the data order differs: {name} has begun with another batch")
+                findings.unseen.append(f"the data order differs: {name} has begun with another batch")
             problem, doubt = sources.take(source, count, name, alive)
-            proof.faults += filter(None, [problem or f"{name} is past its place" * (count < 0)])
-            proof.unseen += filter(None, [doubt])
+            if problem or count < 0:
+                findings.faults.append(problem or f"{name} is past its place")
+            if doubt:
+                findings.unseen.append(doubt)
             self._rules.own, self.has_read = {*self._rules.own, then.node}, True
 
     def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
-        """Write everything. Without ``moves`` the program's iterators stay where they are."""
         graph, rules = self._captured.graph, self._rules
         rules.is_at_forward = arguments is not None
-        process.put(self._captured.notes["settings"])
+        process.put(self._captured.notes.settings)
         present = self._contents.walk(self._roots(frame, arguments))
-        then, is_new_job = self._captured.notes["lifetime"], self._changes.is_new_job
+        then, is_new_job = self._captured.notes.lifetime, self._changes.is_new_job
         process.move_clocks(graph, self._captured.first, then, Clocked(frame, present).unit, is_new_job=is_new_job)
         twins = compare.pairs(graph, present.graph)
         if not moves:
@@ -310,8 +334,7 @@ class ProgramWriter:
         self._fill_gaps(frame)
         return self.written
 
-    def write_states(self, frame: FrameType, arguments: Arguments | None, optimizers: Sequence[Any]) -> None:
-        """See ``GraphWriter.write_states``. ``optimizers``: the program's object for each captured one."""
+    def write_states(self, frame: FrameType, arguments: Arguments | None, optimizers: Sequence[object]) -> None:
         with self._contents.shown():
             pairs = [pair for at, each in enumerate(optimizers) if each is not MISSING for pair in states_of(each, at)]
             self._writer.write_states(self._roots(frame, arguments), {where: each for each, where in pairs})
@@ -327,47 +350,47 @@ class ProgramWriter:
                     scope.assign(variable, NOTHING)
 
     def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
-        """Walk all again, and hand the proof what is not as it was captured."""
-        captured, proof, changes = self._captured, self._proof, self._changes
+        captured, findings, changes, mover = self._captured, self._findings, self._changes, self._mover
         if self._other is not None:  # much follows from the number of ranks
             return
         with self._contents.shown():
             now = self._contents.walk(self._roots(frame, arguments))
         graphs = captured.graph, captured.first, now.graph
-        found = list(compare.differences(*graphs, is_own_module, self._rules.own, self._writer.lost, proof.unseen))
-        updated = captured.notes.get("updated", ())
+        found = list(compare.differences(*graphs, is_own_module, self._rules.own, self._writer.lost, findings.unseen))
+        updated = captured.notes.updated
         twins = compare.pairs(captured.graph, now.graph) if self._taken or updated else {}
         self._contents.note_updated(now, {key: twins[at] for key, at in updated if at in twins})
         if moves and arguments is None:
-            placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]
-            proof.faults += [
-                f"{self._name(each)} is not at its place" for each in self._taken if each.node not in placed
-            ]
-            self._contents.sources.go_on(now, twins, self._taken, placed)
-        settings = [each for each in found if each.is_settled and changes.sort(each) == "setting"]
-        kept = self._rules.replaced
-        lost = [
-            each
-            for each in found
-            if not each.is_settled and (each.then, each.now) not in kept and not self._is_renamed(each)
-        ]
-        if not self._has_read_step and moves:
-            # Within one job a set-up differs by chance more often than by the user's hand.
-            typed = changes.typed if changes.is_new_job and not settings else []
-            (proof.differences if changes.is_new_job else proof.doubts).extend(map(str, [*settings, *typed]))
-        of_data = [each for each in self._mover.differences if each != IN_THREAD or not self.has_read]
-        proof.differences[:0] = of_data
-        proof.differences += [*map(str, lost), *(self._writer.problems if lost else ())]
-        proof.faults += [f"{each.path} is the result of a refused call" for each in lost if each.now == _NOTHING]
-        proof.unseen += [*self._mover.doubts, *(each for each in self._mover.differences if each not in of_data)]
-        self.has_read |= self._mover.has_read
-        is_set = self._mover.has_set or not all(map(self._must_read, self._taken))
-        proof.can_read_again = is_set and not self._reads_again
+            self._check_sources(now, twins)
+        settings = changes.settled(found, "setting")
+        changed = (each for each in found if not each.is_settled and (each.then, each.now) not in self._rules.replaced)
+        lost = [each for each in changed if not self._is_renamed(each)]
+        if moves and not self._has_read_step:
+            if changes.is_new_job:
+                findings.differences.extend(map(str, settings or changes.typed))
+            else:  # within one job a set-up differs by chance more often than by the user's hand
+                findings.doubts.extend(map(str, settings))
+        of_data = [each for each in mover.differences if each != IN_THREAD or not self.has_read]
+        findings.differences[:0] = of_data
+        if lost:
+            findings.differences.extend([*map(str, lost), *self._writer.problems])
+        findings.faults.extend(f"{each.path} is the result of a refused call" for each in lost if each.now == _NOTHING)
+        findings.unseen.extend([*mover.doubts, *(each for each in mover.differences if each not in of_data)])
+        self.has_read |= mover.has_read
+        is_set = mover.has_set or not all(map(self._must_read, self._taken))
+        self.can_read_again = is_set and not self._reads_again
+
+    def _check_sources(self, now: Walk, twins: Mapping[int, int]) -> None:
+        placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]
+        for each in self._taken:
+            if each.node not in placed:
+                self._findings.faults.append(f"{self._name(each)} is not at its place")
+        self._contents.sources.go_on(now, twins, self._taken, placed)
 
     def _is_renamed(self, found: compare.VariableDifference) -> bool:
         return type(found.then) is str and any(found.then.replace(*pair) == found.now for pair in self.renames.items())
 
 
-def _content(value: Any) -> Any:
+def _content(value: object) -> object:
     """Return something that is equal for equal items."""
     return [each for each in leaves([value]) if type(each) in ATOMS], awaited(hash_of_batch(((value,), {})))

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import DataLoader, DistributedSampler
 
 from lmres.adapters.program.loaders.passes import PassPlace, length_of, pass_of
-from lmres.adapters.program.source import Loop
+from lmres.adapters.program.source import SourceLoop
 from lmres.adapters.program.tuning import EpochChange, is_schedule
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables import compare
@@ -40,7 +40,7 @@ _AHEAD = 2
 class Head(NamedTuple):
     """A running loop. ``scope``: the node of its function. ``iterator``: its part there, None for a ``while``."""
 
-    loop: Loop
+    loop: SourceLoop
     scope: GraphNode
     iterator: Any
 
@@ -50,7 +50,7 @@ class _Number(NamedTuple):
     None in what a loop has made."""
 
     node: GraphNode
-    place: Any
+    place: object
     name: str
     value: int
     mine: Any
@@ -114,7 +114,7 @@ class Progress:
         is left of the captured range, and of this rank's after its first item."""
         rest = range(*node.data)
         value, first = rest.start - rest.step, mine.start - mine.step
-        is_of_steps = head is self.heads[-1] or any(map(_COUNTER.search, _targets(head)))
+        is_of_steps = head is self.heads[-1] or any(map(_COUNTER.search, head.loop.names))
         if not is_of_steps or min(rest.step, mine.step) < 1 or min(value, first) < 0:
             return None
         origin = 1 if first == mine.step == 1 else 0
@@ -149,7 +149,7 @@ class Progress:
         length, share = length_of(loader), self._share(place, loader)
         unit = math.ceil(place.length / rounds.length) if rounds is not None and rounds.ratio != 1 else 0
         ahead = ahead if ahead <= unit + _AHEAD else 1  # the program has left out batches by itself
-        done = max(0, place.delivered + place.is_over - ahead)
+        done = max(0, place.delivered + (1 if place.is_over else 0) - ahead)
         unit = unit if rounds is not None and done == rounds.done * unit and rounds.length <= place.length else 0
         new_done = min(math.floor(done * share + 1e-9), length - 1)
         new_done -= new_done % (unit or 1)
@@ -157,7 +157,7 @@ class Progress:
             node.data = list(place._replace(delivered=min(new_done + ahead, length), is_over=False, length=length))
         return EpochChange(place.length, length, done, new_done if length != place.length else done), unit
 
-    def _share(self, place: PassPlace, loader: Any) -> float:
+    def _share(self, place: PassPlace, loader: DataLoader) -> float:
         """Return the new batches for an old one. The lengths are rounded, so the batch sizes show it better."""
         share = self._ratio * (place.batch_size / loader.batch_size if place.batch_size and loader.batch_size else 1)
         if not _is_rounded(length_of(loader), place.length, share):  # the ranks do not divide the same samples
@@ -176,7 +176,7 @@ class Progress:
         new_done, (start, _, step) = min(new_done, len(whole) - 1), node.data
         if ratio != 1 or step != whole.step:
             node.data = [whole[new_done] + whole.step, whole.stop, whole.step]
-            for name in [name for name in _targets(head) if head.scope.parts().get(name) == start - step][-1:]:
+            for name in [name for name in head.loop.names if head.scope.parts().get(name) == start - step][-1:]:
                 _set(head.scope, name, whole[new_done])
                 if head is self.heads[0] and done != new_done:
                     self.counters.append(compare.VariableDifference(name, start - step, whole[new_done]))
@@ -211,7 +211,9 @@ class Progress:
         return max((value for name, value in totals.items() if name in read or not has_scheduler), default=0)
 
     def _move_with_epoch(self, numbers: Sequence[_Number], stretch: EpochChange) -> None:
-        moving = [each for each in numbers if type(each.mine) is int and each.value - each.mine == stretch.done != 0]
+        if not stretch.done:
+            return
+        moving = [each for each in numbers if type(each.mine) is int and each.value - each.mine == stretch.done]
         for each in filter(_is_as_captured, moving):
             may_count_steps = each.first is not None and (each.is_own or _COUNTER.search(each.name))
             if not may_count_steps or self._head_of(each) is not None:
@@ -242,7 +244,7 @@ class Progress:
 
     def _head_of(self, number: _Number) -> Head | None:
         """Return the loop whose variable this is."""
-        return next((each for each in self.heads if each.scope is number.node and number.name in _targets(each)), None)
+        return next((each for each in self.heads if each.scope is number.node and number.name in each.loop.names), None)
 
 
 def _is_rounded(length: int, old_length: int, ratio: float) -> bool:
@@ -271,12 +273,7 @@ def _range_of(graph: Graph, twins: Mapping[int, int], now: Graph, part: Any) -> 
     return chain[-1], range(*now[twin].data)
 
 
-def _targets(head: Head) -> list[str]:
-    found = ast.walk(head.loop.target) if head.loop.target is not None else ()
-    return [each.id for each in found if isinstance(each, ast.Name)]
-
-
-def _set(node: GraphNode, place: Any, value: int) -> None:
+def _set(node: GraphNode, place: object, value: int) -> None:
     node.values = [value if name == place else each for name, each in zip(node.names, node.values, strict=True)]
     node.items = [value if at == place else each for at, each in zip(node.places(), node.items, strict=True)]
 

@@ -1,6 +1,6 @@
-"""Continue with a state that another number of ranks has captured.
+"""Continue with a snapshot that another number of ranks has taken.
 
-This rank has the state of one old rank, its *donor*, and takes it by the rules of ``other_rank``. Several ranks may
+This rank has the snapshot of one old rank, its *donor*, and takes it by the rules of ``other_rank``. Several ranks may
 have the same donor. ``progress`` converts its counts of batches and steps. Shards in the program's variables are
 restored only if they can be resharded.
 """
@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 
 import torch
 
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.program.registry import ProgramObjects
-from lmres.adapters.proof.proof import ResumeProof, sentence
+from lmres.adapters.proof.proof import ResumeFindings, sentence
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.progress import Head, Progress
 from lmres.adapters.runtime.interrupts import pass_on
@@ -28,6 +27,7 @@ from lmres.adapters.variables.nodes import Kind
 from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.walk import Walk
 from lmres.errors import ReshardRefused
+from lmres.gemini.reading import StepSource
 from lmres.link.settings import ResumeSettings
 from lmres.policy.messages import listed
 from lmres.system.log_output import say
@@ -35,7 +35,7 @@ from lmres.system.torch_names import describe
 from lmres.system.words import counted
 
 
-def resharding(captured: Captured, source: Any, settings: ResumeSettings, report: Reporter) -> Resharding:
+def resharding(captured: Captured, source: StepSource, settings: ResumeSettings, report: Reporter) -> Resharding:
     """Check the layout, before the program has made its process group. Raises StateError and ReshardRefused."""
     rank, count = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     made = Resharding(source, captured.loaded, rank, count, on_progress=report.alive)
@@ -44,7 +44,7 @@ def resharding(captured: Captured, source: Any, settings: ResumeSettings, report
             f"{made.change}, so the run would not continue exactly. Set workers.resume: auto, or start it with"
             f" {counted(made.old_count, 'rank')}"
         )
-    captured.loaded = made.loaded
+    captured.reshard(made)
     return made
 
 
@@ -75,15 +75,22 @@ def _rate(objects: ProgramObjects) -> str:
     return next((f"{float(rate):.4g}" for rate in rates if isinstance(rate, (int, float, torch.Tensor))), "")
 
 
+def old_rank(
+    captured: Captured, contents: ProgramContents, resharded: Resharding | None, findings: ResumeFindings
+) -> OldRank | None:
+    """Return the rules for the graph of a resharded snapshot, None if there is no such graph."""
+    return OldRank(captured, contents, resharded, findings) if resharded is not None and captured.has_graph else None
+
+
 class OldRank(OtherRank):
-    """The rules for the state of a rank from before the change."""
+    """The rules for the snapshot of a rank from before the change."""
 
     def __init__(
-        self, captured: Captured, contents: ProgramContents, resharded: Resharding, proof: ResumeProof
+        self, captured: Captured, contents: ProgramContents, resharded: Resharding, findings: ResumeFindings
     ) -> None:
         super().__init__(captured, contents)
         self.progress = Progress(captured, resharded.old_count / resharded.count)
-        self._resharded, self._proof = resharded, proof
+        self._resharded, self._differences = resharded, findings.differences
 
     def at_head(self, head: Head) -> None:
         self.progress.heads.append(head)
@@ -91,9 +98,9 @@ class OldRank(OtherRank):
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
         try:
             self.progress.convert(twins, present, self._contents.baseline.graph)
-        except Exception as error:  # a sampler of the program, for example. The state is worth more than its place
+        except Exception as error:  # a sampler of the program, for example. The snapshot is worth more than its place
             pass_on(error)
-            self._proof.differences.append(f"the counts of steps could not be converted ({describe(error):.300})")
+            self._differences.append(f"the counts of steps could not be converted ({describe(error):.300})")
         captured, resharded, lost = self._captured, self._resharded, set()
         trained = [each for each in present.objects if issubclass(type(each), torch.Tensor) and each.requires_grad]
         parameters = [each for each in trained if hasattr(type(each), "device_mesh")]
@@ -107,13 +114,14 @@ class OldRank(OtherRank):
             ):
                 item = items.get(described.where[0], "")
                 is_shard = has_moved and node.first is not None and item and resharded.is_like_parameter(item)
-                is_shard = is_shard and not (tuple(described.shape) == present.objects[twin].shape in whole)
+                if is_shard and (shape := tuple(described.shape)) == present.objects[twin].shape and shape in whole:
+                    is_shard = False  # it has the shape of a whole parameter, then and now
                 if is_shard or (described.is_sharded and item and not resharded.fits(item, present.objects[twin])):
                     lost.add(index)
         if lost:
             ids = {id(captured.graph[index]) for index in lost}
             names = {path.partition("[")[0] for path, node in nodes.below(captured.graph, [0]) if id(node) in ids}
-            self._proof.differences.append(
+            self._differences.append(
                 f"the tensors in {listed(sorted(names))} cannot be resharded and are not restored: use DTensors"
             )
         return lost | super().own_nodes(twins, present)

@@ -1,7 +1,7 @@
-"""Restore the models, optimizers, schedulers and scalers of a captured state into the program's objects.
+"""Restore the models, optimizers, schedulers and scalers of a snapshot into the program's objects.
 
 Parameters are restored by name, or the restore fails. Everything else is restored as far as possible, and what is not
-is noted for the proof: a failure in one of these parts costs exactness, never the state.
+is noted for the proof: a failure in one of these parts costs exactness, never the snapshot.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ def check_model(captured: Captured, fresh: Graph) -> None:
             and (then := Described(*node.data)).holds == ValueSource.KEPT
         ):
             first, now = captured.first[node.first].data, fresh[twins[node.first]].data
-            if then.is_parameter and now and then.shape and first and first[2] == then.shape != now[2] != [0]:
+            had_shape_from_set_up = then.is_parameter and then.shape and first and first[2] == then.shape
+            if had_shape_from_set_up and now and now[2] not in (then.shape, [0]):  # ZeRO-3 shows a parameter as empty
                 name = path.partition(".")[2] or path
                 raise StateMismatch(
                     f"parameter '{name}' was captured with the shape {then.shape}, but here it has {now[2]}"
@@ -51,12 +52,12 @@ def check_model(captured: Captured, fresh: Graph) -> None:
 
 def counterparts(
     captured: Captured,
-    written: Mapping[str, Any],
+    written: Mapping[str, object],
     objects: ProgramObjects,
     *,
     searches: bool,
     may_unwrap: bool = False,
-    is_taken: Callable[[Any], bool] = lambda _: False,
+    is_taken: Callable[[object], bool] = lambda _: False,
 ) -> Found:
     """Return the program's objects. ``written``: what a ``Writer`` has returned. ``searches``: look for the models that
     no variable has shown among all objects of the process. ``is_taken``: whether one stands for another captured
@@ -81,10 +82,10 @@ def counterparts(
 
 def _search(
     captured: Mapping[str, Any],
-    taken: Sequence[Any],
+    taken: Sequence[torch.nn.Module],
     objects: ProgramObjects,
-    is_taken: Callable[[Any], bool] = lambda _: False,
-) -> Any:
+    is_taken: Callable[[object], bool] = lambda _: False,
+) -> torch.nn.Module:
     """Return the outermost module with these parameters; rather one that was called, or that an optimizer trains."""
     wanted = {restore.unwrapped(name) for name, _ in captured["parameters"]}
     trained = {
@@ -113,7 +114,7 @@ def put(
     resharding: Resharding | None,
     before_copy: Callable[[Sequence[torch.Tensor]], None] = lambda tensors: None,
 ) -> None:
-    """Restore the state into these objects, which become the program's known ones, and the process's generators.
+    """Restore the snapshot into these objects, which become the program's known ones, and the process's generators.
 
     ``tensors``: further ones to fill, by name. ``left_out``, ``before_copy``: see ``restore.apply``. Raises
     StateMismatch."""
@@ -124,7 +125,7 @@ def put(
         "extra_tensors": [pair for pair in loaded.meta["extra_tensors"] if pair[0] in tensors],
     }
     for kind in KINDS:
-        used = captured.notes.get("used", {}).get(kind, [captured.step] * len(found[kind]))
+        used = captured.notes.used[kind]
         # Objects that were not in use may have been garbage that Python had not collected.
         lacking = [at for at, each in enumerate(found[kind]) if each is MISSING and used[at] >= captured.step - 1]
         kept = [at for at, each in enumerate(found[kind]) if each is not MISSING]
@@ -160,6 +161,6 @@ def _is_held(graph: Graph, name: str) -> bool:
 
 def put_internals(captured: Captured, found: Found) -> None:
     """Restore what the frameworks keep beside tensors. All ranks call it, after ``put``."""
-    for root, states in zip(found["roots"], captured.notes.get("internals", ()), strict=False):
+    for root, states in zip(found["roots"], captured.notes.internals, strict=False):
         for (framework, part), state in zip(managed(root) if root is not MISSING else (), states, strict=False):
             framework.restore_internals(part, state)

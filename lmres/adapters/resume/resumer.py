@@ -1,15 +1,15 @@
-"""Bring a new process to the step of a captured state.
+"""Bring a new process to the step of a snapshot. The README has the states and their transitions.
 
-The ``Seeker`` leads the program to the captured head. At its first loop the set-up has ended: its values are compared
-with those of the earlier one, and its outputs are completed. Then the rounds run that build something (``building``).
-At the head of each outer loop the variables are written back. At the arrival the sources are read up to their places
-and everything is written, and then all is walked again and compared with the capture.
+The ``Seeker`` leads the program to the head at which the snapshot was taken. At its first loop the set-up has ended:
+its values are compared with those of the earlier one, and its outputs are completed. Then the rounds run that build
+something (``building``). At the head of each outer loop the variables are written back. At the last head everything is
+restored (``arrival``).
 
 An attempt that has failed leaves ``lessons``, and the next one takes another way: without the rounds if they were the
 cause, and with all data read again if a loader was.
 
-A state without a route is restored at the program's first training forward instead: that of a program that starts its
-loop at the step by itself, or whose loop cannot be sought.
+A snapshot without a route is restored at the program's first training forward instead: that of a program that starts
+its loop at the step by itself, or whose loop cannot be sought.
 """
 
 from __future__ import annotations
@@ -19,29 +19,26 @@ import functools
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from types import FrameType
-from typing import Any
 
 import torch
 
 from lmres.adapters.capture import rng
-from lmres.adapters.capture.restore import IN_PART, OUT_OF_MEMORY
-from lmres.adapters.program import tuning
 from lmres.adapters.program.engine import Arguments, ProgramEngine
-from lmres.adapters.program.loaders.passes import pass_of
 from lmres.adapters.program.outputs import clearing, hiding, places, repeats
 from lmres.adapters.program.route import Route, Site
-from lmres.adapters.program.source import Loop
-from lmres.adapters.program.structure import Stretch, StructureChange
+from lmres.adapters.program.source import SourceLoop
+from lmres.adapters.program.tuning import Tuning
 from lmres.adapters.proof import ranks
-from lmres.adapters.proof.lessons import READS_AGAIN, SKIPS_ROUNDS
-from lmres.adapters.proof.proof import NO_ROUND, ResumeProof, sentence
+from lmres.adapters.proof.lessons import READS_AGAIN
+from lmres.adapters.proof.proof import ResumeProof, sentence
 from lmres.adapters.proof.step_hashes import StepHashes
-from lmres.adapters.resume import resizing, restore
-from lmres.adapters.resume.building import Builder
+from lmres.adapters.resume import building, resizing, restore
+from lmres.adapters.resume.arrival import Arrival
+from lmres.adapters.resume.attempt import VARIABLES, ResumeAttempt, SnapshotWriter
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.old import writer as old_formats
 from lmres.adapters.resume.old.writer import OldWriter
 from lmres.adapters.resume.program_writer import ProgramWriter
 from lmres.adapters.resume.sandbox import Sandbox
@@ -49,18 +46,17 @@ from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.unread import UnreadTensors
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots import own_checkpoint, self_stop
+from lmres.adapters.snapshots import own_checkpoint
 from lmres.adapters.snapshots.captured import Captured
-from lmres.adapters.snapshots.contents import FIRST_GRAPH, GRAPH, LEFT, ProgramContents, states_of
+from lmres.adapters.snapshots.contents import ProgramContents, states_of
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
-from lmres.adapters.snapshots.self_stop import Stop
 from lmres.adapters.spi.engine import NO_REPEAT
-from lmres.adapters.spi.registry import misfits
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.scopes import scopes, stack
+from lmres.adapters.variables.scopes import stack
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import TooShort
-from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch, VaultError
+from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch
+from lmres.gemini.client.mapped import Restored
 from lmres.link.settings import ResumeSettings
 from lmres.system.file_times import dividing_time
 from lmres.system.log_output import say
@@ -69,9 +65,52 @@ from lmres.system.torch_names import describe
 Failure = ResumeError | StateError
 
 
+@dataclass(slots=True)
+class _SetUp:
+    """The state while the program runs its set-up."""
+
+    attempt: ResumeAttempt
+    restored: Restored
+
+
+@dataclass(slots=True)
+class _Seeking:
+    """The state from the end of the set-up until the arrival."""
+
+    attempt: ResumeAttempt
+    restored: Restored
+    arrival: Arrival
+    builder: building.Builder | None = None
+    """None if no rounds run."""
+    has_stale_models: bool = False
+    """Variables were written since the models were last restored."""
+
+    @property
+    def writer(self) -> ProgramWriter | None:
+        """Writes the variables at the place to which the seeker leads now. Only a graph can be written there."""
+        writer = self.builder.writer if self.builder is not None else self.arrival.writer
+        return writer if isinstance(writer, ProgramWriter) else None
+
+    @property
+    def steps(self) -> int:
+        """The steps that the rounds have made."""
+        return self.builder.steps if self.builder is not None else 0
+
+
 class Resumer:
-    """Create it before any code of the program runs. ``restored``: the vault's state. ``on_arrival`` is called when
-    that is in place. ``fail`` ends the process with an error. Raises StateError and ReshardRefused."""
+    """Leads a restarted program to the step of a snapshot. Create it before any code of the program runs.
+
+    The first six arguments and ``report`` are the parts of this worker.
+
+    Args:
+        restored: The snapshot, as the vault has given it.
+        on_arrival: Gets that snapshot when it is in place, unless it was resharded.
+        fail: Ends the process with an error.
+
+    Raises:
+        StateError: The snapshot cannot be read.
+        ReshardRefused: It is of another number of ranks, and cannot be resharded.
+    """
 
     def __init__(
         self,
@@ -81,177 +120,185 @@ class Resumer:
         proof: ResumeProof,
         hashes: StepHashes,
         settings: ResumeSettings,
-        restored: Any,
+        restored: Restored,
         report: Reporter,
         *,
-        on_arrival: Callable[[Any], None],
+        on_arrival: Callable[[Restored], None],
         fail: Callable[[Failure], None],
     ) -> None:
-        self._engine, self._contents, self._own, self._proof, self._hashes = (
-            engine,
-            contents,
-            own,
-            proof,
-            hashes,
-        )
-        self._settings, self._restored, self._report = settings, restored, report
+        self._engine, self._settings, self._report, self._step = engine, settings, report, restored.step
         self._on_arrival, self._on_failure = on_arrival, fail
-        self._writer: ProgramWriter | None = None
-        self._builder: Builder | None = None
-        self._own_checkpoint = 0
-        """The step of the checkpoint that the program has loaded."""
-        self._is_early_due = False
-        self._fresh: self_stop.Places | None = None
-        self.starts_by_itself = settings.resume == "env"
-        """The program begins its loop at the step, so its iterators stay where they are."""
+        self._moves = settings.resume != "env"
+        """False if the program begins its loop at the step by itself, so that its iterators stay where they are."""
         report.loaded(restored.bytes)
         try:
-            self._captured = captured = Captured(restored)
+            captured = Captured(restored)
         except (CaptureError, KeyError) as error:
             raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
-        self._resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
+        resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
         is_borrowed = restored.source == "replica" and restored.origin < 0  # in quorum mode; no vault has given it
-        self._shares_state = is_borrowed or bool(self._resharding and self._resharding.shares_donor)
-        """Another rank continues from this state too."""
-        self._other = None
-        if self._resharding is not None and captured.has_graph:
-            self._other = resizing.OldRank(captured, contents, self._resharding, proof)
-        self._sandbox = Sandbox(engine, lambda path: places.is_of_loop(engine, path))
-        clearing.spare(engine, lambda: self._sandbox.is_in_set_up)
-        with self._part("the notes of the state"):
-            self._recall()
+        self._sandbox = sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine))
+        clearing.spare(engine, lambda: sandbox.is_in_set_up)
+        unread = UnreadTensors(lambda: self._seeker.sees_calls, self._failing)
+        attempt = ResumeAttempt(
+            engine=engine,
+            contents=contents,
+            own=own,
+            proof=proof,
+            hashes=hashes,
+            settings=settings,
+            report=report,
+            sandbox=sandbox,
+            unread=unread,
+            captured=captured,
+            writer_class=ProgramWriter if captured.has_graph else OldWriter,
+            resharding=resharding,
+            old_rank=resizing.old_rank(captured, contents, resharding, proof.findings),
+            is_shared=is_borrowed or bool(resharding and resharding.shares_donor),
+        )
+        self._state: _SetUp | _Seeking | None = _SetUp(attempt, restored)
+        """None once the program trains."""
+        with attempt.part("the notes of the state"):
+            _recall(attempt)
         self._hide_checkpoints()
-        is_sought = not settings.direct and not self.starts_by_itself and bool(captured.route.running)
-        route = captured.route if is_sought or captured.route.exit else Route((), ())  # no forward may follow an exit
-        self._unread = UnreadTensors(lambda: self._seeker.sees_calls, self._failing)
-        self._seeker = Seeker(route, self, self._sandbox, self._unread, is_loose=settings.failures > 0)
-        self._seeker.after_refusal = self._replace_nothing
-        own.before_save.append(self._sandbox.before_save)
-        contents.passes.on_error = functools.partial(hashes.lessons.keep, other_data=True)
+        # A snapshot from the end of the loop always needs its route, since no forward may follow.
+        is_sought = (self._moves and not settings.direct and captured.route.running) or captured.route.exit
+        self._seeker: Seeker = Seeker(
+            captured.route if is_sought else Route((), ()),
+            self,
+            sandbox,
+            unread,
+            is_loose=settings.failures > 0,
+            after_refusal=self._replace_nothing,
+        )
+        own.before_save.append(sandbox.before_save)
+        contents.passes.report_errors(functools.partial(hashes.lessons.keep, other_data=True))
         if not settings.failures:  # else a late read may have been the failure
-            own.before_save.append(lambda _: self._unread.read_all())
-            self._sandbox.on_c_call = self._unread.at_c_call
-            self._unread.install()
-        with self._part("the program's loop"):
-            if captured.has_graph:  # older states have a tracer of their own
-                self._seeker.start()
-
-    def _recall(self) -> None:
-        engine, notes, now = self._engine, self._captured.notes, dividing_time()
-        engine.recall(notes["learned"], [*notes["lost_times"], (notes.get("time", now), now)])
-        engine.count_evaluations(counts=notes.get("evaluation_counts", False))
-        engine.learned.pop(NO_REPEAT, None)
-        if self._hashes.lessons.before.get("other_data"):
-            engine.learned[READS_AGAIN] = True
-        if not self._captured.has_graph:
-            old_formats.prepare(self._captured, self._contents, moves=not self.starts_by_itself)
-        if self._resharding is None:
-            self._proof.expect(notes.get("process", 0))
-        if not self._shares_state:  # else it would draw another rank's numbers
-            self._contents.initial_rng = self._captured.initial_rng
-            rng.set_rng(rng.unpack(self._contents.initial_rng))
+            own.before_save.append(lambda _: unread.read_all())
+            sandbox.show_c_calls(unread.at_c_call)
+            unread.install()
+        with attempt.part("the program's loop"):
+            attempt.writer_class.prepare(attempt, self._seeker, moves=self._moves)
 
     def _hide_checkpoints(self) -> None:
-        """Do so after the set-up has failed, until the resume has worked or the set-up has failed without them too."""
-        lessons = self._hashes.lessons
+        """Hide the program's checkpoints from a set-up that has failed. That holds until the resume has worked, or
+        until the set-up has failed without them too."""
+        lessons = self._attempt.hashes.lessons
         hides = lessons.before.get("hides")
         if self._settings.has_set_up_failed:
-            lessons.keep(hides=(hides := hides is None))
-        if hides and not self.starts_by_itself:
+            hides = hides is None
+            lessons.keep(hides=hides)
+        if hides and self._moves:
             hiding.Hiding(self._engine, lambda: self._sandbox.is_in_set_up)
             if os.environ.get("RANK", "0") == "0":
                 say("lmres: the set-up has failed, so it now runs without the checkpoints that the loop has written")
 
-    @contextlib.contextmanager
-    def _part(self, what: str, *, is_needed: bool = False) -> Iterator[None]:
-        """Go on without a part that fails. But the next attempt may have more memory, or reach other ranks' shards.
-        ``is_needed``: the loop would begin again without this part, so only the last attempt goes on."""
-        try:
-            yield
-        except Exception as error:
-            pass_on(error)
-            if isinstance(error, (*OUT_OF_MEMORY, VaultError, ResumeError, TooShort)) or (
-                is_needed and self._captured.has_graph and not self._settings.direct
-            ):
-                raise
-            self._proof.differences.append(f"{what} could not be restored ({describe(error):.300})")
+    @property
+    def _attempt(self) -> ResumeAttempt:
+        assert self._state is not None
+        return self._state.attempt
+
+    @property
+    def _seeking(self) -> _Seeking:
+        assert isinstance(self._state, _Seeking)
+        return self._state
+
+    @property
+    def _builder(self) -> building.Builder | None:
+        return self._state.builder if isinstance(self._state, _Seeking) else None
+
+    # -- failing -------------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _failing(self) -> Iterator[None]:
-        """Run our code, which may wait for other ranks or for batches. The agent notices if it hangs."""
+        """Run our code, and end the process if it raises. It may wait for other ranks or for batches, so its time is
+        not limited. The agent notices if it hangs."""
         try:
             with self._engine.ours:
                 self._report.alive()
                 yield
         except TooShort as error:  # without its loop a new job would train the epochs once more
             kind = StateMismatch if self._settings.is_new_job else ResumeError
-            self._fail(kind(f"the program cannot continue at step {self._captured.step}: {error}"))
+            self._fail(kind(f"the program cannot continue at step {self._step}: {error}"))
         except (ResumeError, StateError) as error:
             self._fail(error)
         except Exception as error:
             pass_on(error)
-            self._fail(ResumeError(f"the state of step {self._captured.step} could not be restored: {describe(error)}"))
+            self._fail(ResumeError(f"the state of step {self._step} could not be restored: {describe(error)}"))
 
     def _fail(self, error: Failure) -> None:
         self.stop()
         self._on_failure(error)
         raise error
 
-    def stop(self) -> None:
-        """Stop seeking without arriving: the program has failed, or this is a forked child. Unread tensors stay
-        guarded, since the program may still save them."""
-        self._stop_seeking(keeps_files=False)
+    def _not_arrived(self, what: str) -> str:
+        running = self._attempt.captured.route.running
+        where = f" in the loop {running[-1]}" if running else ""
+        return f"the program {what} before it was back at step {self._step}{where}"
 
-    # -- called by the seeker ------------------------------------------------------------------------------------------
+    def _ended_early(self, what: str) -> ResumeError:
+        """Return the error for a program that has left its loop, or has ended. If the new settings of a new job may be
+        the cause, the snapshot does not fit the program, and no further attempt would help."""
+        has_new_settings = isinstance(self._state, _Seeking) and self._state.arrival.writer.has_new_settings
+        kind = StateMismatch if self._settings.is_new_job and has_new_settings else ResumeError
+        return kind(self._not_arrived(what))
+
+    def stop(self, *, keeps_files: bool = False) -> None:
+        """Stop seeking. Unread tensors stay guarded, since the program may still save them. Without ``keeps_files``
+        its open files stay scratch files: it has failed, or this is a forked child."""
+        self._seeker.stop()
+        if self._builder is not None:
+            self._builder.stop()
+        self._sandbox.end(keeps_files=keeps_files)
+
+    # -- called by the seeker; see ``Stops`` ---------------------------------------------------------------------------
 
     def at_first_loop(self, frame: FrameType) -> None:
         with self._failing():
             self._end_set_up(frame)
-            if self._engine.resumer is not None:
+            if self._state is not None:
                 self._sandbox.begin()
                 if self._builder is not None:
-                    self._builder.begin(self._own_checkpoint)
-
-    @property
-    def _present_writer(self) -> ProgramWriter | None:
-        """That of the state to which the seeker leads now."""
-        return self._builder.writer if self._builder is not None else self._writer
+                    self._builder.begin()
 
     def _replace_nothing(self, frame: FrameType) -> None:
-        with self._failing(), self._part("the program's variables"):
-            if self._present_writer is not None:
-                self._present_writer.replace_nothing(frame)
+        with self._failing(), self._attempt.part(VARIABLES):
+            if (writer := self._seeking.writer) is not None:
+                writer.replace_nothing(frame)
 
-    def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
-        self._sandbox.excuses += 1
-        with self._failing(), self._part("the program's variables"):
-            self._note_fresh(frame)
-            self._is_early_due = True
-            if self._present_writer is not None:
-                self._present_writer.leave_out(frame, loop, number, is_deep=not self._settings.failures)
+    def at_ended(self, frame: FrameType, loop: SourceLoop, number: int) -> None:
+        self._sandbox.excuse()
+        with self._failing(), self._attempt.part(VARIABLES):
+            state = self._seeking
+            state.arrival.keep_own_flags(frame)
+            state.has_stale_models = True
+            if state.writer is not None:
+                state.writer.leave_out(frame, loop, number, is_deep=not self._settings.failures)
 
-    def at_head(self, frame: FrameType, loop: Loop, *, is_last: bool) -> None:
+    def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
         with self._failing():
-            writer, builder = self._present_writer, self._builder
-            is_first = writer is not None and not (builder is not None and builder.steps)
-            is_first &= not (
-                self._captured.route.exit and self._own_checkpoint == self._captured.step
-            )  # its next round
-            if (writer and is_first and self._is_past(writer.rounds_ahead(frame, loop))) or self._seeker.is_running:
+            state, attempt, writer = self._seeking, self._attempt, self._seeking.writer
+            # A program that has saved at the end of its loop begins with the round after it.
+            is_after_exit = attempt.captured.route.exit and state.arrival.own_step == self._step
+            is_first_round = not state.steps and not is_after_exit
+            if writer is not None and is_first_round and self._leave_if_ahead(writer.rounds_ahead(frame, loop)):
                 return
-            self._note_fresh(frame)
-            if is_last and builder is not None and builder.at_last_head(frame):
+            if self._seeker.is_running:
                 return
-            with self._part("the program's loop"):
-                if writer is not None and (problem := writer.take_items(frame, loop, is_last=is_last)):
-                    is_fault = "taken" in self._captured.notes and self._other is None  # since format 11
-                    found = self._proof.faults if is_fault else self._proof.differences
-                    found += [problem] * (writer is self._writer)
+            state.arrival.keep_own_flags(frame)
+            if is_last and state.builder is not None and state.builder.at_last_head(frame):
+                return
+            with attempt.part("the program's loop"):
+                problem = writer.take_items(frame, loop, is_last=is_last) if writer is not None else ""
+                if problem and writer is state.arrival.writer:
+                    is_fault = attempt.captured.notes.taken is not None and attempt.old_rank is None
+                    findings = attempt.proof.findings
+                    (findings.faults if is_fault else findings.differences).append(problem)
             if is_last:
                 self._arrive(frame, None)
                 return
-            with self._part("the program's variables"):
-                self._is_early_due = True
+            with attempt.part(VARIABLES):
+                state.has_stale_models = True
                 if writer is not None:
                     writer.write_early(frame, is_deep=not self._settings.failures)
 
@@ -259,368 +306,218 @@ class Resumer:
         if self._builder is not None and self._builder.may_leave(site):
             return
         with self._failing():
-            has_begun = self._writer is None or self._writer.has_written or (self._builder and self._builder.steps)
-            if self._is_past(0 if has_begun else 1):
+            state = self._seeking
+            had_no_round = state.writer is not None and not state.writer.written and not state.steps
+            if had_no_round and self._leave_if_ahead(1):
                 if self._engine.ending is not None and self._engine.ending.refusal is not None:
                     self._engine.ending.refusal()
-                return
-            if not (self._captured.route.exit and self.starts_by_itself):  # else its loop had no round left
-                raise self._not_arrived(f"has left its loop {site}")
-            self._arrive(stack(sys._getframe())[-1], None)
+            elif state.attempt.captured.route.exit and not self._moves:  # its loop had no round left
+                self._arrive(stack(sys._getframe())[-1], None)
+            else:
+                raise self._ended_early(f"has left its loop {site}")
 
-    # -- called by the engine ------------------------------------------------------------------------------------------
+    # -- called by the engine; see ``ResumeListener`` ------------------------------------------------------------------
 
     def starts_at_step(self) -> None:
-        """Note that the program has said that it starts its loop at the step by itself."""
-        self.starts_by_itself = True
-        if self._engine.phase == "setup" and not self._captured.route.exit:
+        self._moves = False
+        if isinstance(self._state, _SetUp) and not self._state.attempt.captured.route.exit:
             self._seeker.drop_route()
 
-    def before_module(self, module: Any) -> None:
-        """Let a head that evaluates see the restored model. Most heads do not, and a large state takes long to copy.
-        A round gets it only in place of values that the set-up has left unread."""
-        if self._builder is not None and self._builder.is_running:
+    def before_module(self, module: torch.nn.Module) -> None:
+        """Restore the models early if an outer loop evaluates before it trains. Most do not, and a large state takes
+        long to copy. A round gets them only in place of values that the set-up has left unread."""
+        state = self._state
+        if not isinstance(state, _Seeking):
+            return
+        if state.builder is not None and state.builder.is_running:
             with self._failing():
-                self._builder.before_module(module, sys._getframe())
-                if self._unread:
+                state.builder.before_module(module, sys._getframe())
+                if state.attempt.unread:
                     with contextlib.suppress(StateMismatch), rng.kept_rng():
-                        self._put({}, [], searches=True)
-                    self._unread.end()
-        elif self._is_early_due and self._writer is not None and self._writer is self._present_writer:
-            self._is_early_due = False
+                        state.arrival.put_models({}, [], searches=True)
+                    state.attempt.unread.end()
+        elif state.has_stale_models and (writer := state.writer) is not None and writer is state.arrival.writer:
+            state.has_stale_models = False
             with self._failing(), contextlib.suppress(StateMismatch), rng.kept_rng():  # it may be built later
-                self._put(self._writer.written, [], searches=False)
+                state.arrival.put_models(writer.written, [], searches=False)
 
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
+        attempt = self._attempt
         if self._builder is not None and self._builder.is_running and is_in_loop:
             with self._failing():
                 self._builder.at_forward(frame, arguments)
-        is_in_set_up = not is_in_loop and self._captured.notes.get("is_in_loop", False)
-        if is_in_set_up and not self._captured.has_graph:
-            is_in_set_up = not old_formats.repeats_without_loop(self._engine, frame)
-        if not self._seeker.has_route and not is_in_set_up:
+        may_be_of_set_up = not is_in_loop and attempt.captured.notes.is_in_loop
+        if may_be_of_set_up and not attempt.writer_class.trains_without_loop(self._engine, frame):
+            return
+        if not self._seeker.has_route:
             with self._failing():
-                if not isinstance(self._writer, OldWriter):
+                if isinstance(self._state, _SetUp):
                     self._end_set_up(frame)
-                old = self._writer if isinstance(self._writer, OldWriter) else None
-                is_due = old is None or old.is_due(frame, self._sandbox, moves=not self.starts_by_itself)
-                if self._engine.resumer is not None and is_due:
+                if self._state is not None and self._seeking.arrival.writer.is_due(frame, moves=self._moves):
                     self._arrive(frame, arguments)
 
     def stepped_in_loop(self) -> None:
         with self._failing():
             if self._builder is not None and self._builder.is_running:
                 self._builder.stepped()
-            elif not (isinstance(self._writer, OldWriter) and self._writer.may_step()):
-                raise self._not_arrived("has made a step")
+            elif not (isinstance(self._state, _Seeking) and self._state.arrival.writer.may_step()):
+                raise ResumeError(self._not_arrived("has made a step"))
 
     def ended(self) -> None:
         self.stop()
-        if self._stop.cause in ("clock", "other") and self._own.before_load is not None and self._writer is None:
+        has_stopped_itself = self._attempt.stop.cause in ("clock", "other")
+        if isinstance(self._state, _SetUp) and has_stopped_itself and self._attempt.own.before_load is not None:
             return  # with its own checkpoint, a program that had stopped itself has decided not to begin its loop
         if self._engine.objects.optimizers.count or self._engine.phase != "setup":  # else it has only printed its usage
-            self._on_failure(self._not_arrived("has ended"))
+            self._on_failure(self._ended_early("has ended"))
 
-    def _not_arrived(self, what: str) -> ResumeError:
-        running = self._captured.route.running
-        where = f" in the loop {running[-1]}" if running else ""
-        is_changed = self._settings.is_new_job and self._writer is not None and self._writer.has_new_settings
-        kind = StateMismatch if is_changed and "step" not in what else ResumeError
-        return kind(f"the program {what} before it was back at step {self._captured.step}{where}")
-
-    # -- the steps of the way ------------------------------------------------------------------------------------------
+    # -- transitions ---------------------------------------------------------------------------------------------------
 
     def _end_set_up(self, frame: FrameType) -> None:
-        engine, captured, contents = self._engine, self._captured, self._contents
+        """Begin to seek, unless the program continues from its own checkpoint."""
+        assert isinstance(self._state, _SetUp)
+        engine, attempt = self._engine, self._state.attempt
+        then, contents = attempt.captured.notes.set_up, attempt.contents
         engine.end_set_up()
         self._report.seeks()
-        self._unread.keep_only(self._trained, self._of_models)  # before the walk, which takes samples of the others
+        # Before the walk, which takes samples of the other tensors.
+        attempt.unread.keep_only(lambda: _trained(engine), lambda: _of_models(attempt))
         fresh = contents.begin(frame)
-        self._tuning = tuning.Tuning(engine.objects, fresh.objects)
-        told = ranks.ask() if self._asks_rank_0() else 0
-        if told and self._own.before_load is None:  # this rank may have got its values from there
-            self._own.before_load = set()
-        with self._part("the program's variables", is_needed=True):
+        schedules = Tuning(engine.objects, fresh.objects)
+        step_of_rank_0 = ranks.ask() if attempt.asks_rank_0 else 0
+        if step_of_rank_0:
+            attempt.own.assume_load()  # this rank may have got its values from there
+        writer = None
+        with attempt.part(VARIABLES, is_needed=True):
             changes = Changes(
-                then=captured.notes["set_up"],
+                then=then,
                 now=contents.set_up,
-                before_load=self._own.before_load,
+                before_load=attempt.own.before_load,
                 is_new_job=self._settings.is_new_job,
             )
-            rest = changes, self._proof, self._resharding
-            if captured.has_graph and self._settings.is_new_job:
-                restore.check_model(captured, fresh.graph)
-            if captured.has_graph:
-                self._writer = ProgramWriter(
-                    engine,
-                    captured,
-                    contents,
-                    fresh,
-                    changes,
-                    self._proof,
-                    self._other,
-                    is_last_try=self._settings.direct,
-                    names_of_rank_0=ranks.told_names() if self._asks_rank_0() else (),
-                    reads_again=READS_AGAIN in engine.learned,
-                )
-                self._compare_jobs(changes, self._writer, fresh)
-            else:
-                self._writer = OldWriter(engine, captured, contents, frame, *rest, is_shared=self._shares_state)
-        step = told or self._own_step(fresh.objects)
-        if self._writer is not None:
+            writer = attempt.writer_class.after_set_up(attempt, frame, fresh, changes)
+            self._compare_jobs(writer)
+        step = step_of_rank_0 or self._step_of_own_checkpoint(writer, fresh)
+        arrival = Arrival(attempt, writer, schedules, step if step > 1 else 0)  # 1 stands for any load
+        self._state = state = _Seeking(attempt, self._state.restored, arrival)
+        if writer is not None:
             with self._sandbox.at_ends():
-                places.complete(
-                    engine, self._writer.renames, captured.notes["set_up"]["files"], contents.set_up["files"]
-                )
-        self._own_checkpoint = step if step > 1 else 0  # 1 stands for any load
-        if step > captured.step or (step == captured.step and self._decides_by_itself()):
+                places.complete(engine, writer.renames, then.files, contents.set_up.files)
+        if step > self._step or (step == self._step and writer is not None and self._decides_by_itself(writer)):
             self._use_own_checkpoint(step)
-        elif (
-            self._seeker.has_route and self._writer is not None and not (self._proof.is_alone or self.starts_by_itself)
-        ):
-            self._builder = self._plan_rounds(self._writer, fresh)
+        elif self._seeker.has_route and state.writer is not None and self._moves and not attempt.proof.is_alone:
+            state.builder = building.plan(attempt, self._seeker, state.writer, self._failing, fresh, arrival.own_step)
 
-    @property
-    def _stop(self) -> Stop:
-        """Why an earlier job has left its loop at this step."""
-        return Stop.of(self._engine.learned if self._settings.is_new_job else {}, self._captured.step)
-
-    def _note_fresh(self, frame: FrameType) -> None:
-        """Keep this process's own flags and clocks, before anything is written."""
-        if self._fresh is None and self._stop.cause == "clock":
-            self._fresh = self_stop.small_values(self._contents.walk(scopes(frame)), self._stop.names)
-
-    def _decides_by_itself(self) -> bool:
-        """Return whether the program must begin as under plain torchrun, since the state would end its loop at once."""
-        if not self._captured.route.exit or self._writer is None or self._keeps_step or self.starts_by_itself:
-            return False
-        is_needed = ranks.decides() and self._stop.needs_own_checkpoint(self._writer.at_set_up)
-        return bool(ranks.first_texts(["yes" * is_needed], "stop", is_patient=True)[0])
-
-    def _plan_rounds(self, writer: ProgramWriter, fresh: Walk) -> Builder | None:
-        """Return what runs the rounds, unless a rank has a reason against them."""
-        engine, captured, settings, lessons = self._engine, self._captured, self._settings, self._hashes.lessons
-        builder = Builder(engine, self._contents, captured, self._seeker, self._sandbox, lessons, writer, self._failing)
-        builder.keep_arrays(fresh)
-        has_failed = settings.failures and (lessons.before.get("in_round") or lessons.before.get("other_structure"))
-        is_at_step = self._own_checkpoint == captured.step
-        is_finished = captured.route.exit and (is_at_step or not (settings.failures or writer.has_new_settings))
-        is_finished = is_finished and self._stop.cause != "clock"
-        reasons = [has_failed or SKIPS_ROUNDS in engine.learned, is_at_step and writer.counts_items, is_finished]
-        found = ranks.first_texts(["yes" * bool(each) for each in reasons], "rounds", is_patient=True)
-        have_failed, would_pass_place, are_finished = map(bool, found)
-        if have_failed:
-            engine.learned[SKIPS_ROUNDS] = True
-        self._proof.unseen += [NO_ROUND] * ((have_failed or would_pass_place) and not are_finished)
-        return None if any(found) else builder
-
-    def _trained(self) -> list[Any]:
-        objects = self._engine.objects
-        return [*objects.parameters(()), *(state for each in objects.optimizers for state, _ in states_of(each, 0))]
-
-    def _of_models(self) -> list[Any]:
-        """Return the parameters that the restore will probably fill, also the frozen ones."""
-        found = restore.counterparts(self._captured, {}, self._engine.objects, searches=True)["roots"]
-        return [each for root in found if root is not MISSING for each in root.parameters()]
-
-    def _compare_jobs(self, changes: Changes, writer: ProgramWriter, fresh: Walk) -> None:
-        settings, step = self._settings, self._captured.step
-        if not settings.is_new_job or self._resharding is not None:  # which says what changes
+    def _compare_jobs(self, writer: SnapshotWriter) -> None:
+        """Refuse a new job on a finished run if it has other data or settings, and would make no step."""
+        if not self._settings.is_new_job or self._attempt.resharding is not None:  # which says what changes
             return
-        modules = (each for each in fresh.objects if issubclass(type(each), torch.nn.Module))
-        parameters = {name for each in modules for name in each._parameters}
-        data = changes.other_data(writer.at_set_up, settings.job_began_s, parameters)
-        if data and ranks.decides():
-            say(f"lmres: this job has other data than the one that has made step {step}: {sentence(data)}")
-        if settings.is_finished and (data or writer.has_new_settings) and self._engine.ending is not None:
-            others = [each for each in writer.at_set_up if each.is_settled and changes.sort(each) == "setting"]
+        changed = writer.compare_jobs(self._settings.job_began_s)
+        if changed and self._settings.is_finished and self._engine.ending is not None:
             error = StateMismatch(
-                f"the run has finished at step {step}, and this job would make no step with its other data or"
-                f" settings: {sentence([*data, *others] or changes.typed)}"
+                f"the run has finished at step {self._step}, and this job would make no step with its other data or"
+                f" settings: {sentence(changed)}"
             )
             self._engine.ending.refusal = functools.partial(self._fail, error)
 
-    def _asks_rank_0(self) -> bool:
-        """Return whether rank 0 tells where the program begins. Often only that rank loads the program's checkpoint."""
-        return not (ranks.decides() or self._proof.is_alone)
-
-    def _own_step(self, objects: list[Any]) -> int:
-        """Return the step of the checkpoint that the program has loaded: at least 1 if it has loaded one, and none
-        after the captured step if the later steps were given up."""
-        if self._asks_rank_0() or self._proof.is_alone:
+    def _step_of_own_checkpoint(self, writer: SnapshotWriter | None, fresh: Walk) -> int:
+        """Return the step of the checkpoint that the program has loaded, and tell the other ranks. It is at least 1 if
+        it has loaded one, and not after the snapshot if the later steps were given up."""
+        attempt, step = self._attempt, 0
+        if attempt.asks_rank_0 or attempt.proof.is_alone:
             return 0
-        step, captured = 0, self._captured
-        if self._own.before_load is not None:
-            found = self._writer.at_set_up if self._writer is not None else ()
+        if attempt.own.before_load is not None:
+            found = writer.at_set_up if writer is not None else ()
             step_of = functools.partial(
-                own_checkpoint.step_of, captured, self._engine.objects, objects, self._hashes, found
+                own_checkpoint.step_of, attempt.captured, self._engine.objects, fresh.objects, attempt.hashes, found
             )
             step = step_of()
-            if self._unread and max(step, self._hashes.last_saved_step()) > captured.step:  # its weights tell best
-                self._unread.read_all()
+            if attempt.unread and max(step, attempt.hashes.last_saved_step()) > self._step:  # its weights tell best
+                attempt.unread.read_all()
                 step = step_of()
             step = max(1, step)
-        if self._keeps_step or self.starts_by_itself:
-            step = min(step, captured.step)
-        ranks.tell(step, self._writer.renames.values() if self._writer is not None else ())
+        if attempt.keeps_step or not self._moves:
+            step = min(step, self._step)
+        ranks.tell(step, writer.renames.values() if writer is not None else ())
         return step
 
-    @property
-    def _keeps_step(self) -> bool:
-        """Whether the state counts although the program has saved a later step."""
-        return self._settings.distrusts_log or self._settings.is_rehearsal
+    def _decides_by_itself(self, writer: SnapshotWriter) -> bool:
+        """Return whether the program must begin as under plain torchrun, since the snapshot would end its loop."""
+        attempt = self._attempt
+        if not attempt.captured.route.exit or attempt.keeps_step or not self._moves:
+            return False
+        is_needed = ranks.decides() and attempt.stop.needs_own_checkpoint(writer.at_set_up)
+        return ranks.of_any_rank([is_needed], "stop")[0]
 
-    def _is_past(self, rounds: int) -> bool:
-        """Continue from the program's own checkpoint if its first loop begins after the captured round."""
-        is_past = rounds > 0 and self._own.before_load is not None and not self._keeps_step
-        if is_past:
-            self._use_own_checkpoint(self._captured.step + rounds)
-        return is_past
+    def _leave_if_ahead(self, rounds: int) -> bool:
+        """Continue from the program's own checkpoint if its first loop begins so many rounds after the captured one."""
+        is_ahead = rounds > 0 and self._attempt.own.before_load is not None and not self._attempt.keeps_step
+        if is_ahead:
+            self._use_own_checkpoint(self._step + rounds)
+        return is_ahead
 
     def _use_own_checkpoint(self, step: int) -> None:
         self._engine.learned[NO_REPEAT] = True
-        self._proof.elsewhere(step, self._captured.step)
-        self._leave(step, ())
-
-    def _put(self, written: Mapping[str, Any], left_out: list[str], *, searches: bool) -> restore.Found:
-        objects = self._engine.objects
-        found = restore.counterparts(
-            self._captured,
-            written,
-            objects,
-            searches=searches,
-            may_unwrap=self._resharding is not None,
-            is_taken=self._writer.has_taken if self._writer is not None else lambda _: False,
-        )
-        shards = self._writer.shards if self._writer is not None else {}
-        restore.put(
-            self._captured,
-            found,
-            self._contents,
-            objects,
-            tensors=shards,
-            left_out=left_out,
-            resharding=self._resharding,
-            before_copy=self._unread.overwritten,
-        )
-        self._unread.end()
-        return found
+        self._attempt.proof.elsewhere(step, self._step)
+        self._leave(step, [])
 
     def _arrive(self, frame: FrameType, arguments: Arguments | None) -> None:
-        engine, captured, proof, writer = self._engine, self._captured, self._proof, self._writer
-        began, written = time.perf_counter(), {}
-        self._stop_seeking()
-        own_rng = self._other.own_generators() if self._other is not None else []
-        self._note_fresh(frame)
-        own_rng += writer.own_generators() if isinstance(writer, OldWriter) else []
-        with self._part("the program's variables", is_needed=True):
-            if writer is not None and captured.has_graph and arguments is None and not self.starts_by_itself:
-                writer.read_again(frame, self._own_checkpoint, self._report.alive)
-            if writer is not None:
-                # Loaders may take long to move. Only the last attempt is cut short, since it has no other way.
-                write = functools.partial(writer.write, frame, arguments, moves=not self.starts_by_itself)
-                written = dict(engine.guarded(write) if self._settings.direct and captured.has_graph else write())
-                engine.loops.recall(captured.route.ended, written[LEFT])
-        left_out: list[str] = []
-        found = self._put(written, left_out, searches=True)
-        for each in left_out:  # if a load has failed, the variables may have brought the same values
-            (proof.unseen if each.startswith(IN_PART) else proof.differences).append(each)
-        with rng.kept_rng():
-            with self._part("the program's variables"):
-                if writer is not None and captured.has_graph:
-                    writer.write_states(frame, arguments, found["optimizers"])
-            with self._part("the state of a framework"):
-                restore.put_internals(captured, found)
-                for hook in engine.hooks.restored:
-                    hook()
-            with self._part("the program's variables"):
-                if writer is not None:
-                    engine.guarded(functools.partial(writer.check, frame, arguments, moves=not self.starts_by_itself))
-            with self._part("the structure"):
-                self._check_structure(frame)
-            with self._part("the new settings"):
-                engine.guarded(self._tune)
-                if self._fresh is not None:
-                    self_stop.refresh(self._contents.walk(scopes(frame)), self._stop.names, self._fresh)
-        for put_back in own_rng:
-            put_back()
-        self._note_findings(is_at_forward=arguments is not None)
-        self._report.restored(
-            captured.step, self._restored.source, self._restored.bytes, (time.perf_counter() - began) * 1000
-        )
-        proof.restored(captured.step, self._contents.fingerprint(with_buffers=True))
-        if self._resharding is None:
-            self._on_arrival(self._restored)
-        numbers = {id(each): number for number, _, each in engine.objects.optimizers.all()}
-        stepped = [found["optimizers"][at] for at in captured.notes.get("stepped", ()) if at >= 0]
-        self._leave(
-            captured.step,
-            [numbers.get(id(each), 0) for each in stepped] or [0] * (-1 in captured.notes.get("stepped", ())),
-        )
+        """Restore the snapshot. ``arguments``: those of the forward that begins; None at the head of the loop."""
+        state, attempt, began_s = self._seeking, self._attempt, time.perf_counter()
+        self.stop(keeps_files=True)
+        stepped = state.arrival.restore(frame, arguments, moves=self._moves, has_rounds=state.builder is not None)
+        took_ms = (time.perf_counter() - began_s) * 1000
+        self._report.restored(self._step, state.restored.source, state.restored.bytes, took_ms)
+        writer, sample = state.arrival.writer, attempt.contents.fingerprint(with_buffers=True)
+        attempt.proof.restored(self._step, sample, _way(state.steps, has_read=writer.has_read), writer.can_read_again)
+        if attempt.resharding is None:
+            self._on_arrival(state.restored)
+        self._leave(self._step, stepped)
 
-    def _check_structure(self, frame: FrameType) -> None:
-        captured, proof, structure = self._captured, self._proof, self._contents.structure
-        if "changes" not in captured.notes:  # formats 1 to 10
-            return
-        changes = [StructureChange(*each) for each in captured.notes["changes"]]
-        is_other = self._other is not None or self._writer is None or self._writer.has_new_settings
-        proof.faults += (found := self._contents.other_structure(captured.notes, frame, has_new_settings=is_other))
-        self._hashes.lessons.keep(other_structure=bool(found) and self._builder is not None)
-        structure.last = Stretch(
-            captured.step, captured.route, captured.note(GRAPH), captured.note(FIRST_GRAPH), changes
-        )
-
-    def _tune(self) -> None:
-        then, writer = self._captured.notes["set_up"]["built"], self._writer
-        is_known = (
-            self._own.before_load is None or self._settings.is_new_job
-        )  # else they may follow from its first step
-        built = tuning.changes(then, self._contents.set_up["built"]) if is_known else []
-        progress = self._other.progress if self._other is not None else None
-        if self._resharding is None:
-            self._proof.differences += map(str, built)
-        elif ranks.decides():
-            self._proof.after_step = resizing.report_later(self._resharding, progress, self._engine.objects, built)
-        if progress is not None and progress.stretch is not None:
-            self._tuning.apply(built, progress.stretch, has_total=progress.has_total)
-        elif built or (self._settings.is_new_job and writer is not None and writer.has_new_settings):
-            self._tuning.apply(built, tuning.EpochChange(1, writer.stretch if writer is not None else 1))
-
-    def _note_findings(self, *, is_at_forward: bool) -> None:
-        engine, differences = self._engine, self._proof.differences
-        if self._resharding is not None:
-            differences.insert(0, f"{self._resharding.change}, so the global batch and the data order may differ")
-        if is_at_forward and not self.starts_by_itself:
-            differences.append(
-                self._captured.notes.get("unsought")
-                or "the program's loop was not found, so the state was restored at its first forward"
-            )
-        differences += [*misfits(engine.objects.roots, "exactness", "position"), *filter(None, [engine.refused])]
-        then, now = self._captured.notes.get("set_up", {}), self._contents.set_up
-        self._proof.excuses += [name for name in ("source", "machine") if then.get(name) != now.get(name)]
-        steps, has_read = self._builder.steps if self._builder else 0, self._writer and self._writer.has_read
-        ran = "running the first round" if steps == 1 else "running the rounds that have built something"
-        self._proof.way = " and ".join(
-            [*[ran] * bool(steps), *["reading the data again"] * bool(has_read), "writing back"]
-        )
-        if self._sandbox.refused:
-            say(f"lmres: not repeated during a resume: {sentence(self._sandbox.refused)}")
-
-    def _stop_seeking(self, *, keeps_files: bool = True) -> None:
-        self._seeker.stop()
-        if self._builder is not None:
-            self._builder.stop()
-        self._sandbox.end(keeps_files=keeps_files)
-
-    def _leave(self, step: int, stepped: Any) -> None:
-        self._stop_seeking()
-        self._unread.end()
+    def _leave(self, step: int, stepped: list[int]) -> None:
+        """Let the program train from this step on. ``stepped``: see ``ProgramEngine.go_on``."""
+        self.stop(keeps_files=True)
+        self._attempt.unread.end()
         places.note_loop(self._engine)
         repeats.allow(self._engine)
-        for each in filter(None, map(pass_of, self._contents.passes)):
-            each.batches.clear()
-        if self._writer is not None:
-            self._writer.release()
-        self._writer = self._restored = self._builder = None
-        del self._captured, self._tuning  # they hold the objects of the set-up
+        self._attempt.contents.passes.drop_batches()
+        self._seeking.arrival.writer.release()
+        self._state = None  # it holds the snapshot, and the objects of the set-up
         self._engine.go_on(step, stepped)
+
+
+def _recall(attempt: ResumeAttempt) -> None:
+    """Take over what the earlier process knew, so that the set-up runs as it did there."""
+    attempt.captured.check_notes()
+    engine, notes, now = attempt.engine, attempt.captured.notes, dividing_time()
+    engine.recall(notes.learned, [*notes.lost_times, (now if notes.time is None else notes.time, now)])
+    engine.count_evaluations(counts=notes.evaluation_counts)
+    engine.learned.pop(NO_REPEAT, None)
+    if attempt.hashes.lessons.before.get("other_data"):
+        engine.learned[READS_AGAIN] = True
+    if attempt.resharding is None:
+        attempt.proof.expect(notes.process)
+    if not attempt.is_shared:  # else it would draw another rank's numbers
+        attempt.contents.seed_as_at_first(attempt.captured.initial_rng)
+
+
+def _trained(engine: ProgramEngine) -> list[torch.Tensor]:
+    """Return the parameters of the optimizers, and their state."""
+    states = (state for each in engine.objects.optimizers for state, _ in states_of(each, 0))
+    return [*engine.objects.parameters(()), *states]
+
+
+def _of_models(attempt: ResumeAttempt) -> list[torch.Tensor]:
+    """Return the parameters that the restore will probably fill, also the frozen ones."""
+    found = restore.counterparts(attempt.captured, {}, attempt.engine.objects, searches=True)["roots"]
+    return [each for root in found if root is not MISSING for each in root.parameters()]
+
+
+def _way(steps: int, *, has_read: bool) -> str:
+    """Return how a process has come to its step, for the user. ``steps``: those that its rounds have made."""
+    parts = []
+    if steps:
+        parts.append("running the first round" if steps == 1 else "running the rounds that have built something")
+    if has_read:
+        parts.append("reading the data again")
+    return " and ".join([*parts, "writing back"])

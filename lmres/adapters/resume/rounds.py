@@ -17,8 +17,7 @@ import sys
 import warnings
 from collections import Counter
 from collections.abc import Callable, Generator, Sequence
-from types import FrameType, GeneratorType
-from typing import Any
+from types import CodeType, FrameType, GeneratorType
 
 import torch
 
@@ -26,7 +25,7 @@ from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.program import loop_end
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.route import WITHIN_A_STEP, Route, Running, Site
-from lmres.adapters.program.source import Loop, function_of
+from lmres.adapters.program.source import SourceLoop, function_of
 from lmres.adapters.resume.sandbox import NOTHING, nothing_for, wrap_call
 from lmres.adapters.resume.seeker import Seeker, is_loop
 from lmres.adapters.variables import frames
@@ -63,14 +62,14 @@ class RoundRunner:
         self._until: Site | None = None
         self._loops: Sequence[Running] = ()
         self._outermost: Running | None = None
-        """Set while the program is on its way back to this loop."""
+        """Set while the program returns to this loop."""
         self._evaluations: Counter[int] = Counter()
         untraced(RoundRunner._catching.__code__)
 
     def begin(self, steps: int = 1, until: Site | None = None) -> None:
         """Let the program make so many steps. With ``until`` it then runs on to the head of that loop."""
         self._last_step, self._until, self._loops = self._engine.rounds.count + steps, until, ()
-        self._engine.ours.on_change = self._seeker.keep_tracing
+        self._engine.ours.watch(self._seeker.keep_tracing)
         self._seeker.let_run(self._follow)
 
     def stepped(self) -> None:
@@ -125,33 +124,36 @@ class RoundRunner:
         return [(by_code[each.code], each) for each in loops if each.code in by_code]
 
     def guard_call(self, frame: FrameType) -> None:
-        """If this frame of a loop is about to make a call, let the way back to it end that call."""
+        """If this frame of a loop is about to make a call, let the return to the loop end that call."""
         wrap_call(frame, functools.partial(self._catching, frame.f_code))
 
-    def _catching(self, code: Any, called: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def _catching(self, code: CodeType, called: Callable[..., object], /, *args: object, **kwargs: object) -> object:
         try:
             result = called(*args, **kwargs)
         except _Back as back:
             self._come_back(code, back)
             return nothing_for(sys._getframe())
-        is_delegated = type(result) is GeneratorType and _yields_from(sys._getframe(1))
-        return self._delegating(code, result) if is_delegated else result
+        if type(result) is GeneratorType and _yields_from(sys._getframe(1)):
+            return self._delegating(code, result)
+        return result
 
-    def _delegating(self, code: Any, generator: Generator[Any, Any, Any]) -> Generator[Any, Any, Any]:
+    def _delegating(
+        self, code: CodeType, generator: Generator[object, object, object]
+    ) -> Generator[object, object, object]:
         try:
             return (yield from generator)
         except _Back as back:
             self._come_back(code, back)
             return NOTHING
 
-    def _come_back(self, code: Any, back: _Back) -> None:
+    def _come_back(self, code: CodeType, back: _Back) -> None:
         if self._outermost is None or self._outermost.code is not code:
             raise back
         self._seeker.keep_tracing()  # Python has dropped the trace function that has raised
 
     # -- evaluations ---------------------------------------------------------------------------------------------------
 
-    def before_module(self, module: Any, frame: FrameType) -> None:
+    def before_module(self, module: torch.nn.Module, frame: FrameType) -> None:
         """End the loops of an evaluation with their present rounds."""
         if torch.is_grad_enabled():
             self._evaluations.clear()
@@ -169,7 +171,7 @@ class RoundRunner:
                 continue
             is_asking = flow.instructions[flow.index(each.f_lasti)].opname in ("FOR_ITER", "SEND")
             slots = flow.iterators(each.f_lasti)[sum(loop.target is not None for loop in loops[:outer]) :]
-            for slot in slots[: len(slots) - is_asking]:
+            for slot in slots[:-1] if is_asking else slots:  # a running instruction has taken the last one
                 if operator.length_hint(frames.on_stack(each, slot), FEW_ITEMS + 1) > FEW_ITEMS:
                     frames.put_on_stack(each, slot, iter(()))
             for loop in (loop for loop in loops[outer:] if loop.target is None):
@@ -183,7 +185,7 @@ def _yields_from(frame: FrameType) -> bool:
     return any(each.opname == "GET_YIELD_FROM_ITER" for each in following)
 
 
-def _head_line(frame: FrameType, loop: Loop) -> int:
+def _head_line(frame: FrameType, loop: SourceLoop) -> int:
     flow = flow_of(frame.f_code)
     return flow.lines[flow.index(loop.head)]
 

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import builtins
 import contextlib
-import fcntl
 import functools
 import io
 import os
@@ -27,18 +26,17 @@ import re
 import shutil
 import socket
 import sys
-import tempfile
 import threading
-import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, Literal
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.program.outputs import places
 from lmres.adapters.resume import silence
+from lmres.adapters.resume.scratch import ScratchFiles
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
@@ -63,19 +61,19 @@ _LOOKS_AT_CALLER = frozenset({"builtins", "sys", "inspect", "typing", "collectio
 
 
 class RefusedCall(BaseException):
-    """No Exception, so that no library tries again."""
+    """Ends a call of the program that the sandbox refuses. It is no Exception, so that no library tries again."""
 
 
 class _Nothing:
     """What a refused call returns. It takes whatever is done to a response or to a file."""
 
-    def _self(self, *args: Any, **kwargs: Any) -> Any:
+    def _self(self, *args: object, **kwargs: object) -> _Nothing:
         return self
 
     __call__ = __enter__ = __getitem__ = _self
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _self
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> _Nothing:
         if name.startswith("__"):
             raise AttributeError(name)
         return self
@@ -83,7 +81,7 @@ class _Nothing:
     def __exit__(self, *error: object) -> None:
         return None
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[object]:
         return iter(())
 
     def __bool__(self) -> bool:
@@ -97,7 +95,8 @@ NOTHING = _Nothing()
 
 
 class Sandbox:
-    """``is_of_loop``: whether the loop of an earlier process has written a file."""
+    """Holds back the outside effects of the program during one resume. Its stages are ``set-up``, ``closed`` (from
+    ``begin`` on) and ``ended``. ``is_of_loop``: whether the loop of an earlier process has written a file."""
 
     WATCHED = frozenset({"save", "async_save", "save_file", "open", "sync", *silence.WATCHED})
     """The names of the functions that ``at_call`` looks at."""
@@ -105,41 +104,38 @@ class Sandbox:
     def __init__(self, engine: Position, is_of_loop: Callable[[str], bool]) -> None:
         self.refused: list[str] = []
         self.excuses = 0
-        """Rises with each refusal and each loop that is left out. An error after one ends only the call around it."""
-        self.on_refused: Callable[[], None] = lambda: None
-        self.on_c_call: Callable[[Any], None] = lambda _: None
+        """Rises with each refusal and each loop that is left out."""
+        self._after_refusal: Callable[[], None] = lambda: None
+        self._on_c_call: Callable[[object], None] = lambda _: None
         self._engine, self._is_of_loop = engine, is_of_loop
         self._main = threading.get_ident()
         self._since_s = 0.0
-        self._is_up = self._is_opening = False
+        self._stage: Literal["set-up", "closed", "ended"] = "set-up"
+        self._is_opening = False
         self._threads: set[int | None] = set()
-        self._files: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
-        """The files that the program writes, and whether it does so at their ends."""
-        self._held: dict[int, tuple[str, Any]] = {}
-        self._copies: set[int] = set()
+        self._scratch = ScratchFiles()
+        self.at_ends = self._scratch.at_ends
         self._saved: list[str] = []
         self._folders: list[str] = []
         """Those that a round has made."""
         self._databases: dict[Any, bool] = {}
         """The connections that only read for now, and whether each was in a transaction."""
         self._silence: silence.RoundSilence | None = None
-        self._scratch: tempfile.TemporaryDirectory[str] | None = None
         self._open: Any = builtins.open
         patched = functools.wraps(self._open)(functools.partial(self._opened))
         for owner in (builtins, io):
             patches.put(table.SANDBOX, owner, "open", patched)
         for traced in (Sandbox._guarded, Sandbox._on_audit, Sandbox._on_profile):
             untraced(traced.__code__)
-        self._is_auditing = True
         sys.addaudithook(functools.partial(Sandbox._on_audit, self))
 
     @property
     def is_guarding(self) -> bool:
-        return self._is_up and not self._engine.inside
+        return self._stage == "closed" and not self._engine.inside
 
     @property
     def is_in_set_up(self) -> bool:
-        return self._is_auditing and not (self._is_up or self._is_free)
+        return self._stage == "set-up" and not self._is_free
 
     def guards(self, frame: FrameType) -> bool:
         """Return whether a refusal ends only a call of this frame, and not the frame itself. In a round that holds for
@@ -153,8 +149,20 @@ class Sandbox:
         """Whether a loader, a forward or our own code runs in this thread."""
         return bool(self._engine.inside) and threading.get_ident() == self._main
 
+    def after_refusals(self, trace_again: Callable[[], None]) -> None:
+        """Call this function after each refused call. Python drops a trace function that has raised."""
+        self._after_refusal = trace_again
+
+    def show_c_calls(self, on_c_call: Callable[[object], None]) -> None:
+        """Give this function each C function that the program calls while the sandbox is closed."""
+        self._on_c_call = on_c_call
+
+    def excuse(self) -> None:
+        """Note that code was left out. An error after that ends only the call around it."""
+        self.excuses += 1
+
     def watch_calls(self, *, is_on: bool) -> None:
-        if self._is_up:
+        if self._stage == "closed":
             sys.setprofile(self._on_profile if is_on else None)
 
     def begin_round(self) -> None:
@@ -162,13 +170,14 @@ class Sandbox:
 
     def note_forward(self) -> None:
         if self._silence is not None:
-            self._silence.has_forward = True
+            self._silence.note_forward()
 
     def end_round(self, *, waits: bool = True) -> None:
         ending, self._silence = self._silence, None
         if ending is not None:
             with ending:
-                ending.settle() if waits else None
+                if waits:
+                    ending.settle()
 
     def before_save(self, _: bool) -> None:
         """Refuse a save in another thread during a round. ``at_call`` sees only the main one."""
@@ -176,44 +185,30 @@ class Sandbox:
             self._refuse("a save")
 
     def begin(self) -> None:
-        self._since_s, self._is_up = dividing_time(), True
+        """Refuse outside effects from now on. Call it at the end of the set-up."""
+        self._since_s, self._stage = dividing_time(), "closed"
         self._threads = {each.ident for each in threading.enumerate()} - {self._main}
-        for file in [each for each in self._files if not each.closed and each.seekable()]:
-            if (flags := self._flags(file.fileno())) & (os.O_APPEND | os.O_WRONLY) and os.fstat(file.fileno()).st_nlink:
-                file.flush()
-                scratch = self._open_scratch(os.readlink(f"/proc/self/fd/{file.fileno()}"), flags | os.O_CREAT)  # noqa: PTH115
-                os.dup2(scratch, file.fileno(), inheritable=os.get_inheritable(file.fileno()))
-                os.close(scratch)
+        self._scratch.divert()
         sys.setprofile(self._on_profile)
 
     def end(self, *, keeps_files: bool = True) -> None:
-        """End all of it. The files that the program has open go on in the real ones."""
-        if self._is_up:
+        """Allow everything again. With ``keeps_files``, the files that the program has open go on in the real ones."""
+        if self._stage == "closed":
             sys.setprofile(None)
-        self._is_up, self._is_auditing, self._is_of_loop = False, False, lambda _: False
+        self._stage = "ended"
         patches.remove(table.HIDING)
         patches.remove(table.SANDBOX)
         self.end_round(waits=False)
         for database, was_in_transaction in self._databases.items():
             with contextlib.suppress(database.Error):  # it is closed
                 database.execute("pragma query_only = off")
-                None if was_in_transaction else database.rollback()
+                if not was_in_transaction:
+                    database.rollback()
         self._databases = {}
-        if not keeps_files:
-            return
-        with self.at_ends():
-            for number, (path, _) in self._open_scratch_files():
-                real = os.open(path, os.O_CREAT | self._flags(number), 0o666)
-                is_copy = os.fstat(number).st_ino in self._copies
-                os.lseek(real, *((os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET) if is_copy else (0, os.SEEK_END)))
-                os.dup2(real, number, inheritable=os.get_inheritable(number))
-                os.close(real)
-        for _, scratch in self._held.values():
-            scratch.close()
-        self._remove_new_files()
-        if self._scratch is not None:
-            self._scratch.cleanup()
-        self._held, self._saved, self._scratch = {}, [], None
+        if keeps_files:
+            self._scratch.give_back()
+            self._remove_new_files()
+            self._saved = []
 
     # -- files ---------------------------------------------------------------------------------------------------------
 
@@ -228,37 +223,12 @@ class Sandbox:
                 with contextlib.suppress(OSError):  # it has other files
                     folder.rmdir()
 
-    @contextlib.contextmanager
-    def at_ends(self) -> Iterator[None]:
-        """Flush the files that the program writes. After the block, in which they may grow, it writes at their ends."""
-        files = [each for each in self._files if not each.closed and each.seekable()]
-        for file in files:
-            file.flush()
-        yield
-        for file in filter(self._files.get, files):
-            file.seek(0, os.SEEK_END)
-
-    def _open_scratch_files(self) -> Iterator[tuple[int, tuple[str, Any]]]:
-        own = {scratch.fileno() for _, scratch in self._held.values()}
-        for number in map(int, os.listdir("/proc/self/fd")) if self._held else ():  # noqa: PTH208
-            with contextlib.suppress(OSError):  # that of the listing
-                if (
-                    number not in own
-                    and (found := self._held.get(os.fstat(number).st_ino))
-                    and os.path.sameopenfile(number, found[1].fileno())
-                ):
-                    yield number, found
-
-    @staticmethod
-    def _flags(number: int) -> int:
-        return fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_APPEND | os.O_ACCMODE)
-
-    def _is_kept(self, path: Any) -> bool:
-        """Return whether this is a file or a folder from before the sandbox."""
+    def _is_kept(self, path: object) -> bool:
+        """Return whether this is a file or a folder from before the sandbox was closed."""
         if not isinstance(path, (str, bytes, os.PathLike)) or _CACHES.search(name := _absolute(path)):
             return False
-        if not self._is_up:
-            return self._is_of_loop(name)
+        if self._stage != "closed":
+            return self._stage == "set-up" and self._is_of_loop(name)
         try:
             return os.lstat(name).st_mtime < self._since_s or (
                 Path(name).is_dir() and any(map(self._is_kept, Path(name).iterdir()))
@@ -268,33 +238,23 @@ class Sandbox:
 
     def _opened(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         writes = (
-            isinstance(mode, str) and ("r" not in mode or ("+" in mode and self._is_up)) and not isinstance(file, int)
+            isinstance(mode, str)
+            and ("r" not in mode or ("+" in mode and self._stage == "closed"))
+            and not isinstance(file, int)
         )
         if not writes or self._is_free or len(args) > 5 or kwargs.get("opener"):
             return self._open(file, mode, *args, **kwargs)
-        if self._is_kept(file) and (self._is_up or "w" in mode or "x" in mode):
+        if self._is_kept(file) and (self._stage == "closed" or "w" in mode or "x" in mode):
             caller = sys._getframe(1)
             is_mapped = module_of(caller).startswith("numpy") and caller.f_code.co_name == "__new__"
-            kwargs["opener"] = (
-                (lambda path, flags: os.open(path, flags & ~os.O_TRUNC)) if is_mapped else self._open_scratch
-            )
+            kwargs["opener"] = _open_untruncated if is_mapped else self._scratch.opener
         self._is_opening = "opener" in kwargs
         try:
             opened = self._open(file, mode, *args, **kwargs)
         finally:
             self._is_opening = False
-        self._files[opened] = "r" not in mode
+        self._scratch.note_written(opened, is_at_end="r" not in mode)
         return opened
-
-    def _open_scratch(self, path: Any, flags: int) -> int:
-        scratch = tempfile.TemporaryFile()  # noqa: SIM115
-        self._held[os.fstat(scratch.fileno()).st_ino] = os.path.abspath(path), scratch  # noqa: PTH100
-        if not flags & os.O_CREAT:  # the program reads it too
-            with self._open(path, "rb") as real:
-                shutil.copyfileobj(real, scratch)
-            scratch.flush()
-            self._copies.add(os.fstat(scratch.fileno()).st_ino)
-        return os.open(f"/proc/self/fd/{scratch.fileno()}", flags & ~os.O_EXCL)
 
     def at_call(self, frame: FrameType) -> None:
         """Look at a call of a function that writes without ``open``."""
@@ -305,15 +265,14 @@ class Sandbox:
             self._silence.at_call(frame)
         elif (argument := _SAVERS.get((module, name))) is not None:
             path = frames.variables(frame)[argument]
-            is_named = self._is_up and isinstance(path, (str, os.PathLike))
+            is_named = self._stage == "closed" and isinstance(path, (str, os.PathLike))
             if self._is_kept(path) or (is_named and os.path.lexists(path) and _absolute(path) not in self._saved):
-                self._scratch = self._scratch or tempfile.TemporaryDirectory(prefix="lmres-")
-                frames.assign(frame, argument, f"{self._scratch.name}/{Path(os.fsdecode(path)).name}")
+                frames.assign(frame, argument, self._scratch.path_for(os.fsdecode(path)))
             elif is_named:
                 self._saved.append(os.path.abspath(path))  # noqa: PTH100
-        elif self._is_up and module.startswith("torch.distributed.checkpoint") and "save" in name:
+        elif self._stage == "closed" and module.startswith("torch.distributed.checkpoint") and "save" in name:
             self._refuse("a distributed checkpoint")
-        elif self._is_up and module.startswith("fsspec."):
+        elif self._stage == "closed" and module.startswith("fsspec."):
             given = frames.variables(frame)
             is_remote = (
                 name == "open"
@@ -327,36 +286,31 @@ class Sandbox:
 
     def _refuse(self, what: str) -> None:
         self.excuses += 1
-        self.refused += [what[:200]] * (self._silence is None)
+        if self._silence is None:  # a round is silent about that too
+            self.refused.append(what[:200])
         raise RefusedCall(what) if threading.get_ident() == self._main else RuntimeError(f"lmres has refused {what}")
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if not self._is_auditing or self._is_free:
+        if self._stage == "ended" or self._is_free:
             return
         # Nothing is refused in the set-up and its threads, so a new file gets the bytes of the one that it replaces.
-        if not self._is_up or threading.get_ident() in self._threads:
+        if self._stage != "closed" or threading.get_ident() in self._threads:
             if event == "os.rename" and self._replaces_kept_file(*arguments):
                 shutil.copy2(arguments[1], arguments[0])
         elif event == "open":
             if arguments[2] & (os.O_TRUNC | os.O_APPEND) and not self._is_opening and self._is_kept(arguments[0]):
                 self._refuse(f"writing {arguments[0]}")
-            self._saved += [_absolute(arguments[0])] if arguments[2] & os.O_CREAT and self._is_new(arguments[0]) else []
+            if arguments[2] & os.O_CREAT and self._is_new(arguments[0]):
+                self._saved.append(_absolute(arguments[0]))
         elif event == "os.mkdir":
-            self._folders += [_absolute(arguments[0])] if self._is_new(arguments[0]) else []
+            if self._is_new(arguments[0]):
+                self._folders.append(_absolute(arguments[0]))
         elif event in ("os.symlink", "os.link") and self._silence is not None and not _CACHES.search(str(arguments[1])):
             self._refuse(f"the link {arguments[1]}")
         elif event in _CHANGES:
-            paths = arguments[: _CHANGES[event]]
             is_relative = event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1)
-            if not is_relative and any(map(self._is_kept, paths)):
-                self._saved += (
-                    [os.fsdecode(paths[0])]
-                    if len(paths) > 1 and not self._is_kept(paths[0]) and Path(paths[0]).is_file()
-                    else []
-                )
-                self._refuse(f"{event} of {paths[-1]}")
-            if len(paths) > 1 and _absolute(paths[0]) in self._saved and not os.path.lexists(paths[1]):
-                self._saved.append(_absolute(paths[1]))
+            if not is_relative:
+                self._at_change(event, arguments[: _CHANGES[event]])
         elif event in _COMMANDS and (running := stack(sys._getframe())) and _is_called_by(running[-1]):
             self._refuse(f"the command {arguments[0]}")
         elif (
@@ -364,21 +318,31 @@ class Sandbox:
         ):
             self._refuse(f"the request {found[1].decode(errors='replace').partition('?')[0]}")
 
-    def _is_new(self, path: Any) -> bool:
+    def _at_change(self, event: str, paths: tuple[Any, ...]) -> None:
+        """Refuse to remove, move or replace what is kept. ``paths``: the file, and for a move also its target."""
+        is_move = len(paths) > 1
+        if any(map(self._is_kept, paths)):
+            if is_move and not self._is_kept(paths[0]) and Path(paths[0]).is_file():  # it would be left behind
+                self._saved.append(os.fsdecode(paths[0]))
+            self._refuse(f"{event} of {paths[-1]}")
+        if is_move and _absolute(paths[0]) in self._saved and not os.path.lexists(paths[1]):
+            self._saved.append(_absolute(paths[1]))
+
+    def _is_new(self, path: str | int) -> bool:
         """Return whether a round is about to create this output."""
         if self._silence is None or isinstance(path, int) or os.path.lexists(path):
             return False
         name = _absolute(path)
         return not (_CACHES.search(name) or "tfevents" in name or silence.is_loading(sys._getframe()))
 
-    def _replaces_kept_file(self, source: Any, target: Any, *folders: int | None) -> bool:
+    def _replaces_kept_file(self, source: str, target: str, *folders: int | None) -> bool:
         are_files = all(os.path.isfile(each) and not os.path.islink(each) for each in (source, target))  # noqa: PTH113, PTH114
         return are_files and set(folders) <= {None, -1} and self._is_kept(target) and not self._is_kept(source)
 
-    def _on_profile(self, frame: FrameType, event: str, called: Any) -> None:
-        if event != "c_call" or not self._is_up or self._engine.inside:
+    def _on_profile(self, frame: FrameType, event: str, called: object) -> None:
+        if event != "c_call" or self._stage != "closed" or self._engine.inside:
             return
-        self.on_c_call(called)
+        self._on_c_call(called)
         owner, name = getattr(called, "__self__", None), getattr(called, "__name__", "")
         if type(owner).__module__ == "sqlite3" and name.startswith("execute"):
             self.excuses += 1
@@ -399,33 +363,34 @@ class Sandbox:
         if self.is_guarding:
             wrap_call(frame, self._guarded)
 
-    def _guarded(self, called: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def _guarded(self, called: Callable[..., object], /, *args: object, **kwargs: object) -> object:
         before = self.excuses
         try:
             return called(*args, **kwargs)
         except (RefusedCall, Exception) as error:
             is_repeated = self._silence is not None and isinstance(error, FileExistsError)
             is_excused = self.excuses != before and not isinstance(error, StopIteration)
-            if not self._is_up or not (is_excused or is_repeated or isinstance(error, RefusedCall)):
+            if self._stage != "closed" or not (is_excused or is_repeated or isinstance(error, RefusedCall)):
                 raise
             if type(error).__module__ == "sqlite3" and self._silence is None:
                 self.refused.append("a change of an SQLite database")
-        self.on_refused()  # Python has dropped the hook that has raised
+        self._after_refusal()  # Python has dropped the hook that has raised
         sys.setprofile(self._on_profile)
         return nothing_for(sys._getframe(1))
 
 
-def wrap_call(frame: FrameType, wrapper: Callable[..., Any]) -> None:
+def wrap_call(frame: FrameType, wrapper: Callable[..., object]) -> None:
     """If the frame is about to make a call, let it call ``wrapper`` with that function as the first argument."""
     slot = flow_of(frame.f_code).callee(frame.f_lasti)
     if slot is not None:
-        slot += frames.on_stack(frame, slot) is frames.MISSING
+        if frames.on_stack(frame, slot) is frames.MISSING:  # the place for a method is empty
+            slot += 1
         called = frames.on_stack(frame, slot)
         if callable(called) and getattr(called, "__module__", None) not in _LOOKS_AT_CALLER:
             frames.put_on_stack(frame, slot, functools.partial(wrapper, called))
 
 
-def nothing_for(frame: FrameType) -> Any:
+def nothing_for(frame: FrameType) -> object:
     """Return ``NOTHING`` as the result of the call that the program makes, as often as it unpacks that."""
     while module_of(frame).startswith("lmres.") and frame.f_back is not None:
         frame = frame.f_back
@@ -454,6 +419,10 @@ def _is_below(frame: FrameType | None, modules: tuple[str, ...], last: FrameType
             return True
         frame = frame.f_back
     return False
+
+
+def _open_untruncated(path: str, flags: int) -> int:
+    return os.open(path, flags & ~os.O_TRUNC)
 
 
 def _absolute(path: Any) -> str:

@@ -18,7 +18,7 @@ from lmres.adapters.interpose.lines import instructions_kept
 from lmres.adapters.interpose.untraced import untraced
 from lmres.adapters.program import loop_end
 from lmres.adapters.program.route import Route, Site, calls_to
-from lmres.adapters.program.source import Loop, Text, function_of
+from lmres.adapters.program.source import SourceLoop, Statement, Text, function_of
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.unread import UnreadTensors
 from lmres.adapters.variables import frames
@@ -34,28 +34,38 @@ class Stops(Protocol):
     def at_first_loop(self, frame: FrameType) -> None:
         """The set-up has ended."""
 
-    def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
+    def at_ended(self, frame: FrameType, loop: SourceLoop, number: int) -> None:
         """This one of the route's ended loops is left out."""
 
-    def at_head(self, frame: FrameType, loop: Loop, *, is_last: bool) -> None: ...
+    def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
+        """The body of a running loop begins. At the last one the program has arrived."""
 
     def is_lost(self, site: Site) -> None:
         """The program has left this running loop without arriving."""
 
 
 class Seeker:
-    """``is_loose``: a running loop is found whatever calls lead to it. On an empty route it only shows calls to
-    ``sandbox`` and ``unread``."""
+    """Traces the program along a route, and calls ``stops`` on the way.
+
+    Args:
+        route: Where to lead the program. On an empty one the seeker only shows calls to ``sandbox`` and ``unread``.
+        is_loose: A running loop is found whatever calls lead to it.
+        after_refusal: Gets each line on the route once the sandbox has refused a call, outside of rounds.
+    """
 
     def __init__(
-        self, route: Route, stops: Stops, sandbox: Sandbox, unread: UnreadTensors | None = None, *, is_loose: bool
+        self,
+        route: Route,
+        stops: Stops,
+        sandbox: Sandbox,
+        unread: UnreadTensors | None = None,
+        *,
+        is_loose: bool,
+        after_refusal: Callable[[FrameType], None] = lambda frame: None,
     ) -> None:
-        self.on_call_in_loop: Callable[[FrameType], None] | None = None
-        """Gets each instruction of a frame on the route that is in a loop."""
-        self.after_refusal: Callable[[FrameType], None] = lambda frame: None
-        """Gets each line on the route once the sandbox has refused a call, outside of rounds."""
+        self._on_call_in_loop: Callable[[FrameType], None] | None = None
         self._follow_round: Callable[[FrameType], None] | None = None
-        self._unread = unread
+        self._unread, self._after_refusal = unread, after_refusal
         self.route, self._stops, self._sandbox, self._is_loose = route, stops, sandbox, is_loose
         texts = [text for site in (*route.running, *route.ended) for text in (*site.calls, site.loop)]
         self._functions = {(text.module, text.function) for text in texts}
@@ -80,11 +90,19 @@ class Seeker:
         """Whether the program runs a round."""
         return self._is_on and self._follow_round is not None
 
+    def aim_at(self, route: Route) -> None:
+        """Lead to another place in the same functions."""
+        self.route = route
+
+    def show_loops(self, on_instruction: Callable[[FrameType], None] | None) -> None:
+        """Call this function at each instruction of a frame on the route that is in a loop. None ends that."""
+        self._on_call_in_loop = on_instruction
+
     def let_run(self, follow: Callable[[FrameType], None]) -> None:
         """Leave no loop out and write nothing, until ``follow`` calls ``seek_again``. It gets the route's lines."""
         self._follow_round = follow
 
-    def seek_again(self, frame: FrameType, loop: Loop, *, is_at_head: bool) -> None:
+    def seek_again(self, frame: FrameType, loop: SourceLoop, *, is_at_head: bool) -> None:
         """Go on in a frame that is at the head of this loop, or else at its first line."""
         self._follow_round = None
         self.keep_tracing()
@@ -98,7 +116,7 @@ class Seeker:
             sys.settrace(self._on_call if is_traced else None)
             self._sandbox.watch_calls(is_on=is_traced)
 
-    def end_loop(self, frame: FrameType, loop: Loop) -> None:
+    def end_loop(self, frame: FrameType, loop: SourceLoop) -> None:
         """Let a ``while`` loop in any running frame end with its present round."""
         if not isinstance(frame.f_trace, _Follower):
             frame.f_trace = _Follower(self, is_on_route=False)
@@ -117,7 +135,7 @@ class Seeker:
         while frame is not None:
             self._on_call(frame, "", None)
             frame = frame.f_back
-        self._sandbox.on_refused = self.keep_tracing
+        self._sandbox.after_refusals(self.keep_tracing)
         sys.settrace(self._on_call)
 
     def stop(self) -> None:
@@ -135,7 +153,7 @@ class Seeker:
                 frame.f_trace, frame.f_trace_opcodes = None, False
             frame = frame.f_back
 
-    def _on_call(self, frame: FrameType, event: str, _: Any) -> Any:
+    def _on_call(self, frame: FrameType, event: str, _: object) -> _Follower | None:
         code = frame.f_code
         if code.co_name in self._sandbox.WATCHED and event:
             self._sandbox.at_call(frame)
@@ -161,7 +179,7 @@ class Seeker:
             each.f_trace_opcodes = isinstance(each.f_trace, _Follower)
             each = each.f_back
 
-    def enter(self, frame: FrameType, loop: Loop) -> Site | None:
+    def enter(self, frame: FrameType, loop: SourceLoop) -> Site | None:
         """Handle the beginning of a loop statement. Return its site if it is on the route."""
         site = self.site_of(frame, loop)
         if site is not None and not self._has_begun:
@@ -170,7 +188,7 @@ class Seeker:
             self._stops.at_ended(frame, loop, self.route.ended.index(site))
         return site
 
-    def site_of(self, frame: FrameType, loop: Loop) -> Site | None:
+    def site_of(self, frame: FrameType, loop: SourceLoop) -> Site | None:
         calls = calls_to(frame)
         running = [site for site in self.route.running if is_loop(site, frame, loop)]
         ended = [site for site in self.route.ended if is_loop(site, frame, loop) and _leads(calls, site.calls)]
@@ -191,14 +209,14 @@ class _Follower:
 
     def __init__(self, seeker: Seeker, *, is_on_route: bool) -> None:
         self._seeker, self._is_on_route = seeker, is_on_route
-        self._inside: dict[Loop, Site | None] = {}
-        self._begun: set[Loop] = set()
-        self._gates: dict[int, Any] = {}
-        self.ending: set[Loop] = set()
-        self._exit: tuple[int, Loop] | None = None
+        self._inside: dict[SourceLoop, Site | None] = {}
+        self._begun: set[SourceLoop] = set()
+        self._gates: dict[int, object] = {}
+        self.ending: set[SourceLoop] = set()
+        self._exit: tuple[int, SourceLoop] | None = None
         self._is_guarded = not is_on_route
 
-    def __call__(self, frame: FrameType, event: str, _: Any) -> Any:
+    def __call__(self, frame: FrameType, event: str, _: object) -> _Follower | None:
         seeker = self._seeker
         if not seeker._is_on or not (self._is_on_route or self.ending or seeker.may_trace(frame)):
             frame.f_trace, frame.f_trace_opcodes = None, False
@@ -209,7 +227,7 @@ class _Follower:
             if seeker._follow_round is not None:
                 seeker._follow_round(frame)
             elif seeker._sandbox.excuses:
-                seeker.after_refusal(frame)
+                seeker._after_refusal(frame)
             self._follow_line(frame)
             self._is_guarded = not seeker.is_on_the_way(frame)
         if event in ("line", "opcode"):
@@ -219,16 +237,16 @@ class _Follower:
                 frames.put_on_top(frame, self._gates[frame.f_lasti])
             elif self._is_guarded:
                 seeker._sandbox.guard_call(frame)
-            if self._inside and seeker.on_call_in_loop is not None:
-                seeker.on_call_in_loop(frame)
+            if self._inside and seeker._on_call_in_loop is not None:
+                seeker._on_call_in_loop(frame)
         return self if seeker._is_on else None
 
-    def forget(self, frame: FrameType, loop: Loop, *, is_inside: bool) -> None:
+    def forget(self, frame: FrameType, loop: SourceLoop, *, is_inside: bool) -> None:
         """Wait for the head of this loop again, and unless ``is_inside`` also for its beginning."""
         inner = {each for each in self._inside if loop.has(each.statement.first)}
         self._begun = {each for each in self._begun if not loop.has(each.statement.first)}
-        kept = self._inside.keys() - inner | ({loop} & inner if is_inside else set())
-        self._inside = {each: self._seeker.site_of(frame, each) for each in self._inside if each in kept}
+        kept = [each for each in self._inside if each not in inner or (is_inside and each is loop)]
+        self._inside = {each: self._seeker.site_of(frame, each) for each in kept}
 
     def _end_loops(self, frame: FrameType) -> None:
         for loop in list(self.ending):
@@ -253,12 +271,10 @@ class _Follower:
                     self._leave_out(frame, loop)
                     return
 
-    def _leave_out(self, frame: FrameType, loop: Loop) -> None:
+    def _leave_out(self, frame: FrameType, loop: SourceLoop) -> None:
         self._gates = loop.gates
-        for line in () if loop.gates else loop.exits():
-            with contextlib.suppress(ValueError):  # Python allows no jump into a block
-                frame.f_lineno = line  # type: ignore[misc]
-                return
+        if not loop.gates:
+            loop.jump_out(frame)
 
     def _follow_heads(self, frame: FrameType) -> None:
         seeker, route = self._seeker, self._seeker.route
@@ -282,11 +298,11 @@ class _Follower:
             seeker._stops.at_head(frame, self._exit[1], is_last=True)
 
 
-def is_loop(site: Site, frame: FrameType, loop: Loop) -> bool:
+def is_loop(site: Site, frame: FrameType, loop: SourceLoop) -> bool:
     return site.loop[:2] == loop.statement.text[:2] and function_of(frame).find(site.loop) is loop.statement
 
 
-def _leads(calls: Sequence[tuple[FrameType, Any]], wanted: Sequence[Text], *, is_exact: bool = True) -> bool:
+def _leads(calls: Sequence[tuple[FrameType, Statement]], wanted: Sequence[Text], *, is_exact: bool = True) -> bool:
     """Return whether these frames run the wanted calls. If not ``is_exact``, another call counts once the wanted one
     cannot come any more: the program may take another branch after it has loaded its own checkpoint."""
     if [statement.text[:2] for _, statement in calls] != [text[:2] for text in wanted]:

@@ -33,12 +33,12 @@ WATCHED = frozenset({"put", "get", "submit", "apply_async", "start", *_REPORTS})
 
 
 class RoundSilence(contextlib.ExitStack):
-    """Holds until it is closed. ``refuse`` ends the program's call. ``guards``: whether a frame is the program's, or a
-    callback. Other code of libraries may hand its computing to threads."""
+    """Silences one round, until it is closed. ``refuse`` ends the program's call. ``guards``: whether a frame is the
+    program's, or a callback. Other code of libraries may hand its computing to threads."""
 
     def __init__(self, refuse: Callable[[str], None], guards: Callable[[FrameType], bool]) -> None:
         super().__init__()
-        self.has_forward = self._has_refused_item = False
+        self._has_forward = self._has_refused_item = False
         self._refuse, self._guards, self._threads = refuse, guards, set(threading.enumerate())
         _flush()
         with contextlib.suppress(OSError), open(os.devnull, "rb+") as nowhere:  # it may have no output
@@ -53,6 +53,9 @@ class RoundSilence(contextlib.ExitStack):
         self.callback(logging.disable, logging.root.manager.disable)
         logging.disable()
 
+    def note_forward(self) -> None:
+        self._has_forward = True
+
     def at_call(self, frame: FrameType) -> None:
         module, name, caller = module_of(frame), frame.f_code.co_name, frame.f_back
         if name in _REPORTS and module.partition(".")[0] in REPORTERS:
@@ -66,8 +69,8 @@ class RoundSilence(contextlib.ExitStack):
             self.at_put(caller)
         elif name == "get" and self._has_refused_item and module.endswith(("queue", "queues")) and owner.empty():
             self._refuse("an answer to a refused item")
-        elif name == "start" and hasattr(owner, "run"):
-            vars(owner).update({} if module == "threading" and owner.daemon else {"run": _do_nothing})
+        elif name == "start" and hasattr(owner, "run") and not (module == "threading" and owner.daemon):
+            vars(owner)["run"] = _do_nothing
 
     def at_put(self, caller: FrameType) -> None:
         if self._is_held(caller):
@@ -79,7 +82,7 @@ class RoundSilence(contextlib.ExitStack):
             module_of(caller).startswith("lmres.") or caller.f_code.co_name.endswith("_nowait")
         ):
             caller = caller.f_back
-        return self.has_forward and self._guards(caller) and not is_loading(caller)
+        return self._has_forward and self._guards(caller) and not is_loading(caller)
 
     def settle(self) -> None:
         """Wait until the new threads have ended or wait themselves, but at most ``SETTLE_S``."""
@@ -101,7 +104,7 @@ def is_loading(frame: FrameType) -> bool:
     )
 
 
-def _do_nothing(*args: Any, **kwargs: Any) -> None:
+def _do_nothing(*args: object, **kwargs: object) -> None:
     """Stands for the work of a thread."""
 
 

@@ -5,7 +5,7 @@ the memory that it belongs in. The program must not be able to tell, so that mem
 
 - before an operator of torch, or a method such as ``numpy``, uses it or changes it;
 - all of it before code runs that we would not see (``unseen.py``), and before the program saves;
-- at the end of the set-up, unless it belongs to a model or an optimizer of the captured state;
+- at the end of the set-up, unless it belongs to a model or an optimizer of the snapshot;
 - before the restore copies, unless a copy covers it;
 - when the program continues without a restore.
 
@@ -23,8 +23,8 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from types import FrameType, SimpleNamespace
-from typing import Any, NamedTuple
+from types import FrameType, ModuleType, SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch.utils import _pytree as pytree
@@ -38,6 +38,9 @@ from lmres.adapters.resume import unseen
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.variables.scopes import module_of
 from lmres.errors import ResumeError
+
+if TYPE_CHECKING:
+    from torch.distributed.checkpoint import FileSystemReader, LoadPlan, LoadPlanner, ReadItem
 
 SMALL_BYTES = 8 << 10
 """Counters and the states of generators are at most so large. The set-up needs them, so they are read at once."""
@@ -53,20 +56,22 @@ class _Load(NamedTuple):
     """One call of a reader. ``save``: the id of the save that it has found. ``stamp``: of that save's metadata."""
 
     number: int
-    reader: Any
-    plan: Any
-    save: Any
-    stamp: Any
+    reader: FileSystemReader
+    plan: LoadPlan
+    save: object
+    stamp: object
 
 
 class _Read(NamedTuple):
     load: _Load
-    item: Any
+    item: ReadItem
     into: torch.Tensor
 
 
 class UnreadTensors:
-    """``is_watched``: whether ``at_call`` sees the calls of the main thread. ``failing``: surrounds each late read, and
+    """The tensors that the set-up has loaded, and whose values are not read yet. It is true while there are any.
+
+    ``is_watched``: whether ``at_call`` sees the calls of the main thread. ``failing``: surrounds each late read, and
     ends the process if that raises."""
 
     WATCHED = unseen.FUNCTIONS
@@ -87,15 +92,15 @@ class UnreadTensors:
         return bool(self._reads)
 
     def install(self) -> None:
-        def patch(module: Any) -> None:
+        def patch(module: ModuleType) -> None:
             if not self._is_over:
                 self._read_data = module.FileSystemReader.read_data
                 patches.wrap(table.LATE_READS, module.FileSystemReader, "read_data", self._putting_off)
 
         when_imported("torch.distributed.checkpoint.filesystem", patch, "the program's own checkpoint is read in full")
 
-    def _putting_off(self, original: Any) -> Any:
-        def read_data(reader: Any, plan: Any, planner: Any) -> Any:
+    def _putting_off(self, original: Callable[..., object]) -> Callable[..., object]:
+        def read_data(reader: FileSystemReader, plan: LoadPlan, planner: LoadPlanner) -> object:
             save = _save_of(getattr(planner, "metadata", None)) if getattr(reader, "use_collectives", True) else None
             if save is None or not self._may_put_off(planner):
                 return original(reader, plan, planner)
@@ -115,7 +120,7 @@ class UnreadTensors:
 
         return read_data
 
-    def _may_put_off(self, planner: Any) -> bool:
+    def _may_put_off(self, planner: LoadPlanner) -> bool:
         from torch.distributed.checkpoint import DefaultLoadPlanner
 
         is_plain = getattr(planner.commit_tensor, "__func__", None) is DefaultLoadPlanner.commit_tensor
@@ -135,15 +140,15 @@ class UnreadTensors:
             for name in _EXPOSING:
                 patches.wrap(table.UNREAD_MEMORY, torch.Tensor, name, self._exposing)
 
-    def _exposing(self, original: Any) -> Any:
-        def call(tensor: Any, *args: Any, **kwargs: Any) -> Any:
+    def _exposing(self, original: Callable[..., object]) -> Callable[..., object]:
+        def call(tensor: torch.Tensor, *args: object, **kwargs: object) -> object:
             if not module_of(sys._getframe(1)).startswith(_COMPARE_ADDRESSES):
                 self._use([tensor])
             return original(tensor, *args, **kwargs)
 
         return call
 
-    def _use(self, tensors: Iterable[Any]) -> None:
+    def _use(self, tensors: Iterable[torch.Tensor]) -> None:
         with self._lock:
             if self._reads and not self._is_reading:
                 self._read({_storage(part) for each in tensors for part in _plain(each)} & self._reads.keys())
@@ -152,11 +157,11 @@ class UnreadTensors:
         if self._mode is not None and unseen.begins_with(frame):
             self.read_all()
 
-    def at_c_call(self, function: Any) -> None:
+    def at_c_call(self, function: object) -> None:
         if self._mode is not None and unseen.is_extension(getattr(function, "__module__", None)):
             self.read_all()
 
-    def _on_profile(self, _: FrameType, event: str, function: Any) -> None:
+    def _on_profile(self, _: FrameType, event: str, function: object) -> None:
         if event == "c_call":
             self.at_c_call(function)
 
@@ -201,7 +206,7 @@ class UnreadTensors:
                 if sys.getprofile() == self._on_profile:
                     sys.setprofile(None)
 
-    def keep_only(self, *groups: Callable[[], Iterable[Any]]) -> None:
+    def keep_only(self, *groups: Callable[[], Iterable[torch.Tensor]]) -> None:
         """Read all but the memory of these tensors. A group is asked only if the ones before it have left something."""
         with self._lock:
             left = set(self._reads)
@@ -238,11 +243,13 @@ class _BeforeUse(TorchDispatchMode):  # type: ignore[misc]
 
     supports_higher_order_operators = True
 
-    def __init__(self, use: Callable[[Iterable[Any]], None]) -> None:
+    def __init__(self, use: Callable[[Iterable[torch.Tensor]], None]) -> None:
         super().__init__()
         self._use = use
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, func: torch._ops.OpOverload, types: object, args: Any = (), kwargs: Any = None
+    ) -> object:
         name = func.name().partition(".")[0]
         is_view = name in _VIEWS and not _is_wrapper(args[0])
         if not (is_view or name in _NEED_NO_VALUES or (name == "aten::copy_" and _is_same(*args[:2]))):
@@ -250,11 +257,11 @@ class _BeforeUse(TorchDispatchMode):  # type: ignore[misc]
         return func(*args, **(kwargs or {}))
 
 
-def _save_of(metadata: Any) -> Any:
+def _save_of(metadata: object) -> object:
     return getattr(getattr(metadata, "storage_meta", None), "save_id", None)
 
 
-def _stamp(reader: Any) -> Any:
+def _stamp(reader: FileSystemReader) -> object:
     """Return what changes with the file of the metadata, which may be too large to read for each tensor."""
     try:
         path = reader.fs.concat_path(reader.path, ".metadata")
@@ -268,18 +275,18 @@ def _stamp(reader: Any) -> Any:
     return found.st_ino, found.st_mtime_ns, found.st_size
 
 
-def _is_worth_it(into: Any, item: Any) -> bool:
+def _is_worth_it(into: torch.Tensor, item: ReadItem) -> bool:
     """An item that does not fit is left to the reader, which says so. A storage that NumPy shares is not resizable."""
     is_plain = type(into) in (torch.Tensor, torch.nn.Parameter) and into.layout is torch.strided
     is_plain = is_plain and (into.is_cpu or into.is_cuda) and into.untyped_storage().resizable()
     return is_plain and into.shape == item.lengths and into.nbytes > SMALL_BYTES
 
 
-def _is_wrapper(tensor: Any) -> bool:
+def _is_wrapper(tensor: torch.Tensor) -> bool:
     return type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
 
 
-def _plain(tensor: Any) -> list[Any]:
+def _plain(tensor: torch.Tensor) -> list[torch.Tensor]:
     """Return the tensors that have the memory of this one, such as the shard in a DTensor."""
     if not _is_wrapper(tensor):
         return [tensor] if torch._C._has_storage(tensor) else []
@@ -288,15 +295,15 @@ def _plain(tensor: Any) -> list[Any]:
     return [part for each in inner if isinstance(each, torch.Tensor) for part in _plain(each)]
 
 
-def _storage(tensor: Any) -> int:
+def _storage(tensor: torch.Tensor) -> int:
     return int(torch._C._storage_id(tensor))
 
 
-def _place(tensor: Any) -> tuple[Any, ...]:
+def _place(tensor: torch.Tensor) -> tuple[object, ...]:
     return _storage(tensor), tensor.storage_offset(), tensor.shape, tensor.stride(), tensor.dtype
 
 
-def _is_same(into: Any, source: Any) -> bool:
+def _is_same(into: torch.Tensor, source: object) -> bool:
     """Return whether a copy changes nothing, as those of ``load_state_dict`` after a load in place."""
     if not isinstance(source, torch.Tensor) or getattr(into, "_spec", None) != getattr(source, "_spec", None):
         return False

@@ -1,4 +1,4 @@
-"""Read a captured state: its tensors, and the notes that ``contents`` has stored beside them."""
+"""Read a snapshot: its tensors, and the graphs and notes that ``contents`` has stored beside them."""
 
 from __future__ import annotations
 
@@ -11,22 +11,29 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture.layout import read
+from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import decode
 from lmres.adapters.program.route import Route
 from lmres.adapters.snapshots.contents import FIRST_GRAPH, FIRST_RNG, GRAPH
+from lmres.adapters.snapshots.notes import SnapshotNotes
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.nodes import Graph
+from lmres.gemini.client.mapped import Restored
 
 
 class Captured:
-    """One state. Its notes and graphs raise KeyError, TypeError or ValueError if they are damaged."""
+    """One snapshot that was read. Its notes and graphs raise KeyError, TypeError or ValueError if they are damaged."""
 
-    def __init__(self, restored: Any, equal: Mapping[str, torch.Tensor] | None = None) -> None:
+    def __init__(self, restored: Restored, equal: Mapping[str, torch.Tensor] | None = None) -> None:
         """``equal``: the tensors that it lacks, because the program has the same values. Raises CaptureError."""
         loaded = read(restored.own, restored.shared)
         self.step: int = restored.step
         self.loaded = replace(loaded, tensors={**(equal or {}), **loaded.tensors})
+
+    def reshard(self, resharding: Resharding) -> None:
+        """Show the tensors as this rank needs them from now on."""
+        self.loaded = resharding.loaded
 
     @property
     def items(self) -> dict[str, str]:
@@ -39,13 +46,22 @@ class Captured:
         return GRAPH in self.items
 
     @functools.cached_property
-    def notes(self) -> dict[str, Any]:
-        notes: dict[str, Any] = json.loads(self.loaded.meta["extra"])
-        return notes
+    def stored_notes(self) -> dict[str, Any]:
+        return dict(json.loads(self.loaded.meta["extra"]))
 
     @functools.cached_property
+    def notes(self) -> SnapshotNotes:
+        return SnapshotNotes.read(self.stored_notes)
+
+    def check_notes(self) -> None:
+        """Raise KeyError if the default of a note stands for a damaged one, and not for an older format."""
+        for name in ("learned", "lost_times", *(("lifetime", "settings") if self.has_graph else ())):
+            if name not in self.stored_notes:
+                raise KeyError(name)
+
+    @property
     def route(self) -> Route:
-        return Route.read(self.notes.get("route", ((), ())))
+        return self.notes.route
 
     @functools.cached_property
     def graph(self) -> Graph:

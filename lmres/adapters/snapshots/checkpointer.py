@@ -322,7 +322,7 @@ class Checkpointer(ReleasedCheckpointer):
             is_unsized = self._writer.state is WriterState.UNSIZED
             is_measured = is_unsized and guesses is not None and not torch.cuda.is_initialized()
             are_spent = moment[1] is None and self._gradients.are_spent(if_unknown=is_measured)
-            state = contents.state(*moment, {"process": self._hashes.process, "unsought": unsought}, guesses)
+            state = contents.state(*moment, guesses, process_id=self._hashes.process, unsought=unsought)
             snapshot = self._collector.collect(state, guesses, are_spent=are_spent)
         unsought = unsought or (contents.hidden and f"{contents.hidden} changes and cannot be seen into")
         if unsought != self._unsought:

@@ -1,11 +1,11 @@
-"""Collect what a state holds beside model and optimizer: the program's variables, the route to its loop, and notes."""
+"""Collect what a snapshot holds beside model and optimizer: the program's variables, the route to its loop, and
+notes."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
 import itertools
-import json
 import math
 import os
 import socket
@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from lmres.adapters.capture import rng
 from lmres.adapters.capture.arriving import Guess
 from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample, spread
@@ -35,6 +36,7 @@ from lmres.adapters.program.route import Route
 from lmres.adapters.program.structure import Structure, StructureChange
 from lmres.adapters.proof.step_hashes import awaited, hash_of_batch
 from lmres.adapters.replay import machine
+from lmres.adapters.snapshots.notes import SetUpNotes, SnapshotNotes
 from lmres.adapters.spi.registry import framework_of, managed
 from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
@@ -73,22 +75,26 @@ class ProgramContents:
         self.passes, self.initial_rng = passes, initial_rng
         self.baseline = Baseline()
         self.sources, self.structure = Sources(engine), Structure(engine)
-        self.unfinished: list[Future[Any]] = []
-        """The futures in the last state that the loop has made, and that were not done."""
-        self.set_up: dict[str, Any] = {}
-        """Notes from the end of the set-up."""
+        self.unfinished: list[Future[object]] = []
+        """The futures in the last snapshot that the loop has made, and that were not done."""
+        self.set_up = SetUpNotes()
         self.hidden = ""
-        """What the last state holds that changes and cannot be restored."""
+        """What the last snapshot holds that changes and cannot be restored."""
         self.edit: Callable[[Walk], None] = lambda found: None
         """Called with each walk that is captured."""
         self._engine = engine
         self._first_graph = b""
-        self._first_settings: dict[str, Any] = {}
+        self._first_settings: dict[str, object] = {}
         self._coming_folders: list[str] = []
         self._hidden_labels: list[str] = []
         self._updated: dict[int, torch.Tensor] = {}
         self._stored_before: Mapping[int, torch.Tensor] = {}
-        self._samples: dict[bool, tuple[weakref.ref[Any], Sample]] = {}
+        self._samples: dict[bool, tuple[weakref.ref[torch.nn.Module], Sample]] = {}
+
+    def seed_as_at_first(self, initial_rng: bytes) -> None:
+        """Give the process the random generators that the first start of the run had."""
+        self.initial_rng = initial_rng
+        rng.set_rng(rng.unpack(initial_rng))
 
     def begin(self, frame: FrameType) -> Walk:
         """Take the baseline, at the end of the set-up."""
@@ -96,15 +102,15 @@ class ProgramContents:
         found = self.walk(scopes(frame, of_set_up=True) | self.beside())
         self._first_graph, self._first_settings = nodes.encode(found.graph), process.settings()
         self._coming_folders = places.coming_folders(found.graph)
-        self.set_up = {
-            "built": tuning.built_settings(self._engine.objects),
-            "numbers": command_numbers(),
-            "life": life(),
-            "generators": generators.origins(generators.states({})),
-            "files": places.written_files(),
-            "source": source_digest(frame),
-            "machine": machine.kind(),
-        }
+        self.set_up = SetUpNotes(
+            built=tuning.built_settings(self._engine.objects),
+            numbers=command_numbers(),
+            life=life(),
+            generators=generators.origins(generators.states({})),
+            files=places.written_files(),
+            source=source_digest(frame),
+            machine=machine.kind(),
+        )
         return found
 
     def watch_sources(self, frame: FrameType, arguments: Arguments) -> None:
@@ -114,18 +120,19 @@ class ProgramContents:
             self.sources.watch(self.walk(scopes(frame), []), batch)
         self.sources.at_forward()
 
-    def other_structure(self, notes: Mapping[str, Any], frame: FrameType, *, has_new_settings: bool) -> list[str]:
-        """Return how the structure of this process differs from that of a state with these notes."""
-        changes = [StructureChange(*each) for each in notes.get("changes", ())]
+    def other_structure(
+        self, changes: Sequence[StructureChange], frame: FrameType, *, has_new_settings: bool
+    ) -> list[str]:
+        """Return how the structure of this process differs from that of a snapshot with these changes."""
         walked = self.walk(scopes(frame), []) if changes else None
         return self.structure.differences(changes, walked, has_new_settings=has_new_settings)
 
-    def beside(self) -> dict[str, Any]:
+    def beside(self) -> dict[str, object]:
         """Return the objects that lmres knows of, whether a variable holds them or not."""
         found = {kind: list(getattr(self._engine.objects, kind)) for kind in KINDS} | {"passes": list(self.passes)}
         return {f"{BESIDE}{kind} {at}": each for kind, things in found.items() for at, each in enumerate(things)}
 
-    def walk(self, roots: Mapping[str, Any], guesses: list[Guess] | None = None) -> Walk:
+    def walk(self, roots: Mapping[str, object], guesses: list[Guess] | None = None) -> Walk:
         objects = self._engine.objects
         modules = objects.modules()
         own = [
@@ -146,16 +153,30 @@ class ProgramContents:
 
     @contextlib.contextmanager
     def shown(self) -> Iterator[None]:
-        """Let the frameworks show all of their state, for a capture or a restore."""
+        """Let the frameworks show all of their state, while it is captured or restored."""
         with contextlib.ExitStack() as stack:
             for root in self._engine.objects.roots:
                 stack.enter_context(framework_of(root).shown(root))
             yield
 
     def state(
-        self, frame: FrameType, arguments: Arguments | None, notes: Mapping[str, Any], guesses: list[Guess] | None
+        self,
+        frame: FrameType,
+        arguments: Arguments | None,
+        guesses: list[Guess] | None,
+        *,
+        process_id: int,
+        unsought: str,
     ) -> TrainingState:
-        """Return the state at a head, or at a forward with these ``arguments``. ``guesses``: see ``Collector``."""
+        """Return the training state for a snapshot.
+
+        Args:
+            frame: The innermost one of the program.
+            arguments: Those of the forward that begins; None at the head of a loop.
+            guesses: See ``Collector``.
+            process_id: ``StepHashes.process``.
+            unsought: Why the loop cannot be sought, or an empty text.
+        """
         engine, objects = self._engine, self._engine.objects
         route, left = engine.loops.route(frame)
         is_in_loop = bool(route.running)
@@ -169,23 +190,25 @@ class ProgramContents:
         self.unfinished = [each for each in futures if not each.done() or not (each.cancelled() or each.exception())]
         places.note_folders(engine, self._coming_folders)
         numbers = [number for number, _, _ in objects.optimizers.all()]
-        extra = {
-            "route": route,
-            "is_in_loop": is_in_loop,
-            "changes": self.structure.changes(found, route, graph, self._first_graph),
-            "taken": taken,
-            "updated": self.note_updated(found),
-            "set_up": self.set_up,
-            "learned": engine.learned,
-            "lost_times": engine.lost_times,
-            "time": time.time(),
-            "lifetime": process.lifetime(),
-            "settings": process.changed_since(self._first_settings),
-            "used": {kind: [used for _, used, _ in getattr(objects, kind).all()] for kind in KINDS},
-            "stepped": [numbers.index(each) if each in numbers else -1 for each in engine.rounds.stepped if each >= 0],
-            "evaluation_counts": engine.evaluation_counts,
-            "internals": [[framework.internals(part) for framework, part in managed(root)] for root in objects.roots],
-        }
+        notes = SnapshotNotes(
+            route=route,
+            is_in_loop=is_in_loop,
+            changes=self.structure.changes(found, route, graph, self._first_graph),
+            taken=taken,
+            updated=self.note_updated(found),
+            set_up=self.set_up,
+            learned=engine.learned,
+            lost_times=engine.lost_times,
+            time=time.time(),
+            lifetime=process.lifetime(),
+            settings=process.changed_since(self._first_settings),
+            used={kind: [used for _, used, _ in getattr(objects, kind).all()] for kind in KINDS},
+            stepped=[numbers.index(each) if each in numbers else -1 for each in engine.rounds.stepped if each >= 0],
+            evaluation_counts=engine.evaluation_counts,
+            internals=[[framework.internals(part) for framework, part in managed(root)] for root in objects.roots],
+            process=process_id,
+            unsought=unsought,
+        )
         written = {GRAPH: graph, FIRST_GRAPH: self._first_graph, FIRST_RNG: self.initial_rng}
         return TrainingState(
             **{kind: tuple(getattr(objects, kind)) for kind in KINDS},
@@ -193,7 +216,7 @@ class ProgramContents:
                 **{name: tensor.detach() for name, tensor in found.tensors.items()},
                 **{name: torch.frombuffer(bytearray(data), dtype=torch.uint8) for name, data in written.items()},
             },
-            extra=json.dumps(extra | dict(notes), separators=(",", ":")),
+            extra=notes.encode(),
             states=dict(self.added),
             parts=found.parts,
         )
@@ -223,7 +246,7 @@ class ProgramContents:
     def note_updated(self, found: Walk, chosen: Mapping[int, int] | None = None) -> list[tuple[int, int]]:
         """Choose some small tensors on a device that the loop updates in place, such as the scales of FP8, for the
         fingerprint. Return a key for each, which stays while it is chosen, and its node. ``chosen``: the same from a
-        restored state, with the nodes of this walk."""
+        restored snapshot, with the nodes of this walk."""
         if not torch.cuda.is_initialized():
             return []
         stored = {
@@ -259,7 +282,7 @@ class ProgramContents:
         self._samples = {}
 
 
-def states_of(optimizer: Any, number: int) -> Iterator[tuple[Any, tuple[int, int, str]]]:
+def states_of(optimizer: torch.optim.Optimizer, number: int) -> Iterator[tuple[torch.Tensor, tuple[int, int, str]]]:
     """Yield the tensors of an optimizer's state, each with its place."""
     parameters = (each for group in optimizer.param_groups for each in group["params"])
     positions = {id(each): at for at, each in enumerate(parameters)}

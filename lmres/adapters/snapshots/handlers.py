@@ -47,7 +47,7 @@ class HandlerChanges:
 
     @property
     def is_training(self) -> bool:
-        return self.is_protected and self._engine.phase == "live" and not self._engine.has_left_loop
+        return self.is_protected and self._engine.phase == "live" and not self._engine.loops.has_left
 
     def note_signal(self, frame: FrameType | None) -> None:
         self._signalled_at = self._engine.steps

@@ -29,13 +29,15 @@ from lmres.errors import CaptureError
 
 
 class OwnCheckpoints:
-    """``before_load``: the program's plain variables at the first load of its set-up; None if it has made none.
+    """Patches the functions with which a program loads and saves its own checkpoints.
 
-    The agent learns the paths, for ``rendezvous.workers.torn`` and to know what a start without our state would cost.
+    ``before_load``: the program's plain variables at the first load of its set-up; None if it has made none.
+
+    The agent learns the paths, for ``rendezvous.workers.torn`` and to know what a start without a snapshot would cost.
     """
 
     def __init__(self, engine: Position, report: Reporter, job_began_s: float) -> None:
-        self.before_load: set[tuple[str, Any]] | None = None
+        self.before_load: set[tuple[str, object]] | None = None
         self.on_save: Callable[[], None] = lambda: None
         self.before_save: list[Callable[[bool], None]] = []
         """Called for each save, in any phase and thread, with whether it goes on in the background.
@@ -45,17 +47,25 @@ class OwnCheckpoints:
             patches.wrap(table.FILES, torch.serialization, name, self._noticing)
         checkpoints.around_each(self._noticing, "the program's own checkpoints are not noticed")
 
-    def _noticing(self, original: Any, saves: bool = True) -> Any:
-        def call(*args: Any, **kwargs: Any) -> Any:
+    def assume_load(self) -> None:
+        """Count the set-up as one that has loaded a checkpoint, since another rank has."""
+        if self.before_load is None:
+            self.before_load = set()
+
+    def _noticing(self, original: Callable[..., object], saves: bool = True) -> Callable[..., object]:
+        def call(*args: object, **kwargs: object) -> object:
             loads = not saves or any(type(each) is str and each == "rb" for each in args[1:])
             if not any(issubclass(type(each), io.BytesIO) for each in args) or not _is_pickling(sys._getframe(1)):
-                self._loading() if loads else self._saving(is_async=getattr(original, "__name__", "") == "async_save")
+                if loads:
+                    self._loading()
+                else:
+                    self._saving(is_async=getattr(original, "__name__", "") == "async_save")
                 self._tell((*args, *kwargs.values()), loads=loads)
             return original(*args, **kwargs)
 
         return call
 
-    def _tell(self, arguments: Iterable[Any], *, loads: bool) -> None:
+    def _tell(self, arguments: Iterable[object], *, loads: bool) -> None:
         phase, path = self._engine.phase, next(filter(None, map(_path_of, arguments)), "")
         if phase == "seek" or (loads and phase == "live") or not path:
             return
@@ -70,11 +80,8 @@ class OwnCheckpoints:
 
     def _loading(self) -> None:
         if self._engine.phase == "setup" and self.before_load is None:
-            found = (
-                [each for scope in scopes(sys._getframe()).values() for each in scope.variables().items()]
-                if self._engine.resume_step
-                else []
-            )
+            running = scopes(sys._getframe()).values() if self._engine.resume_step else ()
+            found = [each for scope in running for each in scope.variables().items()]
             self.before_load = {(name, value) for name, value in found if type(value) in (int, float, bool)}
 
     def _saving(self, *, is_async: bool) -> None:
@@ -122,7 +129,7 @@ def step_of(
     return step_of_counters(found, captured.step) or 0
 
 
-def step_of_optimizers(objects: ProgramObjects, models: Iterable[Any]) -> int | None:
+def step_of_optimizers(objects: ProgramObjects, models: Iterable[torch.nn.Module]) -> int | None:
     """Return the step count that the frameworks or the optimizers keep, None if they keep none."""
     counted = [made for each in models if (made := framework_of(each).steps_made(each)) is not None]
     states = (state for optimizer in objects.optimizers for state in optimizer.state.values() if type(state) is dict)
@@ -135,7 +142,9 @@ def step_of_counters(found: Iterable[VariableDifference], step: int) -> int | No
     counters = [
         each for each in found if not each.is_settled and type(each.first) is type(each.then) is type(each.now) is int
     ]
-    counters = [each for each in counters if each.then > each.first != each.now]
-    if not counters or any(each.now < each.then for each in counters):
-        return 0 if counters else None
+    counters = [each for each in counters if each.then > each.first and each.now != each.first]
+    if not counters:
+        return None
+    if any(each.now < each.then for each in counters):
+        return 0
     return next((each.now for each in counters if each.then == step), step + 1)

@@ -18,7 +18,7 @@ from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.layout import Layout, equals, plan_layout
 from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.proof.step_hashes import STEPS, StepHashes
+from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.replay import machine
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.schedule import SnapshotSchedule
@@ -190,7 +190,7 @@ class SnapshotWriter:
             self._remarks = remarks(roots)
         self._schedule.began(step, modules=sum(1 for root in roots for _ in root.modules()))
         blocked_s = time.perf_counter() - began_s
-        self._hashes.until = step + STEPS
+        self._hashes.follow(step)
         self._capture = _Capture(
             grant=grant,
             step=step,

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from types import SimpleNamespace
-from typing import Any, ClassVar, TypeVar
+from typing import ClassVar, TypeVar
 
 from lmres.adapters.spi.engine import Phase
 
@@ -25,7 +25,6 @@ class ReleasedEngine:
     started_at: int | None = None
     """The step at which the program's loop began in this process, None before that."""
     phase: Phase
-    objects: Any
 
     @functools.cached_property
     def hooks(self) -> SimpleNamespace:
@@ -35,18 +34,6 @@ class ReleasedEngine:
     @property
     def is_returning(self) -> bool:
         return self.phase == "seek"
-
-    @property
-    def roots(self) -> Any:
-        return self.objects.roots
-
-    @property
-    def optimizers(self) -> Any:
-        return self.objects.optimizers
-
-    @property
-    def schedulers(self) -> Any:
-        return self.objects.schedulers
 
     def read(self, original: Callable[..., _R], arguments: tuple[object, ...], site: int) -> _R:
         return original(*arguments)

@@ -13,8 +13,8 @@ import fakecuda  # noqa: F401
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from lmres.adapters.resume import building
 from lmres.adapters.resume.program_writer import ProgramWriter
-from lmres.adapters.resume.resumer import Resumer
 
 
 @torch.no_grad()
@@ -25,7 +25,7 @@ def add_noise(optimizer, *_):
 
 register_optimizer_step_post_hook(add_noise)
 if "WITHOUT_MEANS" in os.environ:
-    Resumer._plan_rounds = ProgramWriter.read_again = lambda *_: None
+    building.plan = ProgramWriter.read_again = lambda *_: None
 del sys.argv[0]
 sys.path.insert(0, str(Path(sys.argv[0]).parent))
 runpy.run_path(sys.argv[0], run_name="__main__")

@@ -8,6 +8,7 @@ import pytest
 from lmres.adapters.program import process
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.snapshots.contents import command_numbers
+from lmres.adapters.snapshots.notes import SetUpNotes
 from lmres.adapters.snapshots.own_checkpoint import step_of_counters
 from lmres.adapters.variables.compare import Description, VariableDifference
 from lmres.adapters.variables.frames import MISSING
@@ -18,8 +19,8 @@ NOW = {"MASTER_PORT": "4002", "host": "node-b", "LMRES_GENERATION": "1", "LMRES_
 
 def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_new_job: bool = True) -> Changes:
     return Changes(
-        then={"life": THEN, "numbers": {"--number": typed[0]}},
-        now={"life": NOW, "numbers": {"--number": typed[1]}},
+        then=SetUpNotes(life=THEN, numbers={"--number": typed[0]}),
+        now=SetUpNotes(life=NOW, numbers={"--number": typed[1]}),
         before_load=before_load,
         is_new_job=is_new_job,
         exists="logs".__eq__,

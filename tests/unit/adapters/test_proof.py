@@ -44,8 +44,8 @@ class Restarted:
 
     def run(self, *steps: tuple[int, Any], differences: Sequence[str] = (), doubts: Sequence[str] = ()) -> list[Any]:
         """Return the level and what was verified, of each report."""
-        self.proof.differences += differences
-        self.proof.doubts += doubts
+        self.proof.findings.differences.extend(differences)
+        self.proof.findings.doubts.extend(doubts)
         self.proof.restored(STEP, RESTORED)
         for step, (batch, weights) in enumerate(steps, STEP + 1):
             self.proof.note_batch(step, batch)
@@ -89,7 +89,7 @@ def test_what_cannot_be_seen_needs_two_steps_once_in_a_run(steps: int, level: st
     worker = None
     for left in ([(BATCH, WEIGHTS)] * steps, []):
         worker = Restarted(*left, after=worker)
-        worker.proof.unseen.append("reader cannot be seen into")
+        worker.proof.findings.unseen.append("reader cannot be seen into")
         assert worker.run((BATCH, WEIGHTS), (BATCH, WEIGHTS))[-1][0] == level
 
 
@@ -124,7 +124,7 @@ def test_the_policy_exact_fails_as_early_as_it_can() -> None:
 def test_a_finding_of_any_rank_counts_unless_this_one_has_restarted_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ranks, "first_texts", lambda own, _: ["rank 1 has lost a variable", *own[1:]])
     together, alone = Restarted(), Restarted()
-    alone.proof.is_alone = True
+    alone.proof.judge_alone()
     assert (together.run((BATCH, WEIGHTS)), alone.run((BATCH, WEIGHTS))) == ([("state", "none")], [("exact", "none")])
 
 

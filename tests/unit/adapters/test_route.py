@@ -17,11 +17,11 @@ from typing import Any
 import pytest
 
 from lmres.adapters.program.route import LoopWatch, Route, Site
-from lmres.adapters.program.source import Loop
+from lmres.adapters.program.source import SourceLoop
 from lmres.adapters.resume.seeker import Seeker
 from tests.messages import mentions
 
-NO_SANDBOX: Any = SimpleNamespace(WATCHED=(), excuses=0, guards=lambda frame: False, guard_call=lambda frame: None)
+NO_SANDBOX: Any = SimpleNamespace(WATCHED=(), excuses=0, guards=lambda _: False, guard_call=id, after_refusals=id)
 
 
 class Done(BaseException):
@@ -92,10 +92,10 @@ class Follower:
     def at_first_loop(self, frame: FrameType) -> None:
         pass
 
-    def at_ended(self, frame: FrameType, loop: Loop, number: int) -> None:
+    def at_ended(self, frame: FrameType, loop: SourceLoop, number: int) -> None:
         self.seen.append("left out")
 
-    def at_head(self, frame: FrameType, loop: Loop, *, is_last: bool) -> None:
+    def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
         self.seen.append("arrived" if is_last else "head")
         if is_last:
             self._seeker.stop()

@@ -16,6 +16,7 @@ from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.resume.old.loops import for_loops, has_values
+from lmres.adapters.resume.old.notes import OldNotes
 from lmres.adapters.resume.old.paths import plain, write_paths
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.variables.scopes import Scope, scope_of
@@ -47,7 +48,7 @@ def test_the_files_have_no_path_and_no_host(name, tmp_path):
             assert (entry.uname, entry.gname) == ("", "")
             assert not re.findall(rb"(?<![\w/])(?:/[\w.-]{2,}){2,}", archive.extractfile(entry).read()), entry.name
     assert (HERE / f"{name}.tar.xz").stat().st_size < 100_000
-    life = captured(name, tmp_path).notes["set_up"]["life"]
+    life = captured(name, tmp_path).notes.set_up.life
     assert life["host"] == life["MASTER_ADDR"] == "host"
 
 
@@ -58,7 +59,7 @@ def test_the_same_step_of_the_same_program_is_read_alike(name, tmp_path):
     assert old.loaded.meta.keys() == present.loaded.meta.keys()
     assert json.loads(old.note(upgrade.FIRST_VALUES)) == json.loads(new.note(upgrade.FIRST_VALUES))
     for key in ("changed", "python_generators", "tensors"):
-        assert old.notes[key] == new.notes[key], key
+        assert getattr(OldNotes.of(old), key) == getattr(OldNotes.of(new), key), key
     generators = [each.loaded.tensors[each.loaded.meta["rng"]["cpu"]] for each in (old, new)]
     assert torch.equal(*generators)
     assert rng.unpack(as_bytes(generators[0]))[2] is not None

@@ -26,12 +26,15 @@ from typing import Any
 
 import torch
 from torch.utils import _pytree as pytree
+from torch.utils.data.dataloader import DataLoader
+from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 
 from lmres.adapters.capture import rng
 from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.passes import (
     Pass,
     Passes,
+    PassMove,
     PassPlace,
     is_stateful,
     is_stream,
@@ -75,9 +78,9 @@ class Mover:
         self.stretch = 1.0
         """How many batches a pass has now for each that it had."""
         self._passes, self._graph, self._is_others = passes, graph, is_others
-        self._moved: dict[int, tuple[Any, int]] = {}
+        self._moved: dict[int, tuple[LoaderIterator, int]] = {}
 
-    def __call__(self, node: GraphNode, live: Any, put: write.Place) -> tuple[Any, bool]:
+    def __call__(self, node: GraphNode, live: object, put: write.Place) -> tuple[object, bool]:
         """See ``Rules.move_pass``."""
         known, count = self._moved.get(id(node), (None, 0))
         mine = pass_of(live)
@@ -115,12 +118,15 @@ class Mover:
                 self.move(iterator, loader, place, state)
         has_notes = is_stream(iterator) and any(note[0] for note in place.notes.values())
         is_set = is_written or state is not None or has_notes
-        _pass(iterator).set_until = (place.delivered + FIRST_BATCHES) * is_set
-        self.has_set, self.has_read = self.has_set or is_set, self.has_read or (is_stream(iterator) and not is_set)
+        _pass(iterator).move.set_until = place.delivered + FIRST_BATCHES if is_set else 0
+        if is_set:
+            self.has_set = True
+        elif is_stream(iterator):
+            self.has_read = True
         self._moved[id(node)] = iterator, _pass(iterator).delivered
         return iterator, known is None or not is_written
 
-    def _iterator(self, node: GraphNode, live: Any, loader: Any) -> Any:
+    def _iterator(self, node: GraphNode, live: object, loader: DataLoader) -> LoaderIterator:
         taken = {id(each) for each, _ in self._moved.values()}
         for each in (live, *self._passes):
             mine = pass_of(each)
@@ -130,17 +136,17 @@ class Mover:
         with rng.kept_rng():
             return loader._get_iterator()
 
-    def _write_stream(self, iterator: Any, place: PassPlace, put: write.Place) -> None:
+    def _write_stream(self, iterator: LoaderIterator, place: PassPlace, put: write.Place) -> None:
         fetcher, mine = iterator._dataset_fetcher, _pass(iterator)
         stream = put("stream", fetcher.dataset_iter)
         if stream is MISSING:
             self.differences.append(f"the data order differs: {_name(iterator)} could not be set to its place")
             return
         fetcher.dataset_iter, fetcher.ended = stream, put("ended", MISSING)
-        _take_over(mine, place)
+        mine.take_over(place)
         _count(iterator, place.delivered)
 
-    def move(self, iterator: Any, loader: Any, place: PassPlace, state: Any = None) -> None:
+    def move(self, iterator: LoaderIterator, loader: DataLoader, place: PassPlace, state: Any = None) -> None:
         """Begin the pass again in the same object, which the program holds. This draws from the generators."""
         held = list(_pass(iterator).batches)
         if state is not None and not loader.num_workers and is_stream(iterator):
@@ -173,7 +179,8 @@ class Mover:
         self._begin(iterator, loader, place, state, notes, skipped)
         if state is not None and not loader.num_workers:
             _keep_loaded(_pass(iterator), state, loader.sampler, before)
-        self._fetch(iterator, count - skipped + runs_out, held if not is_same else [])
+        lacking = count - skipped + (1 if runs_out else 0)  # only one more fetch shows the end
+        self._fetch(iterator, lacking, held if not is_same else [])
         mine = _pass(iterator)
         if mine.problem:
             self.differences.append(
@@ -187,7 +194,9 @@ class Mover:
         ):
             self.differences.append("the data order differs: a data loader gives other samples at the same place")
 
-    def _move_told(self, iterator: Any, loader: Any, place: PassPlace, origin: dict[str, Any], *, skips: bool) -> None:
+    def _move_told(
+        self, iterator: LoaderIterator, loader: DataLoader, place: PassPlace, origin: dict[str, Any], *, skips: bool
+    ) -> None:
         """Move the pass of a stream that can be told how many batches to leave out."""
         if loader.num_workers:
             iterator._shutdown_workers()
@@ -198,25 +207,36 @@ class Mover:
             dataset.next_epoch = max(dataset.next_epoch, origin["epoch"] + 1)
         else:
             streams.load_after(dataset, origin, count * loader.batch_size if skips else 0)
-        self._begin(iterator, loader, place, None, {}, count * (skips or place.is_over))
-        self._fetch(iterator, count * (not (skips or place.is_over)), [])
+        skipped = count if skips or place.is_over else 0
+        self._begin(iterator, loader, place, None, {}, skipped)
+        self._fetch(iterator, count - skipped, [])
         _pass(iterator).origin = origin
 
-    def _scaled(self, place: PassPlace, loader: Any) -> int:
+    def note_length(self, then: int, now: int) -> None:
+        """Note that a pass has another number of batches now."""
+        self.stretch = now / then
+
+    def _scaled(self, place: PassPlace, loader: DataLoader) -> int:
         """Return how many batches must count as delivered, if the pass has another length now."""
         length = length_of(loader)
         if not (length and place.length) or length == place.length:
             return place.delivered
         if self._is_others or (loader.batch_size or 0) != place.batch_size:
-            self.stretch = length / place.length
+            self.note_length(place.length, length)
             return min(length, max(1, (place.delivered - 1) * length // place.length + 1)) if place.delivered else 0
         left = place.length - place.delivered  # the program may leave out the batches before its own checkpoint
         return length - left if left < length < place.length else place.delivered
 
     def _begin(
-        self, iterator: Any, loader: Any, place: PassPlace, state: Any, notes: dict[int, WorkerNote], skipped: int
+        self,
+        iterator: LoaderIterator,
+        loader: DataLoader,
+        place: PassPlace,
+        state: object,
+        notes: dict[int, WorkerNote],
+        skipped: int,
     ) -> None:
-        def skip(iterator: Any) -> None:
+        def skip() -> None:
             mine = _pass(iterator)
             if place.first and not self._is_others:
                 rng.set_rng(rng.unpack(place.first))
@@ -229,38 +249,34 @@ class Mover:
             elif last := deque(itertools.islice(iterator._sampler_iter, skipped), maxlen=1):
                 mine.indices = last[0]
 
-        def prepare(mine: Pass) -> None:
-            mine.goals, mine.notes, mine.first_batch = notes, dict(notes), place.indices * is_stream(iterator)
-            mine.rounds = skipped // loader.num_workers if loader.num_workers and state is None else 0
-            mine.before_first = skip if place.first or skipped else None
-
+        rounds = skipped // loader.num_workers if loader.num_workers and state is None else 0
+        move = PassMove(notes, rounds, skip if place.first or skipped else None)
         if not self._is_others:
             rng.set_rng(rng.unpack(place.made))
-        self._passes.prepare = prepare
+        self._passes.move_next(move, place.indices if is_stream(iterator) else 0)
         type(iterator).__init__(iterator, loader, *([state] if is_stateful(loader) else []))
         mine = _pass(iterator)
-        if mine.before_first is not None:
-            mine.before_first = None
-            skip(iterator)
+        if mine.move.before_first is not None:  # no worker has asked for an index
+            mine.begin_order()
         mine.delivered, mine.is_over = skipped, place.is_over
         if state is None:
             _count(iterator, skipped)
 
-    def _load_later(self, iterator: Any, loader: Any, place: PassPlace, state: Any) -> None:
+    def _load_later(self, iterator: LoaderIterator, loader: DataLoader, place: PassPlace, state: Any) -> None:
         def load() -> None:
             if is_stateful(loader):
                 with rng.kept_rng():
                     iterator.load_state_dict(state)
-                _take_over(_pass(iterator), place)
+                _pass(iterator).take_over(place)
             else:
                 streams.load(iterator._dataset_fetcher, state)
 
         mine = _pass(iterator)
-        _take_over(mine, place)
+        mine.take_over(place)
         _count(iterator, place.delivered)
-        mine.state, mine.load = state, load
+        mine.load_later(state, load)
 
-    def _fetch(self, iterator: Any, count: int, held: list[Any]) -> None:
+    def _fetch(self, iterator: LoaderIterator, count: int, held: list[object]) -> None:
         """Fetch so many batches. The last ones replace the contents of those that the program holds."""
         mine, before, told_s = _pass(iterator), rng.pack(rng.get_rng()), time.monotonic()
         for number in range(count):
@@ -275,7 +291,7 @@ class Mover:
                     f" batch {number} of {count}"
                 )
         for old, new in zip(reversed(held), reversed(mine.batches), strict=False):
-            _overwrite(old, new)
+            overwrite(old, new)
         if count and not held and not mine.workers and before != rng.pack(rng.get_rng()):
             self.doubts.append(
                 f"{_name(iterator)} was read again, and draws from the process's random generators:"
@@ -283,42 +299,37 @@ class Mover:
             )
 
 
-def _pass(iterator: Any) -> Pass:
+def _pass(iterator: LoaderIterator) -> Pass:
     mine = pass_of(iterator)
     assert mine is not None
     return mine
 
 
-def _is_as_set_up(place: PassPlace, loader: Any, mine: Pass) -> bool:
+def _is_as_set_up(place: PassPlace, loader: DataLoader, mine: Pass) -> bool:
     """Return False if a new setting has changed the size of the batches or the kind of the sampler."""
     is_known = bool(place.sampler) and (loader.batch_size or 0) == place.batch_size
     return is_known and (not mine.sampler or classes(place.sampler)[:2] == classes(mine.sampler)[:2])
 
 
-def _keep_loaded(mine: Pass, state: Any, sampler: Any, before: Mapping[str, Any]) -> None:
+def _keep_loaded(mine: Pass, state: object, sampler: object, before: Mapping[str, object]) -> None:
     """Give the sampler what it has loaded once more at the next fetch. It may look at that only when its first index is
     taken, and until then its attributes are written."""
     loaded = {name: each for name, each in getattr(sampler, "__dict__", {}).items() if before.get(name) is not each}
     if loaded:
-        mine.state, mine.load = state, lambda: vars(sampler).update(loaded)
+        mine.load_later(state, lambda: vars(sampler).update(loaded))
 
 
-def _take_over(mine: Pass, place: PassPlace) -> None:
-    mine.made, mine.first, mine.sampler = place.made, place.first, place.sampler
-    mine.delivered, mine.is_over, mine.first_batch = place.delivered, place.is_over, place.indices
-
-
-def _count(iterator: Any, delivered: int) -> None:
+def _count(iterator: LoaderIterator, delivered: int) -> None:
     iterator._num_yielded = delivered
     if hasattr(iterator, "_sampler_iter_yielded"):
         iterator._sampler_iter_yielded = delivered + (_pass(iterator).asked if _pass(iterator).workers else 0)
 
 
-def _name(iterator: Any) -> str:
+def _name(iterator: LoaderIterator) -> str:
     return f"the stream {type(iterator._dataset).__name__}" if is_stream(iterator) else "a data loader"
 
 
-def _overwrite(old: Any, new: Any) -> None:
+def overwrite(old: Any, new: Any) -> None:
     """Give the tensors of a batch the values of another one."""
     tensors = functools.partial(filter, torch.is_tensor)
     old, new = (dict(each) if isinstance(each, Mapping) else each for each in (old, new))

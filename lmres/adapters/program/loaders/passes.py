@@ -12,11 +12,13 @@ import threading
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import dataloader
+from torch.utils.data.dataloader import DataLoader, _DatasetKind
+from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table
@@ -52,40 +54,47 @@ class PassPlace(NamedTuple):
     is_in_thread: bool
 
 
-class Pass:
-    """One pass. It is an attribute of its iterator."""
+@dataclass(slots=True)
+class PassMove:
+    """What is still to be done for a pass that a resume has moved. All other passes have the defaults."""
 
-    def __init__(self, loader: Any, made: bytes) -> None:
+    goals: Mapping[int, WorkerNote] = field(default_factory=dict)
+    """The note that each worker loads."""
+    rounds: int = 0
+    """The batches that each worker has left out."""
+    before_first: Callable[[], None] | None = None
+    """Called before the first index is taken."""
+    state: object = None
+    load: Callable[[], None] | None = None
+    """Loads that state of a stream, at the next fetch: before it, the stream's attributes may be written."""
+    set_until: int = 0
+    """If the pass has loaded a state, an error up to this batch may come from that."""
+
+
+class Pass:
+    """One pass over a data loader, as an attribute of its iterator. ``PassPlace`` describes most of the fields."""
+
+    def __init__(self, loader: DataLoader, made: bytes) -> None:
         # A loader may hold its iterator. If that held the loader too, neither would be freed.
         holds = loader.persistent_workers or is_stateful(loader)
-        self.loader: Callable[[], Any] = weakref.ref(loader) if holds else lambda: loader
+        self.loader: Callable[[], DataLoader] = weakref.ref(loader) if holds else lambda: loader
         self.workers: int = loader.num_workers
         self.length = length_of(loader)
         self.made, self.first, self.sampler = made, b"", b""
         self.delivered = self.asked = 0
         self.is_over = self.is_in_thread = False
-        self.indices: Any = None
+        self.indices: object = None
         self.first_batch = 0
         """Of a stream, as a hash. One that is read again must begin with the same."""
         self.notes: dict[int, WorkerNote] = {}
         self.problem = ""
         self.origin: dict[str, Any] | None = None
         """See ``streams.origin_of``."""
-
-        # Only for a pass that is moved.
-        self.before_first: Callable[[Any], None] | None = None
-        """Called with the iterator before the first index is taken."""
-        self.set_until = 0
-        """If it has loaded a state, an error up to this batch may come from that."""
-        self.goals: dict[int, WorkerNote] = {}
-        self.rounds = 0
-        self.state: Any = None
-        self.load: Callable[[], None] | None = None
-        """Loads that state of a stream, at the next fetch: before it, the stream's attributes may be written."""
-        self.batches: deque[Any] = deque(maxlen=HELD_BATCHES)
+        self.move = PassMove()
+        self.batches: deque[object] = deque(maxlen=HELD_BATCHES)
         """The last ones that were delivered during a resume."""
 
-    def place(self, iterator: Any) -> PassPlace:
+    def place(self, iterator: LoaderIterator) -> PassPlace:
         loader = self.loader()
         is_sampled = self.indices is not None and not is_stream(iterator)
         return PassPlace(
@@ -101,56 +110,72 @@ class Pass:
             is_in_thread=self.is_in_thread,
         )
 
-    def task(self, iterator: Any, indices: Any) -> Task:
+    def take_over(self, place: PassPlace) -> None:
+        """Count as the captured pass from now on."""
+        self.made, self.first, self.sampler = place.made, place.first, place.sampler
+        self.delivered, self.is_over, self.first_batch = place.delivered, place.is_over, place.indices
+
+    def load_later(self, state: object, load: Callable[[], None]) -> None:
+        self.move.state, self.move.load = state, load
+
+    def begin_order(self) -> None:
+        """Call it before an index is taken. At the first one it notes the generators, or skips to the place."""
+        before_first, self.move.before_first = self.move.before_first, None
+        if before_first is not None:
+            before_first()
+        elif not self.first:
+            self.first = rng.pack(rng.get_rng())
+
+    def task(self, iterator: LoaderIterator, indices: object) -> Task:
         loader = self.loader()
         task = Task(indices, is_stateful(loader), is_stateful(loader) and is_stream(iterator))
         if self.asked <= self.workers:  # torchdata may begin with any worker
-            own = {worker: note for worker, note in self.goals.items() if worker == self.asked - 1}
-            task.count, task.notes = self.rounds, self.goals if is_stateful(loader) else own
+            own = {worker: note for worker, note in self.move.goals.items() if worker == self.asked - 1}
+            task.count, task.notes = self.move.rounds, self.move.goals if is_stateful(loader) else own
         return task
 
-    def take(self, answer: WorkerAnswer) -> Any:
+    def take(self, answer: WorkerAnswer) -> object:
         self.problem = self.problem or answer.problem
         if answer.note is not None:
             self.notes[answer.worker] = answer.note
         return answer.batch
 
 
-def pass_of(iterator: Any) -> Pass | None:
-    is_iterator = issubclass(type(iterator), dataloader._BaseDataLoaderIter)
+def pass_of(iterator: object) -> Pass | None:
+    is_iterator = issubclass(type(iterator), LoaderIterator)
     return vars(iterator).get(_PASS) if is_iterator else None
 
 
-def is_stream(iterator: Any) -> bool:
-    return bool(iterator._dataset_kind == dataloader._DatasetKind.Iterable)
+def is_stream(iterator: LoaderIterator) -> bool:
+    return bool(iterator._dataset_kind == _DatasetKind.Iterable)
 
 
-def is_stateful(loader: Any) -> bool:
+def is_stateful(loader: DataLoader) -> bool:
     """Return whether this is a loader of torchdata, whose iterators keep their state."""
     return "next_iter_state" in getattr(loader, "__dict__", ())
 
 
-def length_of(loader: Any) -> int:
+def length_of(loader: DataLoader) -> int:
     try:
         return len(loader._index_sampler)  # that of the loader would make a stream warn when it gives more
     except (TypeError, NotImplementedError):
         return 0
 
 
-def sampled(loader: Any) -> dict[str, Any]:
+def sampled(loader: DataLoader) -> dict[str, object]:
     """Return what decides the order of a pass, beside the random generators of the process."""
     found = {name: getattr(loader, name) for name in ("batch_sampler", "sampler", "generator")}
     is_read_here = isinstance(loader.dataset, torch.utils.data.IterableDataset) and not loader.num_workers
     return found | ({"dataset": loader.dataset} if is_read_here else {})
 
 
-def _hash_of(indices: Any) -> int:
+def _hash_of(indices: object) -> int:
     numbers = indices.tolist() if hasattr(indices, "tolist") else indices
     listed: Any = numbers if isinstance(numbers, (list, tuple)) else [numbers]
     return zlib.crc32(repr([each for each in listed if type(each) is int or " at 0x" not in repr(each)]).encode())
 
 
-def _view(iterator: Any) -> GraphNode:
+def _view(iterator: LoaderIterator) -> GraphNode:
     mine, label = pass_of(iterator), label_of(type(iterator))
     if mine is None or (loader := mine.loader()) is None:
         return GraphNode(Kind.HIDDEN, label)
@@ -158,10 +183,10 @@ def _view(iterator: Any) -> GraphNode:
     mine.origin = mine.origin or (streams.origin_of(loader.dataset) if mine.delivered and not mine.is_over else None)
     if mine.origin is not None:
         parts["origin"] = mine.origin
-    elif is_stream(iterator) and not mine.workers and mine.load is None:
+    elif is_stream(iterator) and not mine.workers and mine.move.load is None:
         parts |= {"stream": iterator._dataset_fetcher.dataset_iter, "ended": iterator._dataset_fetcher.ended}
-    if mine.load is not None:
-        parts["state"] = mine.state
+    if mine.move.load is not None:
+        parts["state"] = mine.move.state
     elif is_stateful(loader):
         parts["state"] = iterator.state_dict()
     elif "stream" in parts:
@@ -173,100 +198,117 @@ class Passes:
     """Patches torch's iterators, and knows those that are in use."""
 
     def __init__(self, engine: Position) -> None:
-        self.prepare: Callable[[Pass], None] | None = None
-        """Called once, with the next pass that begins."""
-        self.held = HELD_BATCHES
-        """So many of the last batches of a pass are kept during a resume."""
-        self.on_error: Callable[[], None] = lambda: None
-        """Called when a pass raises soon after it was set to its place."""
+        self._next_move: tuple[PassMove, int] | None = None
+        self._held = HELD_BATCHES
+        self._on_error: Callable[[], None] = lambda: None
         self._engine = engine
         self._main = threading.get_ident()
         self._numbers = itertools.count()
-        self._iterators: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        base = dataloader._BaseDataLoaderIter
-        views.SPECIAL[base] = _view
+        self._iterators: weakref.WeakValueDictionary[int, LoaderIterator] = weakref.WeakValueDictionary()
+        views.SPECIAL[LoaderIterator] = _view
         for name, make in {"__init__": self._init, "_next_index": self._next_index, "__next__": self._next}.items():
-            patches.wrap(table.LOADERS, base, name, make)
+            patches.wrap(table.LOADERS, LoaderIterator, name, make)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[LoaderIterator]:
         return iter(list(self._iterators.values()))
 
-    def _begin(self, iterator: Any, loader: Any, made: bytes) -> Pass:
+    def hold(self, count: int) -> None:
+        """Keep so many of the last batches of each later pass, during a resume."""
+        self._held = count
+
+    def drop_batches(self) -> None:
+        """Drop the batches that were kept during the resume."""
+        for each in filter(None, map(pass_of, self)):
+            each.batches.clear()
+
+    def report_errors(self, on_error: Callable[[], None]) -> None:
+        """Call this function when a pass raises soon after it was set to its place."""
+        self._on_error = on_error
+
+    def move_next(self, move: PassMove, first_batch: int) -> None:
+        """Let the next pass that begins be a moved one. ``first_batch``: as in ``Pass``."""
+        self._next_move = move, first_batch
+
+    def _begin(self, iterator: LoaderIterator, loader: DataLoader, made: bytes) -> Pass:
         if pass_of(iterator) is None:
             self._iterators[next(self._numbers)] = iterator
         mine = vars(iterator)[_PASS] = Pass(loader, made)
-        mine.batches, held = deque(maxlen=self.held), sampled(loader)
+        mine.batches, held = deque(maxlen=self._held), sampled(loader)
         try:
             mine.sampler = freeze(held, left_out=() if "dataset" in held else [loader.dataset])[0]
         except Exception as error:  # the hash of the indices shows whether that matters
             pass_on(error)
-        prepare, self.prepare = self.prepare, None
-        if prepare is not None:
-            prepare(mine)
+        if self._next_move is not None:
+            mine.move, mine.first_batch = self._next_move
+            mine.notes, self._next_move = dict(mine.move.goals), None
         return mine
 
-    def _init(self, original: Any) -> Any:
-        def call(iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+    def _init(self, original: Callable[..., object]) -> Callable[..., object]:
+        def call(iterator: LoaderIterator, loader: DataLoader, *args: object, **kwargs: object) -> None:
             # fastai makes these iterators for an object of its own. They count as any that cannot be seen into.
-            if self._engine.is_protected and isinstance(loader, dataloader.DataLoader) and "sampler" in vars(loader):
+            if self._engine.is_protected and isinstance(loader, DataLoader) and "sampler" in vars(loader):
                 self._begin(iterator, loader, rng.pack(rng.get_rng()))
                 if loader.persistent_workers and not patches.is_installed(table.KEPT_WORKERS):
-                    patches.wrap(table.KEPT_WORKERS, dataloader._BaseDataLoaderIter, "_reset", self._reset)
+                    patches.wrap(table.KEPT_WORKERS, LoaderIterator, "_reset", self._reset)
             original(iterator, loader, *args, **kwargs)
 
         return call
 
-    def _reset(self, original: Any) -> Any:
-        def call(iterator: Any, loader: Any, first_iter: bool = False, *args: Any, **kwargs: Any) -> None:
+    def _reset(self, original: Callable[..., object]) -> Callable[..., object]:
+        def call(
+            iterator: LoaderIterator, loader: DataLoader, first_iter: bool = False, *args: object, **kwargs: object
+        ) -> None:
             before = pass_of(iterator)
             if before is not None and not first_iter:  # workers that persist carry their state into the next pass
                 mine = self._begin(iterator, loader, before.made)
                 mine.first = rng.pack(rng.get_rng())
                 if is_stateful(loader):  # each batch has a note. Such a loader saves its seed, so it must stay
                     mine.notes = {worker: WorkerNote(0, note.data) for worker, note in before.notes.items()}
-                    mine.goals = {at: mine.notes[at] for at, goal in before.goals.items() if goal is before.notes[at]}
+                    mine.move.goals = {
+                        at: mine.notes[at] for at, goal in before.move.goals.items() if goal is before.notes[at]
+                    }
                 elif not isinstance(loader.dataset, torch.utils.data.IterDataPipe):
-                    iterator._shared_seed = Restart(mine.notes, before.goals)
+                    iterator._shared_seed = Restart(mine.notes, before.move.goals)
             original(iterator, loader, first_iter, *args, **kwargs)
 
         return call
 
-    def _next_index(self, original: Any) -> Any:
-        def call(iterator: Any) -> Any:
+    def _next_index(self, original: Callable[..., object]) -> Callable[..., object]:
+        def call(iterator: LoaderIterator) -> object:
             mine = vars(iterator).get(_PASS)
             if mine is None:
                 return original(iterator)
-            if (before_first := mine.before_first) is not None:
-                mine.before_first = None
-                before_first(iterator)
-            elif not mine.first:
-                mine.first = rng.pack(rng.get_rng())
+            if not mine.first or mine.move.before_first is not None:
+                mine.begin_order()
             indices = mine.indices = original(iterator)
             mine.asked += 1
             return mine.task(iterator, indices) if mine.workers else indices
 
         return call
 
-    def _next(self, original: Any) -> Any:
+    def _next(self, original: Callable[..., object]) -> Callable[..., object]:
         engine = self._engine
 
-        def call(iterator: Any) -> Any:
+        def call(iterator: LoaderIterator) -> object:
             mine = vars(iterator).get(_PASS)
             if mine is None:
                 return original(iterator)
             mine.is_in_thread = threading.get_ident() != self._main
-            load, mine.load = mine.load, None
             try:
                 with engine.ours:
-                    fetch = functools.partial(original, iterator)
-                    batch = fetch() if load is None else streams.first_fetch(iterator._dataset, load, fetch)
+                    if mine.move.load is None:
+                        batch = original(iterator)
+                    else:
+                        load, mine.move.load = mine.move.load, None
+                        batch = streams.first_fetch(iterator._dataset, load, functools.partial(original, iterator))
             except StopIteration:
                 mine = vars(iterator)[_PASS]
                 mine.is_over, mine.origin = True, mine.origin or streams.origin_of(iterator._dataset)
                 raise
             except Exception:  # the program may go on with the next batch
                 vars(iterator)[_PASS].delivered += 1
-                self.on_error() if mine.delivered <= mine.set_until else None
+                if mine.delivered <= mine.move.set_until:
+                    self._on_error()
                 raise
             mine = vars(iterator)[_PASS]  # a load may have begun it anew
             mine.delivered += 1

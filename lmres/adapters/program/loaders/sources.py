@@ -36,7 +36,7 @@ _ONLY_ITERATORS = ("builtins", "itertools", "_csv", "multiprocessing.pool")
 
 
 class SourceCount(NamedTuple):
-    """What a state has of one source. ``node``: in its graph. The others are as in ``Counted``."""
+    """What a snapshot has of one source. ``node``: in its graph. The others are as in ``Counted``."""
 
     node: int
     since: int
@@ -76,7 +76,7 @@ class Sources:
         self.are_stale |= self._engine.steps > since + 1  # else each round makes its own
 
     def taken(self, found: Walk) -> list[SourceCount]:
-        """Return the counts for the state of this walk. A queue counts only if each step has taken from it."""
+        """Return the counts for the snapshot of this walk. A queue counts only if each step has taken from it."""
         places = {id(each): at for at, each in enumerate(found.objects)} if self._counted else {}
         held = [(places[key], each) for key, each in self._counted.items() if key in places and each.since >= 0]
         held.sort(key=lambda pair: -len(list(opaque.inside(found.graph, [pair[0]]))))  # one may take from another
@@ -86,30 +86,33 @@ class Sources:
             if each.taken >= (max(1, self._engine.steps - each.since - 1) if opaque.is_queue(found.graph[at]) else 0)
         ]
 
-    def lacking(self, source: Any, then: SourceCount, step: int, own_step: int) -> tuple[int, bool]:
+    def lacking(self, source: object, then: SourceCount, step: int, own_step: int) -> tuple[int, bool]:
         """Return how many items lie between this source and its place at ``step``, and whether that is a guess.
 
         The set-up may have moved it to the program's own checkpoint of ``own_step``. Then it has begun with another
         batch, and the items until that step are estimated from those of a step."""
         mine, rate = self._counted.get(id(source)), then.at_forward / max(1, step - 1 - then.since)
-        is_moved = own_step > then.since and (mine is None or not 0 != mine.first_batch == then.first_batch)
+        began_alike = mine is not None and mine.first_batch != 0 and mine.first_batch == then.first_batch
+        is_moved = own_step > then.since and not began_alike
         before_forward = max(0, round(rate) - (then.taken - then.at_forward))
         made = mine.taken if mine is not None else -before_forward
         count = then.taken - made - (round(rate * (own_step - then.since)) if is_moved else 0)
         return count, (is_moved or mine is None) and rate != round(rate)
 
-    def begins_otherwise(self, source: Any, then: SourceCount) -> bool:
+    def begins_otherwise(self, source: object, then: SourceCount) -> bool:
         """Return whether this source has given another first batch than the captured one, as if a clock shuffled it."""
         mine = self._counted.get(id(source))
-        return mine is not None and mine.since == then.since and 0 != mine.first_batch != then.first_batch != 0
+        if mine is None or mine.since != then.since or not (mine.first_batch and then.first_batch):
+            return False
+        return mine.first_batch != then.first_batch
 
     def take(self, source: Any, count: int, name: str, alive: Callable[[], None]) -> tuple[str, str]:
         """Take so many items. Return why the source is not at its place, and a doubt; each may be empty."""
         if hasattr(source, "__next__"):
-            take: Callable[[], Any] = functools.partial(next, self._counted.get(id(source)) or source)
+            take: Callable[[], object] = functools.partial(next, self._counted.get(id(source)) or source)
         else:
             take = functools.partial(_get, source, alive)
-        last: deque[Any] = deque(maxlen=0 if hasattr(source, "__next__") else MAX_ANSWERS)
+        last: deque[object] = deque(maxlen=0 if hasattr(source, "__next__") else MAX_ANSWERS)
         before, told_s = rng.pack(rng.get_rng()), time.monotonic()
         for number in range(count):
             try:
@@ -124,13 +127,14 @@ class Sources:
             if time.monotonic() - told_s >= PROGRESS_EVERY_S:
                 told_s = time.monotonic()
                 say(f"lmres: {name} cannot be set to its place, so it is read up to it: item {number} of {count}")
-        draws = f"{name} was read again, and draws from the process's random generators: give it one of its own"
-        return "", draws * (before != rng.pack(rng.get_rng()))
+        if before != rng.pack(rng.get_rng()):
+            return "", f"{name} was read again, and draws from the process's random generators: give it one of its own"
+        return "", ""
 
     def go_on(
         self, found: Walk, twins: Mapping[int, int], taken: Collection[SourceCount], placed: Collection[int]
     ) -> None:
-        """Continue the counts of a restored state. ``placed``: its nodes that are at their places."""
+        """Continue the counts of a restored snapshot. ``placed``: its nodes that are at their places."""
         self.watch(found, lambda: 0)
         known = {
             id(found.objects[twins[each.node]]): each for each in taken if each.node in placed and each.node in twins
@@ -144,7 +148,7 @@ class Sources:
             _, counted.since, counted.taken, counted.at_forward, counted.first_batch = known.get(key, (0, -1, 0, 0, 0))
 
 
-def _get(source: Any, alive: Callable[[], None]) -> Any:
+def _get(source: queue.Queue[object], alive: Callable[[], None]) -> object:
     for _ in range(QUEUE_S):
         with contextlib.suppress(queue.Empty):
             return source.get(timeout=1)

@@ -7,18 +7,20 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from torch.utils.data import IterableDataset
+from torch.utils.data._utils.fetch import _BaseDatasetFetcher as Fetcher
 
 from lmres.adapters.variables.names import is_walked
 
 _DEPTH = 4
 
 
-def has_state(value: Any) -> bool:
+def has_state(value: object) -> bool:
     kind = type(value)
     return hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and not isinstance(value, torch.nn.Module)
 
 
-def state_of(fetcher: Any) -> list[Any] | None:
+def state_of(fetcher: Fetcher) -> list[object] | None:
     """Return the states of a fetcher's stream and of its iterator, None if they do not tell its place."""
     dataset, iterator = fetcher.dataset, fetcher.dataset_iter
     parts: tuple[Any, Any] = dataset, (iterator if iterator is not dataset else None)
@@ -30,7 +32,7 @@ def state_of(fetcher: Any) -> list[Any] | None:
         return None
 
 
-def origin_of(dataset: Any) -> dict[str, Any] | None:
+def origin_of(dataset: IterableDataset) -> dict[str, Any] | None:
     """Return the state at which the present pass has begun, if the stream is of Mosaic's kind: its state is an epoch
     and the samples that all ranks have taken, and it keeps both in shared memory."""
     code = getattr(getattr(type(dataset), "state_dict", None), "__code__", None)
@@ -38,12 +40,12 @@ def origin_of(dataset: Any) -> dict[str, Any] | None:
     return dataset.state_dict(0, False) if is_told else None
 
 
-def can_skip(dataset: Any) -> bool:
+def can_skip(dataset: IterableDataset) -> bool:
     """Return whether a stream with an ``origin_of`` gives one item for each sample: no subclass packs or filters."""
     return "state_dict" in vars(next(each for each in type(dataset).__mro__ if "__iter__" in vars(each)))
 
 
-def load_after(dataset: Any, origin: dict[str, Any], samples: int) -> None:
+def load_after(dataset: IterableDataset, origin: dict[str, Any], samples: int) -> None:
     """Let the next pass begin so many samples of each rank after a state of ``origin_of``."""
     ranks = int(os.environ.get("WORLD_SIZE", "1")) // (dataset.replication or 1)
     place = min(origin["sample_in_epoch"] + samples * ranks, dataset.epoch_size)
@@ -51,7 +53,7 @@ def load_after(dataset: Any, origin: dict[str, Any], samples: int) -> None:
     dataset.load_state_dict(origin | {"sample_in_epoch": place})
 
 
-def load(fetcher: Any, state: list[Any]) -> None:
+def load(fetcher: Fetcher, state: list[object]) -> None:
     of_dataset, of_iterator = state
     if of_dataset is not None:
         fetcher.dataset.load_state_dict(of_dataset)
@@ -60,7 +62,7 @@ def load(fetcher: Any, state: list[Any]) -> None:
         fetcher.dataset_iter.load_state_dict(of_iterator)
 
 
-def first_fetch(dataset: Any, load_state: Callable[[], None], fetch: Callable[[], Any]) -> Any:
+def first_fetch(dataset: IterableDataset, load_state: Callable[[], None], fetch: Callable[[], object]) -> object:
     """Load a state and return the next batch. What the load has set, and the fetch has left as it is, is taken back:
     many streams would begin each later pass there too."""
     before = [(owner, dict(getattr(owner, "__dict__", {}))) for owner in _owners(dataset)]
@@ -79,13 +81,13 @@ def first_fetch(dataset: Any, load_state: Callable[[], None], fetch: Callable[[]
                 vars(owner)[name] = value
 
 
-def _is_known(owner: Any, value: Any) -> bool:
+def _is_known(owner: object, value: object) -> bool:
     """Return whether the earlier process had this value too. It had if the owner's attributes were written back."""
     is_empty = value is None or (type(value) is dict and not value)
     return is_empty or (type(value) in (bool, int, float) and is_walked(type(owner).__module__))
 
 
-def _owners(dataset: Any, depth: int = _DEPTH) -> Iterator[Any]:
+def _owners(dataset: IterableDataset, depth: int = _DEPTH) -> Iterator[object]:
     """Yield the stream, and the streams with a state that it wraps."""
     yield dataset
     for value in list(getattr(dataset, "__dict__", {}).values()) if depth else ():
@@ -94,7 +96,7 @@ def _owners(dataset: Any, depth: int = _DEPTH) -> Iterator[Any]:
                 yield from _owners(part, depth - 1)
 
 
-def lacks_buffer(dataset: Any) -> bool:
+def lacks_buffer(dataset: IterableDataset) -> bool:
     """Return whether this is, or wraps, a stream of Hugging Face with a shuffle buffer, which its state leaves out."""
     stages = [getattr(owner, "_ex_iterable", None) for owner in _owners(dataset)]
     for stage in stages:  # the list grows

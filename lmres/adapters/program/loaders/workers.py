@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
+from torch.utils.data._utils.fetch import _BaseDatasetFetcher as Fetcher
 
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table
@@ -43,27 +44,29 @@ class WorkerNote(NamedTuple):
 
 @dataclass(slots=True)
 class Task:
-    """``must_note``: whatever it costs. ``is_bare``: without the stream, whose state the loader keeps itself.
+    """What a loader worker gets in place of the indices of a batch.
+
+    ``must_note``: whatever it costs. ``is_bare``: without the stream, whose state the loader keeps itself.
 
     Only in a worker's first task: ``count``, the batches that it has left out, and ``notes``, by worker. It answers
     without a batch until it is at its note."""
 
-    indices: Any
+    indices: object
     must_note: bool = False
     is_bare: bool = False
     count: int = 0
     notes: Mapping[int, WorkerNote] | None = None
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return _received, (self.indices, self.must_note, self.is_bare, self.count, self.notes)
 
 
 @dataclass(slots=True)
 class WorkerAnswer:
-    """``problem``: why a note could not be loaded."""
+    """What a loader worker sends in place of a batch. ``problem``: why a note could not be loaded."""
 
     worker: int
-    batch: Any = None
+    batch: object = None
     note: WorkerNote | None = None
     problem: str = ""
 
@@ -85,7 +88,7 @@ class Restart:
         self.notes, self._goals = notes, goals
         _restarts[id(self)] = self
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return _restarted, (id(self), self._goals)
 
 
@@ -98,7 +101,7 @@ class _Restarted:
     worker: int
     note: WorkerNote | None
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return _take_note, (self.key, self.worker, self.note)
 
 
@@ -119,12 +122,12 @@ class _Reader:
 
     def __init__(self) -> None:
         self._baseline: Baseline | None = None
-        self._fetcher: Any = None
+        self._fetcher: Fetcher | None = None
         self._goal: WorkerNote | None = None
         self._count = 0
         self._next_note_s = 0.0
 
-    def answer(self, task: Task, fetcher: Any, fetch: Callable[[], Any]) -> WorkerAnswer:
+    def answer(self, task: Task, fetcher: Fetcher, fetch: Callable[[], object]) -> WorkerAnswer:
         """Raises only what ``fetch`` raises."""
         answer = WorkerAnswer(torch.utils.data.get_worker_info().id)
         if self._baseline is None:
@@ -160,7 +163,7 @@ class _Reader:
         self._count = 0
         return self._note(self._fetcher) if self._fetcher is not None else None
 
-    def _note(self, fetcher: Any, *, is_bare: bool = False) -> WorkerNote | None:
+    def _note(self, fetcher: Fetcher, *, is_bare: bool = False) -> WorkerNote | None:
         """Return None if the worker's state is not known. Its batches are read again then."""
         began_s, data = time.thread_time(), None
         with contextlib.suppress(Exception):
@@ -175,15 +178,15 @@ class _Reader:
         return WorkerNote(self._count, data) if data is not None else None
 
 
-def _held(fetcher: Any) -> dict[str, Any]:
+def _held(fetcher: Fetcher) -> dict[str, object]:
     return {"dataset": fetcher.dataset, "collate_fn": fetcher.collate_fn}
 
 
-def _stream(fetcher: Any) -> dict[str, Any]:
+def _stream(fetcher: Fetcher) -> dict[str, object]:
     return {"stream": fetcher.dataset_iter} if hasattr(fetcher, "dataset_iter") else {}
 
 
-def _load(fetcher: Any, note: WorkerNote) -> Any:
+def _load(fetcher: Fetcher, note: WorkerNote) -> Any:
     """Load a note. Return the stream's own state, if that is still to be loaded."""
     generators, frozen, ended = nodes.decode(note.data, tuple[bytes, bytes, bool])
     stream = _stream(fetcher) if note.count else {}  # else the note is from the end of the pass before
@@ -211,8 +214,8 @@ def _patch_worker() -> _Reader:
     reader = _Reader()
     outlive_signals()
 
-    def answering(original: Any) -> Any:
-        def fetch_batch(fetcher: Any, indices: Any) -> Any:
+    def answering(original: Callable[..., object]) -> Callable[..., object]:
+        def fetch_batch(fetcher: Fetcher, indices: object) -> object:
             if type(indices) is not Task:
                 return original(fetcher, indices)
             return reader.answer(indices, fetcher, lambda: original(fetcher, indices.indices))

@@ -10,15 +10,15 @@ from collections.abc import Iterable
 from typing import Any
 
 
-class _Tasks(dict[Any, Any]):
+class _Tasks(dict[object, object]):
     def __init__(self, progress: Any) -> None:
         super().__init__(progress._tasks)
         self._spare = progress._tasks.pop(progress.add_task("", visible=False))
 
-    def __missing__(self, number: Any) -> Any:
+    def __missing__(self, number: object) -> object:
         return next(reversed(self.values()), self._spare)
 
-    def __delitem__(self, number: Any) -> None:
+    def __delitem__(self, number: object) -> None:
         self.pop(number if number in self else next(reversed(self), None), None)
 
 

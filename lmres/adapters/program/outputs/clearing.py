@@ -25,7 +25,7 @@ MIN_BYTES = 64
 _DATABASES = (".db", ".sqlite", ".sqlite3")
 
 
-def patch_os(row: table.Patch, name: str, call: Callable[..., Any]) -> None:
+def patch_os(row: table.Patch, name: str, call: Callable[..., object]) -> None:
     """Let ``call`` get a function of ``os`` and its arguments. In Python 3.10 ``pathlib`` has them too."""
     patched = functools.wraps(original := getattr(os, name))(functools.partial(call, original))
     for owner in (os, getattr(pathlib, "_normal_accessor", None)):
@@ -63,11 +63,13 @@ def spare(engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
         cleared.discard(path)
         return was_cleared
 
-    def skip(is_skipped: Callable[[Path], bool], original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+    def skip(
+        is_skipped: Callable[[Path], bool], original: Callable[..., object], path: str, *args: object, **kwargs: Any
+    ) -> None:
         if not (is_in_set_up() and is_skipped(_named(path, kwargs.get("dir_fd")))):
             original(path, *args, **kwargs)
 
-    def move(original: Any, src: Any, dst: Any, **kwargs: Any) -> None:
+    def move(original: Callable[..., object], src: str, dst: str, **kwargs: Any) -> None:
         if is_in_set_up() and (target := _named(dst, kwargs.get("dst_dir_fd"))) in cleared:
             inside = {path for path in folders if path.is_relative_to(target)}
             folders.difference_update(inside)
@@ -82,6 +84,6 @@ def spare(engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
         patch_os(table.SANDBOX, name, move)
 
 
-def _named(path: Any, folder: int | None) -> Path:
+def _named(path: str, folder: int | None) -> Path:
     full = Path("" if folder is None else f"/proc/self/fd/{folder}", os.fsdecode(path))
     return full.parent.resolve() / full.name

@@ -27,15 +27,15 @@ _CHECKPOINTS = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
 class _Entries(contextlib.nullcontext[Any]):
     """Stands for the result of ``os.scandir``."""
 
-    def __init__(self, entries: list[Any]) -> None:
+    def __init__(self, entries: list[object]) -> None:
         super().__init__(self)
         self._entries = iter(entries)
         self.close = entries.clear
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[object]:
         return self
 
-    def __next__(self) -> Any:
+    def __next__(self) -> object:
         return next(self._entries)
 
 
@@ -49,7 +49,14 @@ class Hiding:
         for name in ("stat", "lstat", *calls):
             patch_os(table.HIDING, name, functools.partial(self._patched, calls.get(name, self._stat)))
 
-    def _patched(self, call: Callable[..., Any], original: Any, path: Any = ".", *args: Any, **kwargs: Any) -> Any:
+    def _patched(
+        self,
+        call: Callable[..., object],
+        original: Callable[..., object],
+        path: Any = ".",
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         given, caller = functools.partial(original, path, *args, **kwargs), sys._getframe(1)
         while caller.f_back is not None and module_of(caller).partition(".")[0] in sys.stdlib_module_names:
             caller = caller.f_back
@@ -67,18 +74,18 @@ class Hiding:
             has_checkpoint |= each.suffix in _CHECKPOINTS
         return has_checkpoint
 
-    def _stat(self, path: Path, given: Callable[[], Any]) -> Any:
+    def _stat(self, path: Path, given: Callable[[], object]) -> object:
         if self._is_hidden(path) or (path not in self._made and self._is_hidden(path.parent)):  # as ``latest`` is
             raise FileNotFoundError(errno.ENOENT, "lmres hides the checkpoints from this set-up", str(path))
         return given()
 
-    def _listdir(self, path: Path, given: Callable[[], Any]) -> list[str]:
+    def _listdir(self, path: Path, given: Callable[[], list[str]]) -> list[str]:
         return [each for each in given() if not self._is_hidden(path / each)]
 
-    def _scandir(self, path: Path, given: Callable[[], Any]) -> _Entries:
+    def _scandir(self, path: Path, given: Callable[[], Iterator[os.DirEntry[str]]]) -> _Entries:
         return _Entries([each for each in given() if not self._is_hidden(path / each.name)])
 
-    def _mkdir(self, path: Path, given: Callable[[], Any]) -> None:
+    def _mkdir(self, path: Path, given: Callable[[], object]) -> None:
         if self._is_hidden(path) or (self._is_hidden(path.parent) and path.is_dir()):
             self._made.update((path, *path.parents))
         else:

@@ -17,16 +17,14 @@ from __future__ import annotations
 import contextlib
 import difflib
 import fcntl
-import itertools
 import linecache
 import math
 import os
 import re
 import stat
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from lmres.adapters.program.outputs import copying, tensorboard
 from lmres.adapters.spi.engine import Memory
@@ -92,7 +90,7 @@ def _paths_in_environment() -> dict[str, str]:
     }
 
 
-def is_of_loop(engine: Memory, path: Any) -> bool:
+def is_of_loop(engine: Memory, path: str | Path) -> bool:
     """Return whether a file was last written while the loop of an earlier process ran."""
     try:
         written = os.lstat(path).st_mtime
@@ -128,7 +126,7 @@ def renames(engine: Memory, names: Mapping[str, str], known: Collection[str] = (
 
 def _was_used(engine: Memory, path: str) -> bool:
     inside = Path(path).iterdir() if os.path.isdir(path) else ()  # noqa: PTH112
-    return any(is_of_loop(engine, each) for each in itertools.chain([path], inside))
+    return is_of_loop(engine, path) or any(is_of_loop(engine, each) for each in inside)
 
 
 def complete(engine: Memory, names: Mapping[str, str], then: Sequence[str], now: Sequence[str]) -> None:
@@ -183,7 +181,7 @@ def _copy(engine: Memory, old: Path, new: Path) -> int:
     return sum(copy is not copying.copy_folder for copy, _, _ in work)
 
 
-def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Any, Path, Path]]:
+def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callable[[Path, Path], None], Path, Path]]:
     """Yield what must be done, each with its source and its target."""
     began = engine.learned.get(LOOP_BEGAN, 0)
     is_input = new.is_dir() and any(each.is_file() and each.lstat().st_ctime < began for each in new.iterdir())

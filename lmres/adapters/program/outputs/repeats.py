@@ -39,11 +39,11 @@ def allow(engine: Memory) -> None:
             return False
         return all(engine.is_lost(str(each)) for each in Path(path).rglob("*"))
 
-    def patch(owner: Any, name: str, place: int, is_repeated: Callable[[str, OSError], bool]) -> None:
+    def patch(owner: object, name: str, place: int, is_repeated: Callable[[str, OSError], bool]) -> None:
         original = getattr(owner, name)
 
         @functools.wraps(original)
-        def call(*args: Any, **kwargs: Any) -> None:
+        def call(*args: Any, **kwargs: object) -> None:
             try:
                 original(*args, **kwargs)
             except OSError as error:

@@ -1,6 +1,6 @@
 """Let TensorBoard show the lost steps once, although they are written again after a restart.
 
-The highest step that was written to each folder is captured with the state. Before it continues there, the next
+The highest step that was written to each folder is part of the snapshot. Before it continues there, the next
 process writes a ``SessionLog.START``, as ``purge_step`` does. Readers then drop the older events from that step on.
 The highest step may be incomplete, so its events are captured too if they are small, and written again after the purge.
 The set-up of the next process does not write its values for step 0 again.
@@ -18,6 +18,7 @@ import socket
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from lmres.adapters.interpose import patches, table
@@ -50,22 +51,22 @@ def follow(engine: Memory, places: Mapping[Path, Path]) -> None:
             engine.learned.update({_HIGHEST + new: highest, _HIGHEST + os.path.relpath(new): highest})
 
 
-def _purge_lost_steps(engine: Memory, module: Any) -> None:
+def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
     original, start = module.FileWriter.add_event, module.SessionLog(status=module.SessionLog.START)
     continued: set[str] = set()
     highest_of_setup: dict[str, int] = {}
     imported_s = int(time.time())
 
     @functools.wraps(original)
-    def add_event(self: Any, event: Any, step: Any = None, walltime: Any = None) -> Any:
+    def add_event(self: Any, event: Any, step: int | None = None, walltime: float | None = None) -> object:
         if step is None or engine.is_followed:
             return original(self, event, step, walltime)
-        if engine.phase == "seek":  # it was written before the capture
+        if engine.phase == "seek":  # it was written before the snapshot
             return None
         name, step = _HIGHEST + os.path.normpath(self.get_logdir()), int(step)
         highest, events = engine.learned.get(name, (-1, None))
         if engine.phase == "setup":
-            if step == 0 <= highest:
+            if step == 0 and highest >= 0:
                 return None
             highest_of_setup[name] = max(step, highest_of_setup.get(name, -1))
         if engine.phase != "live" or not engine.is_protected or step < highest or (step == highest and events is None):
@@ -92,7 +93,7 @@ def _purge_lost_steps(engine: Memory, module: Any) -> None:
     patches.put(table.TENSORBOARD, module.FileWriter, "add_event", add_event)
 
 
-def _is_alone(module: Any, folder: str, step: int, writers: dict[str, int]) -> bool:
+def _is_alone(module: ModuleType, folder: str, step: int, writers: dict[str, int]) -> bool:
     """Return whether only these processes have written values from this step on."""
     try:
         others = [file for file in Path(folder).iterdir() if "tfevents" in file.name and not _is_of(file, writers)]

@@ -1,6 +1,6 @@
 """Continue the run of Weights & Biases or MLflow that the program had begun, unless it names a run itself.
 
-The id is captured with the state, by the statement that began the run. Only the first call there continues it, so a
+The id is kept in the snapshot, by the statement that began the run. Only the first call there continues it, so a
 loop that begins a run for each fold keeps doing that.
 """
 
@@ -11,7 +11,7 @@ import functools
 import os
 import sys
 from collections.abc import Callable, Iterator
-from types import FrameType
+from types import FrameType, ModuleType
 from typing import Any
 
 from lmres.adapters.interpose import patches, table
@@ -41,13 +41,13 @@ class Trackers:
         key = f"tracker in {caller.f_code.co_name}: {statement.text.text if statement else ''}"
         is_first = key not in self._begun
         self._begun.add(key)
-        return key, self._engine.learned.get(key, "") * is_first
+        return key, self._engine.learned.get(key, "") if is_first else ""
 
-    def _patch_wandb(self, wandb: Any) -> None:
+    def _patch_wandb(self, wandb: ModuleType) -> None:
         os.environ.setdefault("WANDB_X_TRANSACTION_LOG_FLUSH_INTERVAL", FLUSH_S)
 
-        def make(original: Callable[..., Any]) -> Callable[..., Any]:
-            def init(*args: Any, **kwargs: Any) -> Any:
+        def make(original: Callable[..., object]) -> Callable[..., object]:
+            def init(*args: object, **kwargs: object) -> object:
                 key, earlier = self._earlier(sys._getframe(1))
                 names_run = any(map(kwargs.get, ("id", "resume_from", "fork_from"))) or "WANDB_SWEEP_ID" in os.environ
                 if earlier and not names_run and os.environ.get("WANDB_RUN_ID", earlier) == earlier:
@@ -64,9 +64,9 @@ class Trackers:
 
         patches.wrap(table.TRACKERS, wandb, "init", make)
 
-    def _patch_mlflow(self, mlflow: Any) -> None:
-        def make(original: Callable[..., Any]) -> Callable[..., Any]:
-            def start_run(*args: Any, **kwargs: Any) -> Any:
+    def _patch_mlflow(self, mlflow: ModuleType) -> None:
+        def make(original: Callable[..., Any]) -> Callable[..., object]:
+            def start_run(*args: object, **kwargs: object) -> object:
                 key, earlier = self._earlier(sys._getframe(1))
                 start, run = functools.partial(original, *args, **kwargs), None
                 if earlier and not (any(args[:1]) or kwargs.get("run_id") or "MLFLOW_RUN_ID" in os.environ):
@@ -79,7 +79,7 @@ class Trackers:
 
         patches.wrap(table.TRACKERS, mlflow, "start_run", make, sys.modules.get("mlflow.tracking.fluent"))
 
-    def _continue_mlflow(self, mlflow: Any, start: Callable[[], Any], earlier: str) -> Any:
+    def _continue_mlflow(self, mlflow: ModuleType, start: Callable[[], Any], earlier: str) -> Any:
         """Return None if the run is gone, or of another experiment."""
         try:
             with _variables(MLFLOW_RUN_ID=earlier):
@@ -91,19 +91,23 @@ class Trackers:
             self._keep_params(mlflow.MlflowClient, run)
         return run
 
-    def _keep_params(self, client: Any, run: Any) -> None:
+    def _keep_params(self, client: type, run: Any) -> None:
         """MLflow raises if a parameter gets another value, such as a port or the time. So each keeps its first one."""
         is_patched, known = bool(self._params), self._params
         known[run.info.run_id] = set(run.data.params)
 
-        def make_one(original: Callable[..., Any]) -> Callable[..., Any]:
-            def log_param(self: Any, run_id: str, key: str, value: Any, *args: Any, **kwargs: Any) -> Any:
+        def make_one(original: Callable[..., object]) -> Callable[..., object]:
+            def log_param(
+                self: object, run_id: str, key: str, value: object, *args: object, **kwargs: object
+            ) -> object:
                 return value if key in known.get(run_id, ()) else original(self, run_id, key, value, *args, **kwargs)
 
             return log_param
 
-        def make_batch(original: Callable[..., Any]) -> Callable[..., Any]:
-            def log_batch(self: Any, run_id: str, metrics: Any = (), params: Any = (), *args: Any, **more: Any) -> Any:
+        def make_batch(original: Callable[..., object]) -> Callable[..., object]:
+            def log_batch(
+                self: object, run_id: str, metrics: object = (), params: Any = (), *args: object, **more: object
+            ) -> object:
                 new = [each for each in params if each.key not in known.get(run_id, ())]
                 return original(self, run_id, metrics, new, *args, **more)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
 
 import torch
 from torch.compiler import is_compiling
@@ -19,6 +19,7 @@ from lmres.adapters.program.patches.steps import InnerStep
 from lmres.adapters.program.patches.wrap import shield
 from lmres.adapters.variables.scopes import module_of
 
+_R = TypeVar("_R")
 _CREATES_GRAPH = 3
 """The place of ``create_graph`` among the arguments of a backward."""
 
@@ -45,7 +46,7 @@ class ForwardPatch:
         self._engine = engine
         self._within = False
 
-        def __call__(module: Any, *args: Any, **kwargs: Any) -> Any:
+        def __call__(module: torch.nn.Module, *args: object, **kwargs: object) -> object:
             if is_compiling() or engine.inside or threading.get_ident() != main or transformed() is not None:
                 return original(module, *args, **kwargs)
             if traced() is None:
@@ -57,7 +58,7 @@ class ForwardPatch:
 
         patches.put(table.FORWARDS, base, "__call__", patches.layer(original, __call__))
 
-    def begin(self, module: Any, args: Any, kwargs: Any) -> None:
+    def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Tell the engine that a forward begins."""
         if self._engine.resumer is not None:
             self._engine.resumer.before_module(module)
@@ -68,7 +69,7 @@ class ForwardPatch:
         if trains and (module._modules or module._parameters) and any(map(_is_trained, module.parameters())):
             self._engine.forward(module, (args, kwargs))
 
-    def end(self, module: Any, result: Any) -> None:
+    def end(self, module: torch.nn.Module, result: object) -> None:
         """Watch which backward uses this forward. With one optimizer no graph is used after the step."""
         if len(self._engine.objects.optimizers) != 1 and torch.is_grad_enabled():
             use = ForwardUse(self._engine.boundaries)
@@ -76,10 +77,10 @@ class ForwardPatch:
                 if tensor.grad_fn is not None:
                     tensor.register_hook(use)
 
-    def skipped(self, module: Any) -> None:
+    def skipped(self, module: torch.nn.Module) -> None:
         """Do nothing: no forward is skipped."""
 
-    def within(self, method: Any, *args: Any, **kwargs: Any) -> Any:
+    def within(self, method: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         """Run code of the program that belongs to the current forward: forwards inside it are not boundaries."""
         outer, self._within = self._within, True
         try:
@@ -88,12 +89,12 @@ class ForwardPatch:
             self._within = outer
 
 
-def _is_trained(parameter: Any) -> bool:
+def _is_trained(parameter: torch.Tensor) -> bool:
     """Programs also run a model without values, to count its operations or its memory."""
     return bool(parameter.requires_grad) and not parameter.is_meta and type(parameter).__name__ != "FakeTensor"
 
 
-def _tensors(output: Any) -> Iterator[Any]:
+def _tensors(output: object) -> Iterator[torch.Tensor]:
     for leaf in [output] if torch.is_tensor(output) else pytree.tree_leaves(output):
         if torch.is_tensor(leaf):
             yield leaf
@@ -110,8 +111,8 @@ def _backwards(engine: ProgramEngine, inner_step: InnerStep) -> None:
     main = threading.get_ident()
     stepping: set[tuple[int, int]] = set()
 
-    def backwards(original: Any) -> Any:
-        def call(*args: Any, **kwargs: Any) -> Any:
+    def backwards(original: Callable[..., object]) -> Callable[..., object]:
+        def call(*args: Any, **kwargs: object) -> object:
             if is_compiling() or engine.inside or threading.get_ident() != main:
                 return original(*args, **kwargs)
             caller = sys._getframe(1)

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch.compiler import is_compiling
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from lmres.adapters.interpose import patches, table
@@ -23,7 +24,7 @@ from lmres.adapters.variables.scopes import is_program
 
 
 class InnerStep:
-    """``optimizer``: the last one that stepped inside a call of torch, such as a backward with hooks."""
+    """Holds the last optimizer that has stepped inside a call of torch, such as a backward with hooks."""
 
     optimizer: Any = None
 
@@ -31,17 +32,17 @@ class InnerStep:
 def install(engine: ProgramEngine, inner: InnerStep) -> None:
     objects = engine.objects
 
-    def built(registry: WeakRegistry, made: Any) -> None:
+    def built(registry: WeakRegistry, made: Optimizer | LRScheduler) -> None:
         number = registry.use(made, engine.steps)
         if engine.phase == "setup":
             registry.built[number] = settings_of(made)
 
-    def scaler_built(made: Any) -> None:
+    def scaler_built(made: torch.amp.GradScaler) -> None:
         objects.scalers.use(made, engine.steps)
         if made.is_enabled() and not patches.is_installed(table.SKIPPED_STEPS):
             patches.wrap(table.SKIPPED_STEPS, torch.amp.GradScaler, "step", functools.partial(_scaled_step, engine))
 
-    def optimizer_built(made: Any) -> None:
+    def optimizer_built(made: Optimizer) -> None:
         built(objects.optimizers, made)
         if not type(made).__module__.startswith("torch.optim."):
             for kind in set(type(made).__mro__[1:]) - bases:
@@ -49,7 +50,7 @@ def install(engine: ProgramEngine, inner: InnerStep) -> None:
                 if "step" in vars(kind) and not hasattr(vars(kind)["step"], "hooked"):
                     patches.wrap(table.INHERITED_STEPS, kind, "step", counted)
 
-    bases: set[Any] = {torch.optim.Optimizer}
+    bases: set[type] = {torch.optim.Optimizer}
     counted = functools.partial(_step, engine, inner)
     around_steps(counted)
     _after_init(table.OPTIMIZERS, torch.optim.Optimizer, optimizer_built)
@@ -59,9 +60,9 @@ def install(engine: ProgramEngine, inner: InnerStep) -> None:
     _after_init(table.SCALERS, torch.amp.GradScaler, scaler_built)
 
 
-def _after_init(row: table.Patch, kind: Any, then: Callable[[Any], None]) -> None:
-    def noting(original: Any) -> Any:
-        def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
+def _after_init(row: table.Patch, kind: type, then: Callable[[Any], None]) -> None:
+    def noting(original: Callable[..., object]) -> Callable[..., object]:
+        def __init__(self: object, *args: object, **kwargs: object) -> None:
             original(self, *args, **kwargs)
             then(self)
 
@@ -70,7 +71,7 @@ def _after_init(row: table.Patch, kind: Any, then: Callable[[Any], None]) -> Non
     patches.wrap(row, kind, "__init__", noting)
 
 
-def _is_own(function: Any) -> bool:
+def _is_own(function: object) -> bool:
     code = getattr(function, "__code__", None)
     return code is not None and is_program(code.co_filename)
 
@@ -80,13 +81,13 @@ def _names(code: CodeType) -> set[str]:
     return set(code.co_names).union(*map(_names, inner))
 
 
-def _step(engine: ProgramEngine, inner: InnerStep, original: Any) -> Any:
+def _step(engine: ProgramEngine, inner: InnerStep, original: Callable[..., Any]) -> Callable[..., object]:
     main, own = threading.get_ident(), inspect.unwrap(original, stop=_is_own)
     calls_another = _is_own(own) and "step" in _names(own.__code__)
     # The forwards in such a step are the program's, and so are those in its wrapper around a step of torch.
     is_outer = calls_another or (_is_own(own) and own.__code__.co_name != "step")
 
-    def step(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def step(self: Optimizer, *args: Any, **kwargs: Any) -> object:
         if is_compiling():
             return original(self, *args, **kwargs)
         if engine.inside or threading.get_ident() != main:
@@ -110,11 +111,13 @@ def _step(engine: ProgramEngine, inner: InnerStep, original: Any) -> Any:
     return step
 
 
-def _is_closure(argument: Any) -> bool:
+def _is_closure(argument: object) -> bool:
     return callable(argument) and not isinstance(argument, torch.nn.Module)
 
 
-def _call_closure(engine: ProgramEngine, optimizer: Any, closure: Any, *args: Any, **kwargs: Any) -> Any:
+def _call_closure(
+    engine: ProgramEngine, optimizer: Optimizer | None, closure: Callable[..., object], *args: object, **kwargs: object
+) -> object:
     """Run the program's closure, which makes the forward. The parameters change only after it."""
     try:
         return engine.as_program(closure, *args, **kwargs)
@@ -122,10 +125,10 @@ def _call_closure(engine: ProgramEngine, optimizer: Any, closure: Any, *args: An
         engine.before_step(optimizer)
 
 
-def _scaled_step(engine: ProgramEngine, original: Any) -> Any:
+def _scaled_step(engine: ProgramEngine, original: Callable[..., object]) -> Callable[..., object]:
     """Count the steps that a gradient scaler skips after an infinity."""
 
-    def step(self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+    def step(self: torch.amp.GradScaler, optimizer: Optimizer, *args: object, **kwargs: object) -> object:
         attempts = engine.attempts
         result = original(self, optimizer, *args, **kwargs)
         if engine.attempts == attempts and engine.outside():

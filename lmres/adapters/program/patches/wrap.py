@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
 
 from torch.compiler import is_compiling
 
@@ -10,11 +10,11 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.engine import Position
 
 
-def shield(engine: Position, owner: Any, name: str) -> None:
+def shield(engine: Position, owner: object, name: str) -> None:
     """Let the forwards and steps inside a function not count as the program's. Raises AttributeError."""
 
-    def shielded(original: Any) -> Any:
-        def call(*args: Any, **kwargs: Any) -> Any:
+    def shielded(original: Callable[..., object]) -> Callable[..., object]:
+        def call(*args: object, **kwargs: object) -> object:
             if is_compiling():
                 return original(*args, **kwargs)
             with engine.ours:

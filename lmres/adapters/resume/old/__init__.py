@@ -1,1 +1,1 @@
-"""Continue from a state of formats 1 to 4, which has no record of loops."""
+"""Continue from a snapshot of formats 1 to 4, which has no record of loops."""

@@ -1,7 +1,7 @@
-"""Move the running loops and data loaders of a new process to where a state of formats 1 to 4 has left them.
+"""Move the running loops and data loaders of a new process to where a snapshot of formats 1 to 4 has left them.
 
-Such a state has the targets of the program's own ``for`` loops among its plain values, and notes about each iterator of
-a data loader. Only the batches that the program holds are fetched, unless a stream or a worker must catch up.
+Such a snapshot has the targets of the program's own ``for`` loops among its plain values, and notes about each iterator
+of a data loader. Only the batches that the program holds are fetched, unless a stream or a worker must catch up.
 """
 
 from __future__ import annotations
@@ -20,18 +20,20 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import FrameType, GeneratorType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
-import msgspec
 import torch
 from torch.utils import _pytree as pytree
+from torch.utils.data.dataloader import DataLoader
+from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 
-from lmres.adapters.capture import rng, upgrade
+from lmres.adapters.capture import rng
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.program.loaders.mover import Mover, _overwrite
+from lmres.adapters.program.loaders.mover import Mover, overwrite
 from lmres.adapters.program.loaders.passes import PassPlace, is_stateful, is_stream, pass_of
-from lmres.adapters.program.source import Loop, function_of
-from lmres.adapters.resume.old.paths import LIBRARY, read_path, variable
+from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, function_of, stored_names
+from lmres.adapters.resume.old.notes import IteratorNote, notes_of
+from lmres.adapters.resume.old.paths import LIBRARY, read_path, running_in, variable
 from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.variables import frames
@@ -45,29 +47,10 @@ MAX_EPOCHS = 256
 MAX_ROUNDS = 1 << 20
 _tracers: list[Any] = []
 """The trace function from before ``begin_at_rounds``, and ours."""
-_RANGE = type(iter(range(0)))
-SEQUENCES: tuple[type, ...] = (_RANGE, type(iter([])), type(iter(())))
+SEQUENCES: tuple[type, ...] = (RANGE_ITERATOR, type(iter([])), type(iter(())))
 
 
-class IteratorNote(NamedTuple):
-    """Of one iterator. ``delivered`` counts the attempt at the end too. ``states``: the process's packed generators
-    when it was made, and before its last batches. ``loader``: a number, in the order of their first use. ``indices``: a
-    hash of the last ones. ``generators``: the states of the loader's own. What is not known is 0."""
-
-    delivered: int
-    states: Sequence[bytes]
-    loader: int = 0
-    length: int = 0
-    indices: int = 0
-    generators: Sequence[bytes] = ()
-
-
-def notes_of(captured: Captured) -> list[IteratorNote]:
-    stored = msgspec.msgpack.decode(captured.note(upgrade.GENERATORS))[1]
-    return [IteratorNote(*stored[number][:6]) for number in sorted(stored) if number]  # 0 has the notes of bookmarks
-
-
-def _place(captured: Captured, iterators: Iterable[Any]) -> tuple[float, float]:
+def _place(captured: Captured, iterators: Iterable[object]) -> tuple[float, float]:
     """Return how many batches of a loader's pass come before the step, and how many it has. NaN: it is not known."""
     for mine in filter(None, map(pass_of, iterators)):
         alike = [each for each in notes_of(captured) if each.length == mine.length]
@@ -80,23 +63,20 @@ def _place(captured: Captured, iterators: Iterable[Any]) -> tuple[float, float]:
 class ForLoop:
     """A ``for`` loop that runs. ``path``: of its scope. ``parts``: its iterator and those inside of that."""
 
-    def __init__(self, path: str, scope: Scope, node: ast.For, slot: int) -> None:
+    def __init__(self, path: str, scope: Scope, loop: SourceLoop, slot: int) -> None:
         assert scope.frame is not None
+        self.loop, node = loop, loop.statement.node
         self.path, self.scope, self.node, self._frame, self._slot = path, scope, node, scope.frame, slot
         self.text = f"for {ast.unparse(node.target)} in {ast.unparse(node.iter):.80}"
-        self.names = [each.id for each in ast.walk(node.target) if isinstance(each, ast.Name)]
+        self.names = loop.names
         self.parts = list(inside(frames.on_stack(self._frame, slot)))
-        self._unpack = compile(f"({ast.unparse(node.target)}) = __item__", "<lmres>", "exec")
 
     def take_until(self, is_there: Callable[[dict[str, Any]], bool], limit: int) -> dict[str, Any] | None:
         """Take items until the target's variables are right, and return these. None: they never are."""
         iterator, found = self.parts[0], self.scope.variables()
         items = copy.copy(iterator) if type(iterator) in SEQUENCES else iterator
-        while not is_there(found):
-            found["__item__"], limit = next(items, MISSING), limit - 1
-            if found["__item__"] is MISSING or limit < 0:
-                return None
-            exec(self._unpack, found)
+        if not self.loop.take_until(map(next, itertools.repeat(items, limit)), found, lambda: is_there(found)):
+            return None
         frames.put_on_stack(self._frame, self._slot, items)
         return {name: found[name] for name in self.names if name in found}
 
@@ -106,9 +86,9 @@ class ForLoop:
             self.scope.assign(self.node.target.id, items[-1])
         frames.put_on_stack(self._frame, self._slot, iter(()))
 
-    def renew(self, changed: Mapping[str, Any]) -> None:
+    def renew(self, changed: Mapping[str, object]) -> None:
         """Make the range again if it depends on variables that had changed, as the epochs on the stage."""
-        mine = {each.id for each in ast.walk(self.node) if isinstance(each, ast.Name) and type(each.ctx) is ast.Store}
+        mine = set(stored_names(self.node))
         used = {each.id for each in ast.walk(self.node.iter) if isinstance(each, ast.Name)} - mine
         given = {name: changed[path] for name in used if (path := f"{self.path}.{name}") in changed}
         now, then = (evaluated(ast.unparse(self.node.iter), self.scope, each) for each in ({}, given))
@@ -125,10 +105,11 @@ class ForLoop:
                 following = int(each.__reduce__()[1][1])
                 frames.set_count(each, counts.get(following - 1, following - 1 + batches) + 1)
             elif type(each) in (*SEQUENCES, itertools.count):
-                shown = str(next(copy.copy(each), "")) if type(each) is _RANGE else repr(each)[len("count(") : -1]
+                is_range = type(each) is RANGE_ITERATOR
+                shown = str(next(copy.copy(each), "")) if is_range else repr(each)[len("count(") : -1]
                 last = int(shown) - 1 if shown.isdigit() else MISSING
                 deque(itertools.islice(each, max(0, counts[last] - last if last in counts else batches)), maxlen=0)
-                are_counters &= type(each) in (_RANGE, itertools.count)
+                are_counters &= type(each) in (RANGE_ITERATOR, itertools.count)
             elif type(each) is itertools.islice:
                 are_counters = False
         return are_counters
@@ -139,12 +120,12 @@ def for_loops(path: str, scope: Scope) -> list[ForLoop]:
     frame = scope.frame
     if frame is None or frame.f_lasti < 0:
         return []
-    nodes = [loop.statement.node for loop in function_of(frame).running(frame) if loop.target is not None]
+    loops = [loop for loop in function_of(frame).running(frame) if loop.target is not None]
     slots = flow_of(frame.f_code).iterators(frame.f_lasti)
-    return [ForLoop(path, scope, node, slot) for node, slot in zip(nodes, slots, strict=False)]
+    return [ForLoop(path, scope, loop, slot) for loop, slot in zip(loops, slots, strict=False)]
 
 
-def evaluated(text: str, scope: Scope, given: Mapping[str, Any]) -> Any:
+def evaluated(text: str, scope: Scope, given: Mapping[str, object]) -> Any:
     """Return the value of a range, of a literal list, or of a bound. None: it is something else, or makes calls."""
     assert scope.frame is not None
     with contextlib.suppress(Exception):
@@ -155,7 +136,7 @@ def evaluated(text: str, scope: Scope, given: Mapping[str, Any]) -> Any:
     return None
 
 
-def _counted(node: Any, scope: Scope) -> tuple[str, Any]:
+def _counted(node: ast.AST, scope: Scope) -> tuple[str, Any]:
     """Return the counter of a loop and its values in all rounds, None if they are not known."""
     assert scope.frame is not None
     match node:
@@ -165,14 +146,16 @@ def _counted(node: Any, scope: Scope) -> tuple[str, Any]:
             now, bound = scope.variables().get(name), evaluated(ast.unparse(end), scope, {})
             counts = [each for each in node.body if ast.unparse(each) == f"{name} += 1"]
             if type(now) is type(bound) is int and len(counts) == 1:
-                return name, range(now, bound + isinstance(op, ast.LtE) + (counts[0].lineno < scope.frame.f_lineno))
+                stop = bound + 1 if isinstance(op, ast.LtE) else bound
+                has_counted = counts[0].lineno < scope.frame.f_lineno  # then the body sees each number one higher
+                return name, range(now, stop + 1 if has_counted else stop)
     return "", None
 
 
 def count_rounds(
     scopes: Mapping[str, Scope], captured: Captured, values: Mapping[str, Any], first: Mapping[str, Any]
 ) -> list[tuple[float, float]]:
-    """Return for each running loop how many rounds the state had made if it is of that loop, and how many there are.
+    """Return for each running loop how many rounds the snapshot had made if it is of that loop, and how many there are.
     NaN: it is not known. ``first``: what the counters began with, unless the program has loaded its own checkpoint."""
     found = []
     for path, scope in scopes.items():
@@ -187,18 +170,10 @@ def count_rounds(
     return found
 
 
-def end_while(frame: FrameType, loop: Loop) -> None:
-    """Leave a ``while`` loop at its head, from a trace function."""
-    for line in loop.exits():
-        with contextlib.suppress(ValueError):  # Python allows no jump into a block
-            frame.f_lineno = line  # type: ignore[misc]
-            return
-
-
-def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: Iterable[Any]) -> Counters | None:
+def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: Iterable[object]) -> Counters | None:
     """Compute the counters of a library that runs the loops and has no adapter. They are known by their names, and the
     data loader's place must confirm them. None: the outermost loop would begin again."""
-    running = [(path, scope, scope.frame) for path, scope in scopes.items() if scope.frame is not None]
+    running = running_in(scopes)
     loops = [(path, loop) for path, _, frame in running for loop in function_of(frame).running(frame)]
     numbers: dict[str, Any] = {}
     for path, scope, _ in running:
@@ -257,7 +232,7 @@ def _advance_schedules(trainer: Any, batches: int, epochs: int) -> None:
                 each(trainer)
 
 
-def begin_at_rounds(values: Mapping[str, Any]) -> None:
+def begin_at_rounds(values: Mapping[str, object]) -> None:
     """Let each outer loop begin with its captured round, so that its body makes the model of that round. ``values``:
     those that had changed, by path. Call ``stop_tracing`` at the first training forward."""
     goals = {
@@ -265,9 +240,9 @@ def begin_at_rounds(values: Mapping[str, Any]) -> None:
         for path, then in values.items()
         if path == variable(path)
     }
-    begun: set[Any] = set()
+    begun: set[SourceLoop] = set()
 
-    def on_line(frame: FrameType, event: str, _: Any) -> Any:
+    def on_line(frame: FrameType, event: str, _: object) -> Any:
         scope, function = scope_of(frame), function_of(frame)
         owner = module_of(frame).replace(".", "/") if scope.names is frame.f_globals else frame.f_code.co_name
         for head in (
@@ -276,19 +251,13 @@ def begin_at_rounds(values: Mapping[str, Any]) -> None:
             begun.add(head)
             loop = for_loops("", scope)[-1]
             mine = {name: goals[owner, name] for name in loop.names if (owner, name) in goals}
-            targets = [
-                each.id
-                for other in function.loops
-                if other.target
-                for each in ast.walk(other.target)
-                if isinstance(each, ast.Name)
-            ]
+            targets = [name for other in function.loops for name in other.names]
             if mine and all(targets.count(name) == 1 for name in mine) and not any(map(pass_of, loop.parts)):
                 for name, value in (loop.take_until(functools.partial(has_values, mine), MAX_ROUNDS) or {}).items():
                     scope.assign(name, value)
         return on_line
 
-    def on_call(frame: FrameType, event: str, _: Any) -> Any:
+    def on_call(frame: FrameType, event: str, _: object) -> Any:
         code = frame.f_code
         return (
             on_line if (code.co_name == "<module>" or code.co_name in names) and is_program(code.co_filename) else None
@@ -308,17 +277,17 @@ def stop_tracing() -> None:
         _tracers.clear()
 
 
-def untrace(tracer: Any) -> None:
+def untrace(tracer: object) -> None:
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_trace == tracer:
             frame.f_trace, frame.f_trace_opcodes = None, False
 
 
-def has_values(goals: Mapping[str, Any], found: Mapping[str, Any]) -> bool:
+def has_values(goals: Mapping[str, object], found: Mapping[str, object]) -> bool:
     return all(found.get(name) == value for name, value in goals.items())
 
 
-def inside(iterator: Any, depth: int = 6) -> Iterator[Any]:
+def inside(iterator: object, depth: int = 6) -> Iterator[Any]:
     """Yield an iterator, and those that it takes its items from. A generator's own counters are left out."""
     yield iterator
     held = gc.get_referents(iterator) if depth and pass_of(iterator) is None and type(iterator) not in SEQUENCES else []
@@ -331,7 +300,7 @@ def inside(iterator: Any, depth: int = 6) -> Iterator[Any]:
 
 def move_loader(
     mover: Mover,
-    iterator: Any,
+    iterator: LoaderIterator,
     note: IteratorNote,
     epochs: Sequence[int],
     counts: Sequence[int],
@@ -357,7 +326,7 @@ def move_loader(
         if not _set_order(loader, owners, note._replace(indices=0) if is_others else note, epochs, counts):
             mover.differences.append("the data order differs: a data loader gives other samples at the same place")
         if note.length not in (0, length):
-            mover.stretch = mine.length / note.length
+            mover.note_length(note.length, mine.length)
             start = min(int(start * mover.stretch), mine.length - 1)
         first = note.states[1] if 0 < note.delivered < len(note.states) and not loader.num_workers else b""
         mover.move(iterator, loader, PassPlace(start, False, note.states[0], first, b"", 0, 0, 0, {}, False))
@@ -370,16 +339,16 @@ def move_loader(
             next(each, None)
     right = [copy.deepcopy(each) for each in list(batches)[-len(held) :]] if start < here else list(batches)
     for old, new in zip(held if iterator._auto_collation or is_stream(iterator) else (), right, strict=False):
-        _overwrite(old, new)
+        overwrite(old, new)
     return start
 
 
-def _holds(generator: Any, iterator: Any) -> bool:
+def _holds(generator: Any, iterator: object) -> bool:
     is_waiting = generator.gi_frame is not None and not generator.gi_running
     return is_waiting and any(each is iterator for each in frames.variables(generator.gi_frame).values())
 
 
-def _samplers(outer: Any, depth: int = 4) -> Iterator[Any]:
+def _samplers(outer: object, depth: int = 4) -> Iterator[Any]:
     yield outer
     for name in ("batch_sampler", "sampler") if depth else ():
         if (inner := getattr(outer, "__dict__", {}).get(name)) is not None:
@@ -387,7 +356,7 @@ def _samplers(outer: Any, depth: int = 4) -> Iterator[Any]:
 
 
 def _set_order(
-    loader: Any, owners: Iterable[Any], note: IteratorNote, epochs: Sequence[int], counts: Sequence[int]
+    loader: DataLoader, owners: Iterable[Any], note: IteratorNote, epochs: Sequence[int], counts: Sequence[int]
 ) -> bool:
     """Set the generators and the epoch of a loader's samplers. Return False if no epoch gives the noted indices."""
     held = (value for each in _samplers(loader) for value in getattr(each, "__dict__", {}).values())

@@ -29,6 +29,7 @@ from typing import Any
 import torch
 
 from lmres.adapters.variables import frames, views
+from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import Scope, is_program, module_of, scope_of, scopes, stack
 
@@ -38,6 +39,8 @@ MAX_ITEMS = 256
 _PART = re.compile(r"""^[^.]+|\.[^.\[<]+|<[^.]*>|\[(?:'(?:[^'\\]|\\.)*'|"[^"]*"|\(.*?\)|[^\]]*)\]""")
 _LISTS = (list, tuple, deque)
 
+Functions = list[tuple[str, Scope, FrameType]]
+"""Functions that run, outermost first, each with its path."""
 Setter = Callable[[Any], Any]
 """Gets what is in a place, and returns what belongs there; ``MISSING`` if it cannot be restored."""
 
@@ -52,6 +55,15 @@ def old_scopes(frame: FrameType) -> dict[str, Scope]:
         name = f"{'' if is_own else LIBRARY}{number}:{each.f_code.co_name}"
         found[module_of(each).replace(".", "/") if is_own and scope.names is each.f_globals else name] = scope
     return found | {name.replace(".", "/"): scope for name, scope in scopes(frame).items() if scope.frame is None}
+
+
+def running_in(roots: Mapping[str, Scope]) -> Functions:
+    return [(path, scope, scope.frame) for path, scope in roots.items() if scope.frame is not None]
+
+
+def assigned_in(running: Functions) -> set[str]:
+    """Return the paths of the variables that the running loops of these functions assign."""
+    return {f"{path}.{name}" for path, _, at in running for name in flow_of(at.f_code).variables(at.f_lasti)[0]}
 
 
 def variable(path: str) -> str:
@@ -148,7 +160,7 @@ def _get(owner: Any, part: str) -> Any:
     return MISSING
 
 
-def _set(owner: Any, part: str, value: Any) -> bool:
+def _set(owner: Any, part: str, value: object) -> bool:
     with contextlib.suppress(LookupError, TypeError, ValueError, SyntaxError, AttributeError):
         if isinstance(owner, (dict, list, deque)):
             owner[_key(owner, part)] = value

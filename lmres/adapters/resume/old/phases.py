@@ -1,11 +1,11 @@
-"""Find the loop that a state of formats 1 to 4 belongs to, in a program that trains in several, one after the other.
+"""Find the loop that a snapshot of formats 1 to 4 belongs to, in a program that trains in several, one after the other.
 
 Each training loop is judged at its first forward. The first rule that applies decides:
 
-1. The state is of a later loop if it has variables of other functions, or some that only later code assigns.
+1. The snapshot is of a later loop if it has variables of other functions, or some that only later code assigns.
 2. Else the steps are counted, if the lengths are known: those of the loops that were left, and this one's rounds.
 3. Else it is of this loop, unless a *twin* follows, which may train with the same variables. Then a later optimizer
-   decides. If the twin may have the same one, the state is refused.
+   decides. If the twin may have the same one, the snapshot is refused.
 
 A loop is left after its first round, which runs in the sandbox, like all code up to the next loop.
 """
@@ -16,24 +16,19 @@ import ast
 import functools
 import math
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from types import FrameType
 from typing import Any, NoReturn
 
 from lmres.adapters.interpose.untraced import untraced
-from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.program.source import Loop, function_of
-from lmres.adapters.resume.old.loops import count_rounds, end_while, evaluated, for_loops, untrace
-from lmres.adapters.resume.old.paths import LIBRARY, variable
-from lmres.adapters.resume.sandbox import Sandbox
-from lmres.adapters.snapshots.captured import Captured
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.program.source import SourceLoop, function_of, stored_names
+from lmres.adapters.resume.attempt import ResumeAttempt
+from lmres.adapters.resume.old.loops import count_rounds, evaluated, for_loops, untrace
+from lmres.adapters.resume.old.notes import OldNotes
+from lmres.adapters.resume.old.paths import LIBRARY, Functions, assigned_in, running_in, variable
 from lmres.adapters.variables.nodes import same
 from lmres.adapters.variables.scopes import Scope, is_program
 from lmres.errors import StateMismatch
-
-Running = Sequence[tuple[str, Scope, FrameType]]
-"""The program's functions that run, outermost first, each with its path."""
 
 
 def refuse(step: int, why: str) -> NoReturn:
@@ -45,29 +40,30 @@ def refuse(step: int, why: str) -> NoReturn:
 
 
 class Phases:
-    """``first``, ``values``: the plain values at the first forward of the earlier process, and at the capture."""
+    """Leaves the training loops that had ended. ``first``, ``values``: the plain values at the first forward of the
+    earlier process, and in the snapshot."""
 
     def __init__(
-        self, engine: ProgramEngine, captured: Captured, first: Mapping[str, Any], values: Mapping[str, Any]
+        self, attempt: ResumeAttempt, notes: OldNotes, first: Mapping[str, object], values: Mapping[str, object]
     ) -> None:
         self.left: list[str] = []
         """The loops that were left."""
-        self._engine, self._captured, self._first, self._values = engine, captured, first, values
-        self._before: float = math.nan if captured.notes["started_at"] else 0
+        self._engine, self._captured, self._sandbox = attempt.engine, attempt.captured, attempt.sandbox
+        self._notes, self._first, self._values = notes, first, values
+        self._before: float = math.nan if notes.started_at else 0
         """The steps of these loops. NaN: they cannot be counted."""
         self._excused: set[str] = set()
-        self._leaving: dict[FrameType, list[Loop]] = {}
+        self._leaving: dict[FrameType, list[SourceLoop]] = {}
         self._attempts = 0
         self._tracer: Any = None
 
     def ended(self, scopes: Mapping[str, Scope], *, has_new_settings: bool) -> int:
-        """Return how many of the running loops had ended at the capture. Raises StateMismatch if that is not known."""
-        step, optimizers = self._captured.step, self._captured.notes["living"]["optimizers"]
-        stack = [(path, scope, scope.frame) for path, scope in scopes.items() if scope.frame is not None]
+        """Return how many of the running loops had ended at the snapshot. Raises StateMismatch if that is not known."""
+        step, stack = self._captured.step, running_in(scopes)
         outer = stack[: next((at + 1 for at, (_, scope, _) in enumerate(stack) if scope.is_in_loop), 0)]
         is_own = bool(outer) and outer[-1][0][0] != LIBRARY
         running, outer = ([each for each in part if each[0][0] != LIBRARY] for part in (stack, outer))
-        used = [number for number, last in optimizers if last >= step - 1]
+        used = self._notes.recent_optimizers(step)
         has_later_optimizer = min(used, default=0) > self._engine.objects.optimizers.count > 0
         is_shown = self._variables_show(outer)
         if not is_own:
@@ -97,30 +93,30 @@ class Phases:
         holders = {f"{path}.{name}" for path, scope, _ in outer for name in self._holders_of_optimizers(scope)}
         here = {_function(path) for path in (*scopes, *self._first)}
         has_others = any(path[0] != LIBRARY and _function(path) not in here for path in self._values)
-        if (has_twin or has_others) and has_later_optimizer and holders.isdisjoint(_assigned(outer)):
+        if (has_twin or has_others) and has_later_optimizer and holders.isdisjoint(assigned_in(outer)):
             return len(rounds)
         if has_twin and holders:
             refuse(step, "it may be of either of two loops with the same variables")
         return 0
 
-    def _variables_show(self, outer: Running) -> bool:
-        """Return whether the state has other functions, or variables that the running loops cannot have assigned."""
-        paths = {variable(path) for path in (*self._values, *self._captured.notes["tensors"])}
+    def _variables_show(self, outer: Functions) -> bool:
+        """Return whether the snapshot has other functions, or variables that the running loops cannot have assigned."""
+        paths = {variable(path) for path in (*self._values, *self._notes.tensors)}
         functions, at_first = ({_function(path) for path in each} for each in (paths, self._first))
         for path, scope, frame in outer:
             now, code = scope.variables(), frame.f_code
             has_values = any(type(each) in (int, float, str) for each in now.values())
             if has_values and _function(path) not in functions and (self.left or _function(path) in at_first):
                 return True
-            later = {each for node in _later(frame) for each in _stored(node)}
+            later = {each for node in _later(frame) for each in stored_names(node)}
             declared = (each.node for each in function_of(frame).statements)
             shared = {name for each in _walk(declared, ast.Global, ast.Nonlocal) for name in each.names}
             for name in {*later, *code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]} - shared:
-                if (key := f"{path}.{name}") not in paths or key in self._excused | _assigned(outer):
+                if (key := f"{path}.{name}") not in paths or key in self._excused | assigned_in(outer):
                     continue
                 if name not in now and key not in self._first:
                     return True
-                has_changed = key in self._first and key in self._captured.notes["changed"]
+                has_changed = key in self._first and key in self._notes.changed
                 if has_changed and not self.left and same(self._first[key], now.get(name)):
                     return True
         return False
@@ -132,14 +128,14 @@ class Phases:
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
-    def leave(self, count: int, scopes: Mapping[str, Scope], innermost: FrameType, sandbox: Sandbox) -> None:
+    def leave(self, count: int, scopes: Mapping[str, Scope], innermost: FrameType) -> None:
         """Let so many of the innermost loops end after this round. Call ``stop`` at the arrival."""
-        running = [(path, scope, scope.frame) for path, scope in scopes.items() if scope.frame is not None]
+        running = running_in(scopes)
         ending = self._engine.loops.place(innermost).loops[-count:]
         self._engine.loops.recall([each.site for each in ending], [{}] * count)  # the next routes need them
         self.left.append(str(ending[0].site))
-        self._excused |= _assigned(running)
-        self._attempts, self._sandbox = self._engine.attempts, sandbox
+        self._excused |= assigned_in(running)
+        self._attempts = self._engine.attempts
         self._leaving = {frame: [each.loop for each in ending if each.code is frame.f_code] for _, _, frame in running}
         for path, scope, frame in running:
             for loop in for_loops(path, scope):
@@ -148,9 +144,10 @@ class Phases:
             frame.f_trace, frame.f_trace_opcodes = self._trace, is_program(frame.f_code.co_filename)
         if len(self.left) == 1:
             untraced(Phases._trace.__code__, all_below=True)
-            self._tracer, sandbox.on_refused = sys.gettrace(), lambda: sys.settrace(self._trace)
-            sandbox.begin()
-        sandbox.excuses += 1
+            self._tracer = sys.gettrace()
+            self._sandbox.after_refusals(lambda: sys.settrace(self._trace))
+            self._sandbox.begin()
+        self._sandbox.excuse()
         sys.settrace(self._trace)
 
     @property
@@ -162,7 +159,7 @@ class Phases:
         if not self.is_leaving or self._engine.attempts - self._attempts > max(1, len(self._engine.objects.optimizers)):
             refuse(self._captured.step, f"the loop {self.left[-1]}, which had ended, cannot be left")
 
-    def _trace(self, frame: FrameType, event: str, _: Any) -> Any:
+    def _trace(self, frame: FrameType, event: str, _: object) -> Any:
         if event == "call":
             if frame.f_code.co_name in self._sandbox.WATCHED:
                 self._sandbox.at_call(frame)
@@ -175,7 +172,7 @@ class Phases:
             loops[:] = [each for each in loops if event != "return" and each.has(frame.f_lineno or each.end)]
             for loop in loops:
                 if event == "line" and loop.target is None and loop.head == frame.f_lasti:
-                    end_while(frame, loop)
+                    loop.jump_out(frame)
             loops[:] = [each for each in loops if each.has(frame.f_lineno or each.end)]  # a jump gives no new event
         return self._trace
 
@@ -194,16 +191,8 @@ def _function(path: str) -> str:
     return path.partition(".")[0].rpartition(":")[2]
 
 
-def _assigned(running: Running) -> set[str]:
-    return {f"{path}.{name}" for path, _, at in running for name in flow_of(at.f_code).variables(at.f_lasti)[0]}
-
-
-def _walk(nodes: Iterable[Any], *kinds: type) -> list[Any]:
+def _walk(nodes: Iterable[ast.AST], *kinds: type) -> list[Any]:
     return [each for node in nodes for each in ast.walk(node) if isinstance(each, kinds)]
-
-
-def _stored(node: Any) -> set[str]:
-    return {each.id for each in _walk([node], ast.Name) if isinstance(each.ctx, ast.Store)}
 
 
 def _later(frame: FrameType, level: int = 0) -> list[Any]:
@@ -217,28 +206,28 @@ def _later(frame: FrameType, level: int = 0) -> list[Any]:
     return [each.node for each in found if not isinstance(each.node, (ast.FunctionDef, ast.ClassDef))]
 
 
-def _trains(node: Any, frame: FrameType, running: Running) -> bool:
+def _trains(node: ast.AST, frame: FrameType, running: Functions) -> bool:
     """Return whether a statement calls ``backward``, or the function that the frame calls now."""
     inner = {each.f_code.co_name for _, _, each in running if each is not frame}
     present = function_of(frame).statement_at(frame.f_lineno or 0)
 
-    def called(node: Any) -> set[tuple[type, str]]:
+    def called(node: ast.AST) -> set[tuple[type, str]]:
         return {(type(each.func), ast.unparse(each.func).rpartition(".")[2]) for each in _walk([node], ast.Call)}
 
     wanted = {each for each in called(present.node) if each[1] in inner} if present is not None else set()
     return not called(node).isdisjoint({(ast.Attribute, "backward"), *wanted})
 
 
-def _has_twin(outer: Running, running: Running) -> bool:
+def _has_twin(outer: Functions, running: Functions) -> bool:
     """Return whether a later statement may train, and assign no other variables than the running loop has."""
     *callers, (_, scope, home) = outer
     loops = [node for node in _later(home) if isinstance(node, (ast.For, ast.While)) and _trains(node, home, running)]
-    return any(_stored(getattr(node, "target", ast.Pass())) <= scope.variables().keys() for node in loops) or any(
-        _trains(node, frame, running) for _, _, frame in callers for node in _later(frame)
-    )
+    return any(
+        set(stored_names(getattr(node, "target", ast.Pass()))) <= scope.variables().keys() for node in loops
+    ) or any(_trains(node, frame, running) for _, _, frame in callers for node in _later(frame))
 
 
-def _siblings(running: Running) -> list[float]:
+def _siblings(running: Functions) -> list[float]:
     """Return the lengths of the training loops that follow the innermost one, in the same round of an outer loop."""
     _, scope, frame = [each for each in running if each[1].is_in_loop][-1]
     end = min((each.end for each in function_of(frame).running(frame)[:-1]), default=math.inf)

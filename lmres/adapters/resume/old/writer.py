@@ -1,6 +1,6 @@
-"""Continue from a state of formats 1 to 4, in place of ``ProgramWriter``.
+"""Continue from a snapshot of formats 1 to 4.
 
-Such a state was captured at the first training forward after its step. It has the program's plain values and tensors by
+Such a snapshot was taken at the first training forward after its step. It has the program's plain values and tensors by
 path (``paths``) and notes about its data loaders, but no record of its loops, and no counter of a library. So it is
 restored at the first training forward of its loop (``phases``), into the loops that run there (``loops``).
 Adapters compute their frameworks' counters from the step.
@@ -30,7 +30,6 @@ from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.capture.program import class_name
-from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.tensors import bits
 from lmres.adapters.program import generators, tuning
 from lmres.adapters.program.engine import Arguments, ProgramEngine
@@ -38,28 +37,35 @@ from lmres.adapters.program.loaders.mover import Mover
 from lmres.adapters.program.loaders.passes import pass_of
 from lmres.adapters.program.outputs import places
 from lmres.adapters.program.registry import KINDS, ProgramObjects
-from lmres.adapters.proof.proof import ResumeProof
 from lmres.adapters.resume import restore
+from lmres.adapters.resume.attempt import MAX_ITEMS_A_STEP, ResumeAttempt, SnapshotWriter
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.old.loops import (
     SEQUENCES,
     ForLoop,
-    IteratorNote,
     begin_at_rounds,
     for_loops,
     has_values,
     inside,
     library_counters,
     move_loader,
-    notes_of,
     stop_tracing,
 )
-from lmres.adapters.resume.old.paths import LIBRARY, Setter, old_scopes, plain, read_path, variable, write_paths
+from lmres.adapters.resume.old.notes import IteratorNote, OldNotes, notes_of
+from lmres.adapters.resume.old.paths import (
+    LIBRARY,
+    Setter,
+    assigned_in,
+    old_scopes,
+    plain,
+    read_path,
+    running_in,
+    variable,
+    write_paths,
+)
 from lmres.adapters.resume.old.phases import Phases, refuse
-from lmres.adapters.resume.program_writer import MAX_ITEMS_A_STEP, ProgramWriter
-from lmres.adapters.resume.sandbox import Sandbox
-from lmres.adapters.snapshots.captured import Captured
-from lmres.adapters.snapshots.contents import LEFT, ProgramContents
+from lmres.adapters.resume.seeker import Seeker
+from lmres.adapters.snapshots.contents import LEFT
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.spi.registry import used_frameworks
 from lmres.adapters.variables.bytecode import flow_of
@@ -67,6 +73,7 @@ from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import BESIDE, same
 from lmres.adapters.variables.scopes import Scope
+from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import TooShort
 from lmres.errors import StateMismatch
 
@@ -78,56 +85,28 @@ _attempts_at: dict[int, int] = {}
 """For each place of a forward outside of loops, the steps before the first one."""
 
 
-def prepare(captured: Captured, contents: ProgramContents, *, moves: bool) -> None:
-    """Call it before any code of the program runs."""
-    contents.passes.held = HELD_BATCHES
-    used = [number for number, step in captured.notes["living"]["optimizers"] if step >= captured.step - 1]
-    if moves and max(used, default=0) > len(used):  # optimizers have come and gone, as in a loop over folds
-        begin_at_rounds({path: then for path, then in captured.notes["changed"].items() if type(then) in _PLAIN})
+class OldWriter(SnapshotWriter):
+    """Writes the variables of formats 1 to 4. It is made at the first training forward in a loop."""
 
-
-def repeats_without_loop(engine: ProgramEngine, frame: FrameType) -> bool:
-    """Return whether this training forward, which is in no loop, is no part of the set-up: ``map`` or a recursion makes
-    the steps, or the program is here again after a step."""
-    place = engine.loops.place(frame)
-    return bool(place.problem) or _attempts_at.setdefault(id(place), engine.attempts) < engine.attempts
-
-
-class OldWriter(ProgramWriter):
-    """Create it at the first training forward in a loop. It writes only at the arrival."""
-
-    def __init__(
-        self,
-        engine: ProgramEngine,
-        captured: Captured,
-        contents: ProgramContents,
-        frame: FrameType,
-        changes: Changes,
-        proof: ResumeProof,
-        resharding: Resharding | None,
-        *,
-        is_shared: bool,
-    ) -> None:
-        """``is_shared``: the state is that of another rank, which continues from it too."""
-        self._is_shared, self._is_others = is_shared, is_shared or resharding is not None
+    def __init__(self, attempt: ResumeAttempt, frame: FrameType, changes: Changes) -> None:
+        engine, captured, contents = attempt.engine, attempt.captured, attempt.contents
         stop_tracing()
-        self.written: dict[str, Any] = {}
-        self.has_read = False
+        super().__init__(captured)
+        self._attempt, self._engine, self._captured = attempt, engine, captured
+        self._notes, self._differences = OldNotes.of(captured), attempt.proof.findings.differences
         self._shards: dict[str, torch.Tensor] = {}
-        self._engine, self._captured, self._contents, self._resharding = engine, captured, contents, resharding
-        self._notes, self._proof, self._differences = captured.notes, proof, proof.differences
         self._scopes = old_scopes(frame)
         self._mover = Mover(contents.passes, [], is_others=self._is_others)
         self._lent: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._stepped: set[int] = set()
         register_optimizer_step_post_hook(functools.partial(_after_step, self._lent, self._stepped))
-        used = self._notes["used"]["optimizers"]
+        used = self._captured.notes.used["optimizers"]
         is_mid_round = captured.step > 1 and used.count(captured.step - 1) > 1
         self._early_steps = engine.attempts + 1 + used.count(captured.step) if is_mid_round else 0
-        """With several optimizers the state may be from the middle of a round, after so many of them had stepped."""
-        first, changed = json.loads(captured.note(upgrade.FIRST_VALUES)), self._notes["changed"]
-        self._values = {path: first[path] for path in first.keys() - self._notes["gone"]} | changed
-        self._phases = Phases(engine, captured, first, self._values)
+        """With several optimizers the snapshot may be from the middle of a round, after so many of them had stepped."""
+        first, changed = json.loads(captured.note(upgrade.FIRST_VALUES)), self._notes.changed
+        self._values = {path: first[path] for path in first.keys() - self._notes.gone} | changed
+        self._phases = Phases(attempt, self._notes, first, self._values)
         self._steady = {
             path: then
             for path, then in self._values.items()
@@ -138,18 +117,43 @@ class OldWriter(ProgramWriter):
             for path, then in self._values.items()
             if type(then) in _PLAIN and type(now := read_path(self._scopes, path)) in _PLAIN and not same(then, now)
         ]
-        settled = [each for each in self.at_set_up if each.is_settled]
-        self._settings = [each for each in settled if changes.sort(each) == "setting"]
-        self.has_new_settings = bool(self._settings) and not changes.has_read_step(settled)
-        self.renames = places.renames(engine, {each.then: each.now for each in settled if changes.sort(each) == "name"})
+        self._settings = changes.settled(self.at_set_up, "setting")
+        self.has_new_settings = bool(self._settings) and not changes.has_read_step(self.at_set_up)
+        self.renames = places.renames(engine, {each.then: each.now for each in changes.settled(self.at_set_up, "name")})
+
+    @classmethod
+    def prepare(cls, attempt: ResumeAttempt, seeker: Seeker, *, moves: bool) -> None:
+        attempt.contents.passes.hold(HELD_BATCHES)
+        notes = OldNotes.of(attempt.captured)
+        used = notes.recent_optimizers(attempt.captured.step)
+        if moves and max(used, default=0) > len(used):  # optimizers have come and gone, as in a loop over folds
+            begin_at_rounds({path: then for path, then in notes.changed.items() if type(then) in _PLAIN})
+
+    @classmethod
+    def trains_without_loop(cls, engine: ProgramEngine, frame: FrameType) -> bool:
+        """It does if ``map`` or a recursion makes the steps, or if the program is here again after a step."""
+        place = engine.loops.place(frame)
+        return bool(place.problem) or _attempts_at.setdefault(id(place), engine.attempts) < engine.attempts
+
+    @classmethod
+    def after_set_up(cls, attempt: ResumeAttempt, frame: FrameType, fresh: Walk, changes: Changes) -> OldWriter:
+        return cls(attempt, frame, changes)
 
     @property
-    def shards(self) -> dict[str, torch.Tensor]:
+    def shards(self) -> Mapping[str, torch.Tensor]:
         return self._shards
 
-    def is_due(self, frame: FrameType, sandbox: Sandbox, *, moves: bool) -> bool:
-        """Return whether the state belongs to this training forward. If it is of a later loop, leave the running ones.
-        Raises StateMismatch."""
+    @property
+    def stretch(self) -> float:
+        return self._mover.stretch
+
+    @property
+    def _is_others(self) -> bool:
+        """Whether another rank has taken the snapshot."""
+        return self._attempt.is_shared or self._attempt.resharding is not None
+
+    def is_due(self, frame: FrameType, *, moves: bool) -> bool:
+        """If the snapshot is of a later loop, leave the running ones."""
         phases, engine = self._phases, self._engine
         if phases.is_leaving:
             return False
@@ -160,17 +164,18 @@ class OldWriter(ProgramWriter):
             return engine.attempts >= self._early_steps
         if self._early_steps:
             refuse(self._captured.step, "it is of a later loop, and from between the steps of two optimizers")
-        phases.leave(ended, self._scopes, frame, sandbox)
-        found = {kind: [MISSING] * len(self._notes["used"][kind]) for kind in KINDS}
+        phases.leave(ended, self._scopes, frame)
+        found = {kind: [MISSING] * len(self._captured.notes.used[kind]) for kind in KINDS}
         for at, root in self._counterparts("roots"):
             found["roots"][at] = root
         with contextlib.suppress(StateMismatch), rng.kept_rng():  # the code between the loops needs a trained model
-            rest: Any = {"tensors": {}, "left_out": [], "resharding": self._resharding}
-            restore.put(self._captured, found, self._contents, ProgramObjects(), **rest)
+            contents, resharding = self._attempt.contents, self._attempt.resharding
+            restore.put(
+                self._captured, found, contents, ProgramObjects(), tensors={}, left_out=[], resharding=resharding
+            )
         return False
 
     def may_step(self) -> bool:
-        """Return whether the step that a loop has just made is part of the resume. Raises StateMismatch."""
         if self._phases.left:
             self._phases.stepped()
         return bool(self._phases.left) or self._engine.attempts <= self._early_steps
@@ -178,7 +183,7 @@ class OldWriter(ProgramWriter):
     def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
         self._phases.stop()
         loops = [loop for path, scope in self._with_generators() for loop in for_loops(path, scope)]
-        values = (self._steady if self._phases.left else {}) | self._notes["changed"]
+        values = (self._steady if self._phases.left else {}) | self._notes.changed
         running = [(path.rpartition(":")[2], scope.variables()) for path, scope in self._scopes.items() if scope.frame]
         frameworks = used_frameworks(self._engine.objects.roots)
         counters = self._counters([each.move_to(self._captured.step, running) for each in frameworks], moves)
@@ -192,23 +197,23 @@ class OldWriter(ProgramWriter):
         self._write_variables(values, arguments)
         for each in frameworks:
             each.after_move(running)
-        self.written = {LEFT: []}
+        written: dict[str, object] = {LEFT: []}
         for kind in KINDS:
-            self.written |= {f"{BESIDE}{kind} {at}": thing for at, thing in self._counterparts(kind)}
+            written |= {f"{BESIDE}{kind} {at}": thing for at, thing in self._counterparts(kind)}
         optimizers = self._counterparts("optimizers")
-        self._notes["stepped"] = [at for at, each in optimizers if id(each) in self._stepped]
+        self.stepped = [at for at, each in optimizers if id(each) in self._stepped]
         if self._early_steps or self._phases.left:
             self._engine.count_evaluations(counts=False)
-        return self.written
+        return written
 
     def _counterparts(self, kind: str) -> Iterable[tuple[int, Any]]:
         """Pair the known objects with the captured ones that were used last: the others may have been garbage."""
-        here, used = list(getattr(self._engine.objects, kind)), self._notes["used"][kind]
+        here, used = list(getattr(self._engine.objects, kind)), self._captured.notes.used[kind]
         if kind == "roots" and not self._phases.left:  # the others have not been called yet, and are searched for
             classes = [each["class"] for each in self._captured.loaded.meta[kind]]
             first = [at for at, step in enumerate(used) if step >= self._captured.step - 1][:1]
             return [(at, here[0]) for at in first if classes[at] == class_name(here[0]) and len(here) == 1]
-        numbers = [number for number, _ in self._notes["living"][kind]]
+        numbers = [number for number, _ in self._notes.living[kind]]
         if len(here) > len(used) or kind == "roots":
             return [
                 (numbers.index(n), each) for n, _, each in getattr(self._engine.objects, kind).all() if n in numbers
@@ -216,13 +221,9 @@ class OldWriter(ProgramWriter):
         return zip(sorted(sorted(range(len(used)), key=used.__getitem__)[len(used) - len(here) :]), here, strict=True)
 
     def own_generators(self) -> list[Callable[[], object]]:
-        """Return what sets those generators of the process to their present state that are seeded by the rank."""
-        mine, donors = self._contents.set_up["generators"], self._notes["first_generators"]
-        present = generators.states({}) if self._is_shared else {}
-        return [again for name, (_, again) in present.items() if not generators.began_alike(name, mine, donors)]
-
-    def has_taken(self, thing: Any) -> bool:
-        return False
+        if not self._attempt.is_shared:
+            return []
+        return generators.kept_by_rank(self._attempt.contents.set_up.generators, self._notes.first_generators)
 
     def release(self) -> None:
         self._shards = {}
@@ -233,14 +234,15 @@ class OldWriter(ProgramWriter):
         wrapped = (each for root in self._engine.objects.roots for each in root.modules())
         if any(isinstance(each, DistributedDataParallel) and each.process_group.size() > 2 for each in wrapped):
             self._differences.append("the state lacks the order of DDP's buckets, so the last bits may differ")
-        if self._notes.get("may_lack_tensors"):
+        if self._notes.may_lack_tensors:
             self._differences.append("that release left out the tensors under keys that are no texts or numbers")
         self._differences += [f"one round of the ended loop {each} has run again" for each in self._phases.left]
         if moves and (problem := self._engine.loops.place(frame).problem):
             self._differences.append(f"{problem}, so the program may make more steps")
-        self._differences.append(self._notes["unsought"])
-        if not is_compared and not tuning.changes(self._notes["set_up"]["built"], self._contents.set_up["built"]):
-            self._proof.is_strict = False  # else no job with the policy ``exact`` could upgrade
+        self._differences.append(self._captured.notes.unsought)
+        built = tuning.changes(self._captured.notes.set_up.built, self._attempt.contents.set_up.built)
+        if not is_compared and not built:
+            self._attempt.proof.allow_lower_level()  # else no job with the policy ``exact`` could upgrade
 
     # -- loops ---------------------------------------------------------------------------------------------------------
 
@@ -250,11 +252,6 @@ class OldWriter(ProgramWriter):
             if path not in self._scopes and type(scope := read_path(self._scopes, path)) is Scope:
                 yield path, scope
 
-    def _assigned(self, which: int = 0) -> set[str]:
-        """Return the variables that the running loops assign (0), or those whose present values are never read (1)."""
-        running = ((path, scope.frame) for path, scope in self._scopes.items() if scope.frame is not None)
-        return {f"{path}.{name}" for path, at in running for name in flow_of(at.f_code).variables(at.f_lasti)[which]}
-
     def _counters(self, found: list[Counters], moves: bool) -> Counters:
         in_loops = [path for path, scope in self._scopes.items() if scope.is_in_loop]
         if moves and in_loops[:1] and in_loops[0][0] == LIBRARY and not any(each.is_of_loop for each in found):
@@ -262,7 +259,7 @@ class OldWriter(ProgramWriter):
             if any(path[0] != LIBRARY for path in in_loops):  # it may only be a launcher
                 found.append(Counters(lost=f"the state {lacks}, so it may make more steps"))
             else:
-                computed = library_counters(self._scopes, self._captured, self._contents.passes)
+                computed = library_counters(self._scopes, self._captured, self._attempt.contents.passes)
                 found.append(computed or refuse(self._captured.step, f"it {lacks}, which would begin again"))
         self._differences += [each.lost for each in found if each.lost]
         return next((each for each in found if each.is_of_loop), Counters())
@@ -280,7 +277,7 @@ class OldWriter(ProgramWriter):
                 is_found = loop.count_on(goals, batches[0])
             elif goals or (loop.path[0] != LIBRARY and type(loop.parts[0]) in SEQUENCES):
                 if goals:
-                    loop.renew(self._notes["changed"])
+                    loop.renew(self._notes.changed)
                 held = [loop.scope.variables().get(name) for name in loop.names]
                 is_there = (
                     functools.partial(has_values, goals) if goals else functools.partial(self._has_batch, loop.names)
@@ -302,7 +299,7 @@ class OldWriter(ProgramWriter):
         named = [then for path, then in values.items() if path.lower().endswith("epoch") and type(then) is int]
         sets_epoch = any("set_epoch" in s.frame.f_code.co_names for _, s in self._with_generators() if s.frame)
         epochs = [counters.epoch] if counters.epoch is not None else named if sets_epoch else []
-        here = [(each, mine) for each in self._contents.passes if (mine := pass_of(each)) and not mine.is_over]
+        here = [(each, mine) for each in self._attempt.contents.passes if (mine := pass_of(each)) and not mine.is_over]
         cycles = [each for each in gc.get_objects() if type(each) is itertools.cycle]
         counts = [then for then in values.values() if type(then) is int and 0 <= then <= self._captured.step]
         moved = {}
@@ -311,7 +308,9 @@ class OldWriter(ProgramWriter):
                 self._lend(list(mine.batches), list(mine.batches))
                 moved[id(iterator)] = self._move_cycle(cycle, mine.length)
                 continue
-            alike = [each for each in notes if each.length == mine.length] or notes[: len(notes) == len(here)]
+            alike = [each for each in notes if each.length == mine.length]
+            if not alike and len(notes) == len(here):  # the lengths may be unknown
+                alike = notes[:1]
             note = min(alike, key=lambda each: each.loader, default=None)
             if note is not None:
                 notes.remove(note)
@@ -326,7 +325,7 @@ class OldWriter(ProgramWriter):
                 self._differences.append("the data order differs: the state lacks the place of a data loader")
         return moved
 
-    def _move_cycle(self, cycle: Iterator[Any], length: int) -> int:
+    def _move_cycle(self, cycle: Iterator[object], length: int) -> int:
         """An ``itertools.cycle`` has no notes, so a step counts as one batch. Return by how many it has moved."""
         step = self._captured.step
         last = deque(itertools.islice(cycle, (step - 1) % length + 1 if length else step), maxlen=1)
@@ -334,35 +333,37 @@ class OldWriter(ProgramWriter):
             self._differences.append("the data may differ: the state lacks the batches that itertools.cycle had kept")
         return step
 
-    def _has_batch(self, names: list[str], found: Mapping[str, Any]) -> bool:
+    def _has_batch(self, names: list[str], found: Mapping[str, object]) -> bool:
         """Return whether the largest tensor in these variables was captured."""
         mine = max(_tensors([found.get(name) for name in names]), key=torch.numel, default=None)
-        stored = map(self._tensor, self._notes["tensors"])
+        stored = map(self._tensor, self._notes.tensors)
         return mine is not None and any(
             each.dtype == mine.dtype and torch.equal(bits(each), bits(mine.cpu())) for each in stored
         )
 
     # -- variables -----------------------------------------------------------------------------------------------------
 
-    def _write_variables(self, values: Mapping[str, Any], arguments: Arguments | None) -> None:
-        notes, assigned = self._notes, self._assigned()
+    def _write_variables(self, values: Mapping[str, object], arguments: Arguments | None) -> None:
+        notes, assigned = self._notes, assigned_in(running_in(self._scopes))
         scopes = list(self._scopes.values())
         called = list(itertools.dropwhile(lambda each: not each.is_in_loop, scopes))[1:]
         held = [each.variables() for each in called if each.frame is not None]
         passing = set(map(id, _tensors([arguments, held, [read_path(self._scopes, each) for each in assigned]])))
         setters: dict[str, Setter] = {path: functools.partial(self._plain, then) for path, then in values.items()}
-        setters |= {path: functools.partial(self._put_tensor, path, passing) for path in notes["tensors"]}
-        of_torch = zip(notes["generators"], self._captured.loaded.meta["generators"], strict=True)
-        for path, state in (*notes["python_generators"].items(), *of_torch):
+        setters |= {path: functools.partial(self._put_tensor, path, passing) for path in notes.tensors}
+        of_torch = zip(notes.generators, self._captured.loaded.meta["generators"], strict=True)
+        for path, state in (*notes.python_generators.items(), *of_torch):
             setters[path] = functools.partial(self._put_generator, path, state)
         for at, leaf in enumerate(pytree.tree_leaves(arguments)):
             if setters.pop(f"{_ARGUMENT}{at}", None) and not self._is_others:
                 self._lend(leaf, self._tensor(f"{_ARGUMENT}{at}"))
         lost = {variable(path) for path in write_paths(self._scopes, setters, assigned) if path[0] != LIBRARY}
-        names = sorted(each.partition(":")[2] or each for each in lost - self._assigned(1))
+        for path, _, frame in running_in(self._scopes):  # the present values of these are never read
+            lost -= {f"{path}.{name}" for name in flow_of(frame.f_code).variables(frame.f_lasti)[1]}
+        names = sorted(each.partition(":")[2] or each for each in lost)
         self._differences += [f"{name} could not be restored" for name in names]
 
-    def _plain(self, then: Any, now: Any) -> Any:
+    def _plain(self, then: Any, now: Any) -> object:
         for old, new in self.renames.items() if type(then) is str else ():
             then = then.replace(old, new)
         return then if any(_tensors(then)) else plain(then, now)
@@ -378,10 +379,11 @@ class OldWriter(ProgramWriter):
     def _samples(self) -> Any:
         return json.loads(self._captured.note(upgrade.FIRST_SAMPLES))
 
-    def _put_tensor(self, path: str, passing: set[int], now: Any) -> Any:
+    def _put_tensor(self, path: str, passing: set[int], now: Any) -> object:
         """What passes through the loop gets new memory, since its own may be that of a data set. With another rank's
         state it is this rank's data, and stays."""
-        then, resharding, (shape, dtype) = self._tensor(path), self._resharding, self._notes["tensors"][path]
+        then, resharding = self._tensor(path), self._attempt.resharding
+        shape, dtype = self._notes.tensors[path]
         if type(now).__name__ == "ndarray":
             if xxhash.xxh3_64_hexdigest(then.numpy().tobytes()) == self._samples.get(path):  # it is a setting
                 return now
@@ -393,7 +395,7 @@ class OldWriter(ProgramWriter):
             is_free = type(now) in (int, float) or ((now is None or now is MISSING) and path[0] != LIBRARY)
             return then.to(self._device(), copy=True) if is_free and list(then.shape) == shape else MISSING
         is_plain = type(now) is torch.Tensor
-        has_moved = is_plain and now._base is not None and now.storage_offset() != self._notes["offsets"].get(path, 0)
+        has_moved = is_plain and now._base is not None and now.storage_offset() != self._notes.offsets.get(path, 0)
         if is_plain and (id(now) in passing or has_moved or (list(now.shape), str(now.dtype)) != (shape, dtype)):
             if not self._is_others or not then.dim():
                 now.data = then.to(now.device, copy=True)
@@ -406,16 +408,16 @@ class OldWriter(ProgramWriter):
         self._shards[path] = now.detach()
         return now
 
-    def _device(self) -> Any:
-        """A state does not say where a tensor was. Most are with the model."""
+    def _device(self) -> torch.device:
+        """A snapshot does not say where a tensor was. Most are with the model."""
         parameters = (each for root in self._engine.objects.roots for each in root.parameters())
         return next(parameters, torch.empty(0)).device
 
-    def _put_generator(self, path: str, state: Any, now: Any) -> Any:
+    def _put_generator(self, path: str, state: Any, now: Any) -> object:
         if not rng.is_generator(now):
             return MISSING
-        first = self._notes["first_generators"]
-        if self._is_shared and generators.digests(generators.states({path: now}))[path] != first.get(path):
+        first = self._notes.first_generators
+        if self._attempt.is_shared and generators.digests(generators.states({path: now}))[path] != first.get(path):
             return now  # it is seeded by the rank
         if isinstance(now, torch.Generator):
             now.set_state(self._captured.loaded.tensors[state[1]].clone())
@@ -423,7 +425,7 @@ class OldWriter(ProgramWriter):
             rng.set_state_of(now, state)
         return now
 
-    def _lend(self, batch: Any, right: Any) -> None:
+    def _lend(self, batch: object, right: object) -> None:
         """Give the tensors of a batch other values until the next step. They may be those of a data set."""
         for old, new in zip(_tensors(batch), _tensors(right), strict=False):
             if type(old) is torch.Tensor and old.dtype == new.dtype:
@@ -431,12 +433,14 @@ class OldWriter(ProgramWriter):
                 old.data = new.detach().to(old.device, copy=True)
 
 
-def _after_step(lent: list[tuple[torch.Tensor, torch.Tensor]], stepped: set[int], optimizer: Any, *_: Any) -> None:
+def _after_step(
+    lent: list[tuple[torch.Tensor, torch.Tensor]], stepped: set[int], optimizer: object, *_: object
+) -> None:
     stepped.add(id(optimizer))
     while lent:
         tensor, own = lent.pop()
         tensor.data = own
 
 
-def _tensors(value: Any) -> list[torch.Tensor]:
+def _tensors(value: object) -> list[torch.Tensor]:
     return [each for each in pytree.tree_leaves(value) if isinstance(each, torch.Tensor)]

@@ -19,12 +19,12 @@ PARTS = {
     "loops": ("lmres.adapters.program.route", "LoopWatch.at_step"),
     "capture": ("lmres.adapters.capture.collect", "Collector.collect"),
     "vault": ("lmres.gemini.client.worker", "WorkerVault.poll_grant"),
-    "restore": ("lmres.adapters.resume.resumer", "Resumer._put"),
+    "restore": ("lmres.adapters.resume.arrival", "Arrival.put_models"),
     "head": ("lmres.adapters.resume.program_writer", "ProgramWriter.take_items"),
     "tensors": ("lmres.adapters.variables.write_tensors", "TensorWriter.kept"),
     "variables": ("lmres.adapters.resume.program_writer", "ProgramWriter.write"),
     "comparison": ("lmres.adapters.resume.program_writer", "ProgramWriter.check"),
-    "settings": ("lmres.adapters.resume.resumer", "Resumer._tune"),
+    "settings": ("lmres.adapters.resume.arrival", "Arrival._tune"),
     "verdict": ("lmres.adapters.proof.proof", "ResumeProof.note_step"),
     "replay": ("lmres.adapters.replay.player", "Player.at_boundary"),
 }
@@ -47,7 +47,7 @@ def plant(part: str, kind: str, generation: str = "") -> None:
     owner, name = path.split(".")
     setattr(getattr(sys.modules[module], owner), name, broken)
     # A part of ours may take 30 s; nobody wants to wait for that here.
-    sys.modules["lmres.adapters.runtime.agent_link"].current().attachment.engine._limit._least_s = 2.0
+    sys.modules["lmres.adapters.runtime.agent_link"].current().attachment.engine.ours.limit._least_s = 2.0
 
 
 def main() -> None:

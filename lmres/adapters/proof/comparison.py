@@ -1,0 +1,102 @@
+"""Compare the steps that a resumed process repeats with the hashes that the earlier process has left.
+
+On the CPU a step must give the same bits. Kernels of devices need not, so there its loss must be near the earlier one,
+and each tensor that changed in two steps must still change.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from lmres.adapters.capture.fingerprint import Late
+from lmres.adapters.proof.step_hashes import STEPS, SUBJECTS, Number, StepHashes, Subject, as_loss, awaited, standing
+
+PROOF_STEPS = 2
+TOLERANCE = 0.01
+"""Of the largest loss among the repeated steps."""
+
+
+class ComparedStep(NamedTuple):
+    """How one repeated step compares with the earlier one. All is false if the earlier process has left nothing."""
+
+    deviation: str = ""
+    """How the step differs, as a sentence."""
+    has_other_batch: bool = False
+    has_same_batch: bool = False
+    has_same_bits: bool = False
+    is_equal: bool = False
+    """It has given the same bits, or on a device a loss that is near."""
+    is_random: bool = False
+    """The last attempt has deviated in another way, so no attempt would repeat the step."""
+    has_next: bool = False
+    """The next step can be compared too."""
+
+
+class StepComparison:
+    """Holds the hashes of the earlier process, and compares the steps after the restored one with them."""
+
+    def __init__(self, hashes: StepHashes) -> None:
+        self.restored_step = 0
+        self._hashes = hashes
+        self._expected: dict[Subject, dict[int, int]] = {}
+        self._restored_weights = 0
+        self._standing: list[int] = []
+        """For each repeated step, the tensors that changed in it before the restart and have not now."""
+
+    def expect(self, process: int) -> None:
+        """Read what this earlier process has left. It stays for the next attempt, until ``forget``."""
+        self._hashes.continue_as(process)
+        self._expected = {subject: self._hashes.of(process, subject) for subject in SUBJECTS}
+
+    def begin(self, step: int, weights: int) -> None:
+        """Note the restored step, and the hash of its weights."""
+        self.restored_step, self._restored_weights = step, weights
+
+    def forget(self) -> None:
+        """From here on the hashes are this process's own: on a device the two drift apart."""
+        self._expected = {}
+        self._hashes.begin_anew()
+
+    def compare(self, step: int, found: Mapping[Subject, Number], batches: Iterable[Number]) -> ComparedStep:
+        """Compare a step, and leave a lesson for the next attempt if it differs.
+
+        Args:
+            step: The step that was just made.
+            found: The hashes of its results.
+            batches: The hashes of its batches. The earlier process may have died before the last one.
+        """
+        then = {subject: self._expected.get(subject, {}).get(step, 0) for subject in SUBJECTS}
+        now = {subject: awaited(found.get(subject, 0)) if then[subject] else 0 for subject in SUBJECTS}
+        known_batches = list(filter(None, map(awaited, batches))) if then["batches"] else []
+        if known_batches and then["batches"] not in known_batches:
+            self._hashes.lessons.keep(other_data=True)
+            return ComparedStep(f"step {step} had another batch than before the restart", has_other_batch=True)
+        has_next = step < self.restored_step + STEPS and any(step + 1 in each for each in self._expected.values())
+        seen = ComparedStep(has_same_batch=bool(known_batches), has_next=has_next)
+        if not now["weights"] or now["weights"] == then["weights"]:
+            is_equal = now["weights"] not in (0, self._restored_weights)  # frozen layers prove nothing
+            return seen._replace(is_equal=is_equal, has_same_bits=is_equal)
+        if not isinstance(found["weights"], Late):
+            return self._deviates(seen, step, "gave other parameters than before the restart", now["weights"])
+        if now["moved"]:
+            self._standing.append(standing(then["moved"], now["moved"]))
+        if len(self._standing) >= PROOF_STEPS and self._standing[-1] & self._standing[-2]:
+            return self._deviates(seen, step, "has left tensors as they were that changed before the restart", 0)
+        if now["losses"] and not self._is_near(loss := as_loss(now["losses"]), before := as_loss(then["losses"])):
+            return self._deviates(seen, step, f"had the loss {loss:.6g}, and {before:.6g} before the restart", loss)
+        return seen._replace(is_equal=bool(now["losses"]))
+
+    def _is_near(self, a: float, b: float, tolerance: float = TOLERANCE) -> bool:
+        steps = range(self.restored_step + 1, self.restored_step + STEPS + 1)
+        losses = [as_loss(number) for step, number in self._expected.get("losses", {}).items() if step in steps]
+        scale = max(filter(math.isfinite, map(abs, losses)), default=0.0)
+        return not math.isfinite(b) or abs(a - b) <= tolerance * scale
+
+    def _deviates(self, seen: ComparedStep, step: int, what: str, result: float) -> ComparedStep:
+        last_step, last = self._hashes.lessons.before.get("result", (0, 0))
+        self._hashes.lessons.keep(result=(step, result))
+        is_same = result == last or (type(result) is float and self._is_near(result, last, TOLERANCE / 10))
+        is_random = bool(last_step) and not (last_step == step and is_same)
+        return seen._replace(deviation=f"step {step} {what}", is_random=is_random)
