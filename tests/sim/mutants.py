@@ -385,7 +385,7 @@ def planted(name: str | None) -> Iterator[None]:
 
 FIRST_SEEDS = {
     "any_history_pruned": 639,
-    "banned_state_taken": 293,
+    "banned_state_taken": 2,
     "broken_connection_blames": 1,
     "copies_elsewhere_overlooked": 28,
     "displaced_agent_writes": 222,
@@ -429,7 +429,7 @@ FIRST_SEEDS = {
     "resume_tried_for_ever": 13,
     "waiting_rank_is_blamed": 18,
     "wipe_without_door": 321,
-    "withdrawn_alarm_counts": 119,
+    "withdrawn_alarm_counts": 79,
     "witnesses_are_not_heard": 237,
     "writer_forgotten": 94,
 }

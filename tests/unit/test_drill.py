@@ -23,7 +23,7 @@ def test_a_free_port_is_reserved_for_its_server() -> None:
 def test_lines_of_a_growing_file(tmp_path: Path) -> None:
     """A line may arrive in two pieces."""
     path = tmp_path / "log.txt"
-    growing = GrowingFile(path)
+    growing = GrowingFile(path, str)
     assert growing.lines() == []
     path.write_bytes(b"one\ntw")
     assert growing.lines() == ["one"]
@@ -35,7 +35,7 @@ def test_lines_of_a_growing_file(tmp_path: Path) -> None:
 def test_events_that_continue_in_a_new_file(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     path.write_text("one\ntwo\n")
-    growing = GrowingFile(path)
+    growing = GrowingFile(path, str)
     assert growing.new() == ["one", "two"]
     path.rename(f"{path}.1").write_text("one\ntwo\nthree\n")
     assert growing.new() == []  # the agent has not written again yet
