@@ -18,7 +18,7 @@ from lmres.adapters.program.structure import Stretch
 from lmres.adapters.proof import ranks
 from lmres.adapters.proof.proof import sentence
 from lmres.adapters.resume import resizing, restore
-from lmres.adapters.resume.attempt import VARIABLES, ResumeAttempt, SnapshotWriter
+from lmres.adapters.resume.attempt import VARIABLES, ResumeAttempt, VariableWriter
 from lmres.adapters.snapshots import self_stop
 from lmres.adapters.snapshots.contents import FIRST_GRAPH, GRAPH, LEFT
 from lmres.adapters.spi.registry import misfits
@@ -37,9 +37,9 @@ class Arrival:
     """
 
     def __init__(
-        self, attempt: ResumeAttempt, writer: SnapshotWriter | None, schedules: tuning.Tuning, own_step: int
+        self, attempt: ResumeAttempt, writer: VariableWriter | None, schedules: tuning.Tuning, own_step: int
     ) -> None:
-        self.writer, self.own_step = writer or SnapshotWriter(attempt.captured), own_step
+        self.writer, self.own_step = writer or VariableWriter(attempt.captured), own_step
         self._attempt, self._schedules, self._has_variables = attempt, schedules, writer is not None
         self._own_flags: self_stop.Places | None = None
 

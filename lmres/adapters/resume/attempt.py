@@ -1,7 +1,7 @@
 """One attempt to resume: its snapshot, the parts of the worker, and the interface of what writes the variables.
 
 The variables of formats 5 and later are a graph (``program_writer``), those of formats 1 to 4 are paths (``old``). The
-resume chooses a ``SnapshotWriter`` once, and knows the format only through it.
+resume chooses a ``VariableWriter`` once, and knows the format only through it.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class ResumeAttempt:
     sandbox: Sandbox
     unread: UnreadTensors
     captured: Captured
-    writer_class: type[SnapshotWriter]
+    writer_class: type[VariableWriter]
     resharding: Resharding | None
     """Set if another number of ranks has taken the snapshot."""
     old_rank: OldRank | None
@@ -101,7 +101,7 @@ class ResumeAttempt:
             self.proof.findings.differences.append(f"{what} could not be restored ({describe(error):.300})")
 
 
-class SnapshotWriter:
+class VariableWriter:
     """Writes the variables of a snapshot into the program. Each family of formats has a subclass.
 
     This class itself writes nothing. It stands in if the writer cannot be made, so that the models are still restored.
@@ -135,7 +135,7 @@ class SnapshotWriter:
         return False
 
     @classmethod
-    def after_set_up(cls, attempt: ResumeAttempt, frame: FrameType, fresh: Walk, changes: Changes) -> SnapshotWriter:
+    def after_set_up(cls, attempt: ResumeAttempt, frame: FrameType, fresh: Walk, changes: Changes) -> VariableWriter:
         """Return the writer. ``fresh``: the walk at the end of this process's set-up. Raises StateMismatch."""
         return cls(attempt.captured)
 

@@ -24,7 +24,7 @@ from lmres.adapters.proof.lessons import READS_AGAIN
 from lmres.adapters.proof.proof import ResumeProof, sentence
 from lmres.adapters.proof.step_hashes import awaited, hash_of_batch
 from lmres.adapters.resume import restore
-from lmres.adapters.resume.attempt import MAX_ITEMS_A_STEP, ResumeAttempt, SnapshotWriter
+from lmres.adapters.resume.attempt import MAX_ITEMS_A_STEP, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.progress import Head
@@ -51,7 +51,7 @@ _NOTHING = f"a {type(NOTHING).__name__}"
 _CROSSED = "a backward needs a forward from before the restored step, and a graph cannot be captured"
 
 
-class ProgramWriter(SnapshotWriter):
+class ProgramWriter(VariableWriter):
     """Writes the graph of the variables, which snapshots have since format 5.
 
     Args:

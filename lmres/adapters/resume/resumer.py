@@ -37,7 +37,7 @@ from lmres.adapters.proof.proof import ResumeProof, sentence
 from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.resume import building, resizing, restore
 from lmres.adapters.resume.arrival import Arrival
-from lmres.adapters.resume.attempt import VARIABLES, ResumeAttempt, SnapshotWriter
+from lmres.adapters.resume.attempt import VARIABLES, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.old.writer import OldWriter
 from lmres.adapters.resume.program_writer import ProgramWriter
@@ -408,7 +408,7 @@ class Resumer:
         elif self._seeker.has_route and state.writer is not None and self._moves and not attempt.proof.is_alone:
             state.builder = building.plan(attempt, self._seeker, state.writer, self._failing, fresh, arrival.own_step)
 
-    def _compare_jobs(self, writer: SnapshotWriter) -> None:
+    def _compare_jobs(self, writer: VariableWriter) -> None:
         """Refuse a new job on a finished run if it has other data or settings, and would make no step."""
         if not self._settings.is_new_job or self._attempt.resharding is not None:  # which says what changes
             return
@@ -420,7 +420,7 @@ class Resumer:
             )
             self._engine.ending.refusal = functools.partial(self._fail, error)
 
-    def _step_of_own_checkpoint(self, writer: SnapshotWriter | None, fresh: Walk) -> int:
+    def _step_of_own_checkpoint(self, writer: VariableWriter | None, fresh: Walk) -> int:
         """Return the step of the checkpoint that the program has loaded, and tell the other ranks. It is at least 1 if
         it has loaded one, and not after the snapshot if the later steps were given up."""
         attempt, step = self._attempt, 0
@@ -441,7 +441,7 @@ class Resumer:
         ranks.tell(step, writer.renames.values() if writer is not None else ())
         return step
 
-    def _decides_by_itself(self, writer: SnapshotWriter) -> bool:
+    def _decides_by_itself(self, writer: VariableWriter) -> bool:
         """Return whether the program must begin as under plain torchrun, since the snapshot would end its loop."""
         attempt = self._attempt
         if not attempt.captured.route.exit or attempt.keeps_step or not self._moves:

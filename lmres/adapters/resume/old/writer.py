@@ -38,7 +38,7 @@ from lmres.adapters.program.loaders.passes import pass_of
 from lmres.adapters.program.outputs import places
 from lmres.adapters.program.registry import KINDS, ProgramObjects
 from lmres.adapters.resume import restore
-from lmres.adapters.resume.attempt import MAX_ITEMS_A_STEP, ResumeAttempt, SnapshotWriter
+from lmres.adapters.resume.attempt import MAX_ITEMS_A_STEP, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.old.loops import (
     SEQUENCES,
@@ -85,7 +85,7 @@ _attempts_at: dict[int, int] = {}
 """For each place of a forward outside of loops, the steps before the first one."""
 
 
-class OldWriter(SnapshotWriter):
+class OldWriter(VariableWriter):
     """Writes the variables of formats 1 to 4. It is made at the first training forward in a loop."""
 
     def __init__(self, attempt: ResumeAttempt, frame: FrameType, changes: Changes) -> None:
