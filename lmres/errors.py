@@ -36,7 +36,8 @@ AGENT_EXITS = {
         "check the host; the run continues without it",
     ),
     ExitCode.INFRASTRUCTURE_LOST: (
-        "infrastructure is lost or about to end: the store, the network, the durable directory, a host that no other"
+        "infrastructure is lost or about to end: the store, the network, a server that the program uses,"
+        " the durable directory, a host that no other"
         " replaced, in quorum mode rank 0 at the end; or `lmres` itself failed, also in a resume",
         "start the same command again on all hosts (requeue the job)",
     ),

@@ -1,4 +1,4 @@
-"""A chain of jobs of ``programs/stops.py``."""
+"""A chain of jobs of ``programs/stops_itself.py``."""
 
 import itertools
 
@@ -14,7 +14,7 @@ def steps(life):
 def chain(nursery, folder, shape, *, saves=False, jobs=5, **more):
     """Run the jobs. Check that they make each step once, end like one job, and that a further one makes none."""
     (folder / "own").mkdir()
-    trial = Trial(nursery, folder, "stops.py", shape, *[str(folder / "own")] * saves, **more)
+    trial = Trial(nursery, folder, "stops_itself.py", shape, *[str(folder / "own")] * saves, **more)
     lives = [trial.recorded(*STEPS)]
     while len(lives) < jobs:
         (kind, last), *_ = lives[-1].noted("stopped") or lives[-1].noted("loop_ended")

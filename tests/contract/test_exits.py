@@ -56,6 +56,13 @@ def test_a_program_that_stops_after_some_steps_goes_on_from_its_own_checkpoint(n
 
 
 def test_an_early_stop_does_not_train_on(nursery, tmp_path):
-    trial = Trial(nursery, tmp_path, "stops.py", "early")
+    trial = Trial(nursery, tmp_path, "stops_itself.py", "early")
     assert trial.recorded(4).noted("loop_ended") == [["loop_ended", 4]]
     assert steps(trial.resumed(4, settings=FINISHED)) == []
+
+
+def test_a_time_that_the_programs_own_checkpoint_has_spent_stays_spent(nursery, tmp_path):
+    trial = Trial(nursery, tmp_path / "run", "stops_itself.py", "spent", str(tmp_path))
+    assert trial.recorded(6).noted("stopped") == [["stopped", 6]]
+    later = trial.resumed(6, settings={"is_new_job": True})
+    assert (later.codes, steps(later), later.noted("failure")) == ([0], [], [])

@@ -46,6 +46,8 @@ NOT_OURS = {
     "memory.oom.group",
     "net.ipv4.ip_local_port_range",
     "inprocess.Wrapper",
+    "mlflow.start_run",
+    "wandb.init",
     "torch.utils.tensorboard",
     "torchft.local_sgd",
     # named as missing

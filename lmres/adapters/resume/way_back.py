@@ -312,6 +312,8 @@ class WayBack:
 
     def ended(self) -> None:
         self.stop()
+        if self._stop.cause in ("clock", "other") and self._own.before_load is not None and self._writer is None:
+            return  # with its own checkpoint, a program that had stopped itself has decided not to begin its loop
         if self._engine.objects.optimizers.count or self._engine.phase != "setup":  # else it has only printed its usage
             self._on_failure(self._not_arrived("has ended"))
 

@@ -36,6 +36,7 @@ from lmres.quorum.collectives.unpickling import NotLoadable
 from lmres.quorum.epoch import Holds
 from lmres.quorum.healing.sender import give
 from lmres.quorum.membership.heartbeat import Heartbeat
+from lmres.quorum.membership.holders import Holders
 from lmres.quorum.membership.membership import KEPT_EPOCHS, Membership
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -334,6 +335,7 @@ class Epochs:
     def __init__(self, me: EpochMember) -> None:
         other = EpochMember(slot=1, life="other", pulses=("127.0.0.1 1",))
         self.epochs = [Epoch(number=1, members=(me,)), Epoch(number=2, members=(me, other))]
+        self.holders = Holders(MemoryStore(), "/holders")
 
     def next(self, after: int) -> Epoch:
         while after >= len(self.epochs):

@@ -18,7 +18,7 @@ def test_the_nodes_must_be_enough_for_the_policy() -> None:
     check_nodes(options(2, 6), Quorum(world="dynamic", min_replicas=6))
     with pytest.raises(ConfigError, match="no multiple"):
         check_nodes(options(3, 4), Quorum(replica_nodes=2))
-    with pytest.raises(ConfigError, match="only 2 replicas"):
+    with pytest.raises(ConfigError, match="at most 2"):
         check_nodes(options(2, 6), Quorum(min_replicas=3))
 
 

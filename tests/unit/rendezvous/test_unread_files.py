@@ -65,11 +65,11 @@ def test_the_older_step_is_restored_if_the_directory_does_not_answer() -> None:
     assert (a.outcome.plan.action, a.outcome.plan.recovery_step) == ("replace", 90)
 
 
-@pytest.mark.parametrize(("files", "code"), [("0@10/1 1@10/1", None), ("", ExitCode.NO_PROGRESS)])
-def test_progress_is_judged_only_when_the_whole_directory_is_read(files: str, code: ExitCode | None) -> None:
+@pytest.mark.parametrize("files", ["0@10/1 1@10/1", ""])
+def test_progress_is_judged_only_when_the_whole_directory_is_read(files: str) -> None:
     story = started(checkpointing=True, directory="/files", no_progress_limit=2)
     story.raises("a", "ValueError", "bad", step=12).holds("a").holds("b").commits()
     story.forms().raises("a", "ValueError", "bad", step=12).holds("a", is_partial=True).holds("b", is_partial=True)
     assert story.waits().for_state
     plan = story.holds("a", files=files).commits()
-    assert (plan.exit_code, plan.recovery_step) == (code, 10 if files else 0)
+    assert (plan.exit_code, plan.recovery_step) == (ExitCode.NO_PROGRESS, 10 if files else 0)
