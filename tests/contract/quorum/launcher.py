@@ -56,7 +56,8 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     store = TcpStore(("127.0.0.1", port), client_id=uuid.uuid4().hex)
     place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
     membership, replicas = join_replicas(place, store, Keys(run="test"), "127.0.0.1", size=slots, timeout_s=30.0)
-    report: Any = SimpleNamespace(off=print, restored=print, returned=print, unsought=print, pause_at=lambda: 0)
+    printed = dict.fromkeys(("off", "proved", "restored", "returned", "unsought"), print)
+    report: Any = SimpleNamespace(**printed, pause_at=lambda: 0)
     report.alive = report.saves = report.loads = lambda *_, **__: None
     attachment = build(WITHOUT_VAULT, NoVault(), None, report, lambda step: None, on_failure=fail)
     engine, attachment.end.has_vault = attachment.engine, False
