@@ -39,6 +39,8 @@ def rows(place):
 
 
 def produce(batches, first):
+    if kind == "process":  # it ends with a parent that is killed
+        threading.Thread(target=lambda: (multiprocessing.parent_process().join(), os._exit(0)), daemon=True).start()
     for place in itertools.count(first):
         batches.put(rows(place))
 
