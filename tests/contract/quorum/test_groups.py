@@ -37,7 +37,7 @@ from lmres.quorum.collectives.unpickling import NotLoadable
 from lmres.quorum.epoch import HeldState
 from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.membership.heartbeat import Heartbeat
-from lmres.quorum.membership.holders import Holders
+from lmres.quorum.membership.holders import StateHolders
 from lmres.quorum.membership.membership import KEPT_EPOCHS, Membership
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -338,7 +338,7 @@ class Epochs:
         other = EpochMember(slot=1, life="other", pulses=("127.0.0.1 1",))
         self.me, self.rank = me, 0
         self.epochs = [Epoch(number=1, members=(me,)), Epoch(number=2, members=(me, other))]
-        self.holders = Holders(MemoryStore(), "/holders")
+        self.holders = StateHolders(MemoryStore(), "/holders")
 
     def join(self, may_begin_anew: bool) -> Epoch:
         return self.epochs[0]
