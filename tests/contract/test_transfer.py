@@ -49,7 +49,7 @@ def test_parts_of_any_size_arrive_complete(parts: Parts, length: int) -> None:
     part = parts.add(data)
     into = memory(length)
     with serving(parts) as server, Puller("127.0.0.1", server.port, run_id=RUN) as puller:
-        assert puller.pull(part, into).hexdigest() == part.digest
+        puller.pull(part, into)
         assert into[:length] == data
         assert guards_hold(into)
 

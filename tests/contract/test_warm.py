@@ -1,14 +1,15 @@
 """Warm workers behave the same as cold ones for a program and for torch. In doubt, the worker starts cold."""
 
 import base64
-import dataclasses
 import os
 import re
 import shutil
 import signal
 import sys
+import sysconfig
 import textwrap
 import time
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -381,9 +382,7 @@ def test_a_changed_package(tmp_path: Path) -> None:
         pair.warm_up()
         spare = pair.server._server
         assert spare is not None and spare.imports is not None
-        path, stamp = spare.imports.files[0]
-        older = (path, [stamp[0] - 1, *stamp[1:]])
-        spare.imports = dataclasses.replace(spare.imports, files=(older, *spare.imports.files[1:]))
+        next(iter(spare.imports.files.values()))[0] -= 1
         assert not pair.is_warm(script)
         until(lambda: pair.server.ready == 1, "it stays")
         pair.warm_up()
@@ -473,7 +472,7 @@ def test_what_an_import_does(
 def test_a_variable_that_the_program_sets_for_an_import(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """A forked worker sees the program's value too, for example the cache folder of a library."""
     env = _installed(pair, monkeypatch, "import os; WHERE = os.environ.get('CACHE_OF_LIBRARY', '/home')")
-    env["PYTHONPATH"] = str(ROOT)
+    env["PYTHONPATH"] = os.pathsep.join([str(ROOT), sysconfig.get_path("platlib")])  # lmres and what it needs
     script = pair.write(
         "main.py",
         """
@@ -695,8 +694,8 @@ def test_the_fork_server_dies_with_its_agent(tmp_path: Path) -> None:
 
 
 def test_an_invalid_report_is_ignored() -> None:
-    for message in ({}, {"names": 3}, {"names": "!"}, {"names": "YWJj"}, {"names": None}):
-        assert unpack(message.get("names")) == ()
+    for packed in (b"", b"!", b"abc", zlib.compress(b"\xff")):
+        assert unpack(packed) == ()
 
 
 # -- with torch --------------------------------------------------------------------------------------------------------

@@ -35,7 +35,7 @@ AHEAD = range(8, 15)
 class Vault:
     """Grants its buffers in turn, as a vault does, and remembers the sealed steps."""
 
-    log = memoryview(mmap.mmap(-1, 1 << 20))
+    step_hashes = memoryview(mmap.mmap(-1, 1 << 20))
     pid = os.getppid()
     round_s = 0.0
     agreed = AgreedSteps()
