@@ -17,7 +17,7 @@ BUNDLE_SUFFIX = ".zip"
 ABORT_BUFFER, ABORT_BUFFER_BYTES = "lmres-last-words", 64 * 1024
 """The file in memory with what compiled code printed last (``lmres.adapters.bootstrap.last_words``)."""
 EXIT_NOTE, EXIT_NOTE_BYTES = struct.Struct("=HHH"), 4096
-"""A mark, then the low and the high half of an exit code (``lmres.adapters.bootstrap.exit_note``)."""
+"""A mark, then the low and the high half of an exit code (``lmres.adapters.bootstrap.last_words``)."""
 _IS_NOTED = 0x330E
 _NO_FILES = ("/dev/", "/proc/", "/sys/", "/memfd:")
 

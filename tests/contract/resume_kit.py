@@ -453,10 +453,10 @@ def _watch(note: Callable[..., None]) -> None:
     from lmres.link.page import PAGE_BYTES
 
     session = SimpleNamespace(
-        page=bytearray(PAGE_BYTES), events=itertools.count(1), send=lambda line: note(json.loads(line)), watch=None
+        page=bytearray(PAGE_BYTES), events=itertools.count(1), send=lambda message: note(json.loads(message.encode()))
     )
-    build(session, stacks_signal=0)  # type: ignore[arg-type]
-    atexit.register(lambda: note({"marks": next(session.events), "left": session.watch.codes}))
+    watch = build(session)  # type: ignore[arg-type]
+    atexit.register(lambda: note({"marks": next(session.events), "left": watch.codes}))
 
 
 @dataclass

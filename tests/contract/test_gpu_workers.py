@@ -110,7 +110,7 @@ sys.path.insert(0, sys.argv[1])
 from lmres.adapters.bootstrap import last_words
 if sys.argv[3] == "buffer":
     channel = int(os.environ["LMRES_WORKER_FDS"].split(",")[0])
-    os.write(channel, b'{"kind": "abort_buffer", "fd": %d}\\n' % last_words.install())
+    os.write(channel, b'{"kind": "abort_buffer", "fd": %d}\\n' % last_words.keep_stderr())
     if (child := os.fork()) == 0:
         libc = ctypes.CDLL(None)
         libc.fputs(b"what():  uncorrectable ECC error in a child\\n" * 99, ctypes.c_void_p.in_dll(libc, "stderr"))

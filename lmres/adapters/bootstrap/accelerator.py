@@ -10,14 +10,12 @@ capability, is imported by each worker.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import sys
 import warnings
-
-TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
 
 DEVICES = (
     *("/dev/nvidia", "/dev/dxg", "/dev/kfd", "/dev/dri"),
@@ -34,30 +32,22 @@ def driver_in_use() -> str | None:
     cuda = sys.modules.get("torch.cuda")
     if cuda is not None and cuda.is_initialized():
         return "initializes CUDA"
-    if _has_called_cu_init():
-        return "initializes the CUDA driver"
-    for number in os.listdir("/proc/self/fd"):  # noqa: PTH208
-        try:
-            target = os.readlink(f"/proc/self/fd/{number}")  # noqa: PTH115
-        except OSError:
-            continue
-        if target.startswith(DEVICES):
-            return f"opens {target}"
-    return None
-
-
-def _has_called_cu_init() -> bool:
-    try:
+    with contextlib.suppress(OSError):  # the driver is not loaded
         driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
-    except OSError:  # it is not loaded
-        return False
-    return driver.cuCtxGetCurrent(ctypes.byref(ctypes.c_void_p())) not in _NO_DRIVER_STATE
+        if driver.cuCtxGetCurrent(ctypes.byref(ctypes.c_void_p())) not in _NO_DRIVER_STATE:
+            return "initializes the CUDA driver"
+    for number in os.listdir("/proc/self/fd"):  # noqa: PTH208
+        with contextlib.suppress(OSError):
+            target = os.readlink(f"/proc/self/fd/{number}")  # noqa: PTH115
+            if target.startswith(DEVICES):
+                return f"opens {target}"
+    return None
 
 
 def torch_refuses_forks() -> bool:
     """Return whether torch would refuse to use CUDA in a fork of this process. Only a fork can tell."""
     is_bad = getattr(sys.modules.get("torch.cuda"), "_is_in_bad_fork", None)
-    return is_bad is not None and _in_child(is_bad) != 0
+    return is_bad is not None and in_child(is_bad) != 0
 
 
 class DeviceCounts:
@@ -90,7 +80,7 @@ class DeviceCounts:
             # The import now depends on these variables, so it must be seen to read them.
             key = (module, name, *map(os.environ.get, _VISIBLE))
             if key not in self._counts:
-                self._counts[key] = _in_child(original)
+                self._counts[key] = in_child(original)
             # A wrong "no GPU" would stay in every warm worker, so it is not taken from the child.
             return self._counts[key] or original()
 
@@ -98,7 +88,7 @@ class DeviceCounts:
         return count
 
 
-def _in_child(function: Callable[[], int]) -> int | None:
+def in_child(function: Callable[[], int]) -> int | None:
     """Return what the function returns in a fork; None if it fails or returns a number outside of 0 to 254."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of the idle threads of a BLAS library

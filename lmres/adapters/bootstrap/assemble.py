@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from lmres.adapters.capture import rng
 from lmres.adapters.frameworks import builtin, own
 from lmres.adapters.interpose import patches
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program.engine import ProgramEngine, ResumeListener
 from lmres.adapters.program.limits import Limits
 from lmres.adapters.program.loaders.passes import Passes

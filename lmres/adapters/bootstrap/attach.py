@@ -13,17 +13,10 @@ from __future__ import annotations
 import os
 import sys
 
-from lmres.adapters.bootstrap import crash, exit_note
+from lmres.adapters.bootstrap import crash
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.runtime.agent_link import WorkerSession, ask_agent, connect
-from lmres.link.environment import (
-    CHECKPOINT_VARIABLE,
-    LINK_VARIABLE,
-    ONPATH,
-    PTH_VARIABLE,
-    REPLICA_VARIABLE,
-    WATCH_VARIABLE,
-)
+from lmres.link import environment as names
 from lmres.system.log_output import say
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
@@ -33,6 +26,7 @@ if TYPE_CHECKING:
 
 ATTACH_VARIABLE = "LMRES_ATTACH"
 """Set by the user for one process: 0 if it does not train, 1 if it does."""
+_OF_AGENT = (names.LINK_VARIABLE, names.CHECKPOINT_VARIABLE, names.WATCH_VARIABLE, names.REPLICA_VARIABLE)
 
 
 def attach_worker(numbers: str | None) -> None:
@@ -46,48 +40,39 @@ def attach_worker(numbers: str | None) -> None:
 
 def attach(numbers: str | None) -> None:
     """Connect to the agent, and install the rest when torch is imported. Raises as ``connect`` does."""
-    own = _connect(numbers) if numbers is not None else None
     pid, given = os.getpid(), os.environ.pop(ATTACH_VARIABLE, None)
-    if (own is None and LINK_VARIABLE not in os.environ) or _is_of_multiprocessing():
+    own = _connect(numbers) if numbers is not None else None
+    is_of_multiprocessing = any(argument.startswith("from multiprocessing.") for argument in sys.orig_argv)
+    if (own is None and names.LINK_VARIABLE not in os.environ) or is_of_multiprocessing:  # as a data loader's worker is
         return
     # The program may change its environment before it imports torch.
-    link, state, watch, replica = map(
-        os.environ.get, (LINK_VARIABLE, CHECKPOINT_VARIABLE, WATCH_VARIABLE, REPLICA_VARIABLE)
-    )
-    if own is not None:
-        own[0].environment = dict(os.environ)
+    link, state, watch, replica = map(os.environ.get, _OF_AGENT)
 
     def with_torch(_: ModuleType) -> None:
         """Install the rest before the program's code runs."""
         if os.getpid() != pid or not _may_train(os.environ.pop(ATTACH_VARIABLE, given), is_worker=own is not None):
             return
-        connected = own
+        session = own
         try:
-            connected = _claim(link, own) if link is not None else own
+            session = _claim(link, own) if link is not None else own
             _hide(os.environ)
-            if connected is not None:
-                _hide(connected[0].environment)
+            if session is not None:
+                _hide(session.environment)
                 from lmres.adapters.bootstrap.install import install
 
-                install(*connected, state, watch, replica)
+                install(session, state, watch, replica)
         except Exception as error:
-            _report_failure(error, connected[0] if connected is not None else None, is_replica=replica is not None)
+            _report_failure(error, session, is_replica=replica is not None)
 
     when_imported("torch", with_torch, "the program runs without protection")
 
 
-def _connect(numbers: str) -> tuple[WorkerSession, crash.CrashHook] | None:
-    session = connect(numbers)
-    if session is None:
-        return None
-    hook = crash.install(session)
-    session.send_line(b'{"kind": "attached"}\n')  # ``messages.Attached``, whose module would be slow to import
-    return session, hook
-
-
-def _is_of_multiprocessing() -> bool:
-    """Return whether ``multiprocessing`` has started this interpreter, for example for a data loader."""
-    return any(argument.startswith("from multiprocessing.") for argument in sys.orig_argv)
+def _connect(numbers: str, *, may_be_helper: bool = False) -> WorkerSession | None:
+    session = connect(numbers, may_be_helper=may_be_helper)
+    if session is not None:
+        crash.install(session)
+        session.send_line(b'{"kind": "attached"}\n')  # ``messages.Attached``, whose module would be slow to import
+    return session
 
 
 def _may_train(given: str | None, *, is_worker: bool) -> bool:
@@ -102,9 +87,7 @@ def _may_train(given: str | None, *, is_worker: bool) -> bool:
     return not is_helper()
 
 
-def _claim(
-    link: str, own: tuple[WorkerSession, crash.CrashHook] | None
-) -> tuple[WorkerSession, crash.CrashHook] | None:
+def _claim(link: str, own: WorkerSession | None) -> WorkerSession | None:
     """Ask to be the attached process. Return its session, or None if another process has that place."""
     try:
         descriptors = ask_agent(link)
@@ -120,22 +103,21 @@ def _claim(
         return own if descriptors else None
     channel, page, *note = descriptors
     if note:  # else this is the worker itself, after an exec
-        exit_note.install(note[0])
-    connected = _connect(f"{channel},{page}")
-    if connected is not None and note:
-        connected[0].may_be_helper = True
-    return connected
+        from lmres.adapters.bootstrap.last_words import note_exit_code
+
+        note_exit_code(note[0])
+    return _connect(f"{channel},{page}", may_be_helper=bool(note))
 
 
 def _hide(env: MutableMapping[str, str]) -> None:
     """Remove what would make a child attach."""
-    for name in (LINK_VARIABLE, PTH_VARIABLE, CHECKPOINT_VARIABLE, WATCH_VARIABLE, REPLICA_VARIABLE):
+    for name in (*_OF_AGENT, names.PTH_VARIABLE):
         env.pop(name, None)
     entries = env.get("PYTHONPATH", "").split(os.pathsep)
-    if entries == [ONPATH]:
+    if entries == [names.ONPATH]:
         del env["PYTHONPATH"]
-    elif ONPATH in entries:
-        env["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != ONPATH)
+    elif names.ONPATH in entries:
+        env["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != names.ONPATH)
 
 
 def _report_failure(error: Exception, session: WorkerSession | None = None, *, is_replica: bool = False) -> None:

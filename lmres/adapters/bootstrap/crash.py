@@ -10,7 +10,7 @@ at once and then waits for the plan. While it waits its connections stay open, a
 
 A failure of lmres itself (``own_failure``) is reported and printed as such. Then the interpreter exits with its usual
 exit code. KeyboardInterrupt is not handled here, and SystemExit never arrives. If the user later installs a hook over
-ours, ours is put on top again at the next optimizer step (``renew``).
+ours, ours is put on top again at the next optimizer step (``install``).
 
 A process below a wrapper that fails before its training has begun may be a helper, whose failure the wrapper expects.
 It reports its exception as early, and does not wait.
@@ -41,63 +41,56 @@ MESSAGE_CHARS = 4096
 MAX_CAUSES = 8
 LAST_LINES = 20
 LINE_CHARS = 512
+_ours: ExceptHook | None = None
 
 
-class CrashHook:
-    """Keep our hook on top in ``sys.excepthook``."""
-
-    def __init__(self, session: WorkerSession) -> None:
-        self._session = session
-        self._ours: ExceptHook | None = None
-
-    def renew(self) -> None:
-        """Wrap the current hook, unless it is ours."""
-        previous = sys.excepthook
-        if previous is self._ours:
-            return
-
-        def excepthook(kind: type[BaseException], value: BaseException, trace: TracebackType | None) -> None:
-            _crashed(self._session, previous, kind, value, trace)
-
-        self._ours = excepthook
-        patches.remove(table.CRASHES)  # it only forgets the one that the program has replaced
-        patches.put(table.CRASHES, sys, "excepthook", excepthook)
-
-
-def install(session: WorkerSession) -> CrashHook:
-    hook = CrashHook(session)
-    hook.renew()
-    return hook
-
-
-def _crashed(
-    session: WorkerSession,
-    previous: ExceptHook,
-    kind: type[BaseException],
-    value: BaseException,
-    trace: TracebackType | None,
-) -> None:
-    if session.crashing or not session.has_page or issubclass(kind, (KeyboardInterrupt, SystemExit)):
-        previous(kind, value, trace)
+def install(session: WorkerSession) -> None:
+    """Wrap the current ``sys.excepthook``, unless it is ours."""
+    global _ours
+    previous = sys.excepthook
+    if previous is _ours:
         return
+
+    def excepthook(kind: type[BaseException], value: BaseException, trace: TracebackType | None) -> None:
+        if session.crashing or not session.has_page or issubclass(kind, (KeyboardInterrupt, SystemExit)):
+            previous(kind, value, trace)
+        else:
+            _crashed(session, previous, value, trace)
+
+    _ours = excepthook
+    patches.remove(table.CRASHES)  # it only forgets the one that the program has replaced
+    patches.put(table.CRASHES, sys, "excepthook", excepthook)
+
+
+def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException, trace: TracebackType | None) -> None:
     import contextlib
 
-    session.crashing = True  # a user's hook may call an older hook of ours
-    monotonic_ms = time.monotonic_ns() // 1_000_000
-    is_early = session.may_be_helper and not _has_peers()
+    session.note_crash()  # a user's hook may call an older hook of ours
+    monotonic_ms, dist = time.monotonic_ns() // 1_000_000, sys.modules.get("torch.distributed")
+    is_early = session.may_be_helper and not (dist is not None and dist.is_available() and dist.is_initialized())
     with contextlib.suppress(Exception):
         if session.attachment is not None:
             session.attachment.settle()
-    error, ours = _own_error(value), None
+    error, leave = value, None
+    if isinstance(value, OSError) and value.filename == os.environ.get(ERROR_FILE_VARIABLE, ""):
+        error = value.__context__ or value  # torch's ``@record`` raises another exception if its folder was removed
     with contextlib.suppress(Exception):
         from lmres.system.own_failure import failure_of_lmres
 
-        ours = failure_of_lmres(error)
+        if (ours := failure_of_lmres(error)) is not None:
+            error, value, trace = ours, ours, None
     with contextlib.suppress(Exception):
-        _report(session, ours or error, monotonic_ms, is_early=is_early)
-    if ours is not None:
-        kind, value, trace = type(ours), ours, None
-    leave = _run(previous, kind, value, trace)
+        _report(session, error, monotonic_ms, is_early=is_early)
+    try:
+        previous(type(value), value, trace)
+    except SystemExit as request:  # it sets the exit code
+        leave = request
+    except BaseException as failure:  # printed now as the interpreter would, since a waiting process may be killed
+        with contextlib.suppress(Exception):
+            say("Error in sys.excepthook:")
+            sys.__excepthook__(type(failure), failure, failure.__traceback__)
+            say("\nOriginal exception was:")
+            sys.__excepthook__(type(value), value, trace)
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
@@ -107,28 +100,28 @@ def _crashed(
         raise leave
 
 
-def _has_peers() -> bool:
-    distributed = sys.modules.get("torch.distributed")
-    return distributed is not None and distributed.is_available() and bool(distributed.is_initialized())
-
-
-def _own_error(error: BaseException) -> BaseException:
-    """Return the program's exception. torch's ``@record`` raises another one if its folder was removed."""
-    if isinstance(error, OSError) and error.filename == os.environ.get(ERROR_FILE_VARIABLE, ""):
-        return error.__context__ or error
-    return error
-
-
 def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, is_early: bool) -> None:
-    kind = type(error)
-    lines = _format(kind, error, error.__traceback__)
+    """Tell the agent. Write the file of torch's ``record_exception``, but atomically: torch fails on half of one."""
+    kind, path = type(error), os.environ.get(ERROR_FILE_VARIABLE)
+    try:
+        import traceback
+
+        lines = "".join(traceback.format_exception(error))
+    except Exception as failure:  # the user's __str__ failed, or memory ran out
+        lines = f"{kind.__name__}: (no traceback: {type(failure).__name__})\n"
     name = f"{kind.__module__}.{kind.__qualname__}"
     text = _with_outage(_with_device_error(_text(error)), error)
     try:
         session.send(report(session.step, monotonic_ms, name, text, lines, is_early=is_early))
     finally:
-        if not is_early:
-            _write_error_file(kind, error, lines)
+        if path and not is_early and not os.path.exists(path):  # noqa: PTH110 (a crashing process imports little)
+            import json
+
+            extra = {"py_callstack": lines, "timestamp": str(int(time.time()))}
+            draft = f"{path}.{os.getpid()}"
+            with open(draft, "w") as file:
+                json.dump({"message": {"message": f"{kind.__name__}: {_text(error)}", "extraInfo": extra}}, file)
+            os.replace(draft, path)  # noqa: PTH105
 
 
 def _with_outage(text: str, error: BaseException) -> str:
@@ -167,40 +160,11 @@ def end_worker(session: WorkerSession, type_name: str, message: str) -> NoReturn
 
     # Of a state that is damaged or lost, the agent knows more: the files, and the step that is used instead.
     say(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
-    session.crashing = True
+    session.note_crash()
     with contextlib.suppress(ImportError):
         session.send(report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, ""))
     session.hold()
     os._exit(1)
-
-
-def _run(
-    previous: ExceptHook, kind: type[BaseException], value: BaseException, trace: TracebackType | None
-) -> SystemExit | None:
-    """Run the hook below ours. If it raises an exception, print it now as the interpreter would, because the process
-    may be killed while it waits. Return a SystemExit, because it sets the exit code."""
-    try:
-        previous(kind, value, trace)
-    except SystemExit as leave:
-        return leave
-    except BaseException as error:
-        import contextlib
-
-        with contextlib.suppress(Exception):
-            say("Error in sys.excepthook:")
-            sys.__excepthook__(type(error), error, error.__traceback__)
-            say("\nOriginal exception was:")
-            sys.__excepthook__(kind, value, trace)
-    return None
-
-
-def _format(kind: type[BaseException], value: BaseException, trace: TracebackType | None) -> str:
-    try:
-        import traceback
-
-        return "".join(traceback.format_exception(kind, value, trace))
-    except Exception as error:  # the user's __str__ failed, or memory ran out
-        return f"{kind.__name__}: (no traceback: {type(error).__name__})\n"
 
 
 def _text(value: BaseException) -> str:
@@ -217,25 +181,5 @@ def report(step: int, monotonic_ms: int, type_name: str, text: str, trace: str, 
 
     lines = tuple(line[:LINE_CHARS] for line in innermost(trace.splitlines(), LAST_LINES))
     message = Crashed(type_name, text, lines, step, monotonic_ms, is_early)
-    return (
-        message if len(message.encode()) <= LINE_BYTES else Crashed(type_name, text, (), step, monotonic_ms, is_early)
-    )
-
-
-def _write_error_file(kind: type[BaseException], value: BaseException, trace: str) -> None:
-    """Write the file of torch's ``ErrorHandler.record_exception``, but atomically: torch fails on an incomplete one."""
-    path = os.environ.get(ERROR_FILE_VARIABLE)
-    if not path or os.path.exists(path):  # noqa: PTH110 (a crashing process imports as little as it can)
-        return
-    import json
-
-    data = {
-        "message": {
-            "message": f"{kind.__name__}: {_text(value)}",
-            "extraInfo": {"py_callstack": trace, "timestamp": str(int(time.time()))},
-        }
-    }
-    draft = f"{path}.{os.getpid()}"
-    with open(draft, "w") as file:
-        json.dump(data, file)
-    os.replace(draft, path)  # noqa: PTH105
+    is_short = len(message.encode()) <= LINE_BYTES
+    return message if is_short else Crashed(type_name, text, (), step, monotonic_ms, is_early)

@@ -20,6 +20,7 @@ message with an environment and five descriptors asks for a worker.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import ctypes
 import gc
 import io
@@ -31,7 +32,7 @@ import struct
 import sys
 import time
 
-from lmres.adapters.bootstrap.preimport import CannotStartWarm, Warmed, refuse_customization
+from lmres.adapters.bootstrap.preimport import CannotStartWarm, Warmed
 from lmres.link.environment import FD_VARIABLE, FDS_VARIABLE, MARK_VARIABLE, TOKEN_VARIABLE
 from lmres.link.modules import MAX_MESSAGE_BYTES, Places
 from lmres.system import linux
@@ -40,7 +41,7 @@ from lmres.system.log_output import say
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Iterable
-    from typing import Any, NoReturn
+    from typing import Any
 
 LENGTH = struct.Struct("!I")
 """Of a frame. ``lmres.system.framing`` is not imported, because a warm worker must have the modules of a cold one."""
@@ -61,10 +62,7 @@ def stand_by() -> None:
     sys.modules.pop(linux.__name__)  # a cold worker does not have it yet
     del vars(sys.modules["lmres.system"])["linux"]
     try:
-        places = Places()
-        refuse_customization(places)
-        block = _EnvironmentBlock(mark)
-        warmed = Warmed(places)
+        warmed, block = Warmed(Places()), _EnvironmentBlock(mark)
         while True:
             if "modules" in message:
                 warmed.run(message["modules"])
@@ -122,9 +120,6 @@ def _fork_worker(channel: socket.socket, agent: int, descriptors: list[int]) -> 
     return True
 
 
-# -- streams -----------------------------------------------------------------------------------------------------------
-
-
 class HeldOutput:
     """Store standard output and error in memory until the worker begins, then print them."""
 
@@ -154,16 +149,12 @@ class HeldOutput:
             while data:
                 data = data[os.write(number, data) :]
             os.close(memory)
-        self._kept = []
         for number, stream in ((1, sys.stdout), (2, sys.stderr)):
             if isinstance(stream, io.TextIOWrapper) and isinstance(stream.buffer, io.FileIO):
                 raw = io.FileIO(number, "wb", closefd=False)
                 raw.name = stream.name
                 # The same object, because modules keep references to it. It is unbuffered, as torchrun uses -u.
                 io.TextIOWrapper.__init__(stream, raw, stream.encoding, stream.errors, "\n", write_through=True)
-
-
-# -- becoming the worker -----------------------------------------------------------------------------------------------
 
 
 class _EnvironmentBlock:
@@ -200,14 +191,8 @@ class _EnvironmentBlock:
             memory.write(text)
 
 
-def _become(
-    env: dict[str, str],
-    descriptors: list[int],
-    warmed: Warmed,
-    output: HeldOutput,
-    block: _EnvironmentBlock,
-) -> None:
-    channel, page, *streams = descriptors
+def _become(env: dict[str, str], fds: list[int], warmed: Warmed, output: HeldOutput, block: _EnvironmentBlock) -> None:
+    channel, page, *streams = fds
     env[FDS_VARIABLE] = f"{channel},{page}"
     try:
         block.mark(env[TOKEN_VARIABLE])
@@ -215,36 +200,20 @@ def _become(
         for name in ("fork_server", "preimport", "accelerator"):
             sys.modules.pop(f"lmres.adapters.bootstrap.{name}", None)
         sys.modules.pop("lmres.link.modules", None)
-        worker = dict(env)
-        for name, value in warmed.changed.items():
-            worker.pop(name, None)
-            if value is not None:
-                worker[name] = value
         os.environ.clear()
-        os.environ.update(worker)
+        os.environ.update({name: value for name, value in (env | warmed.changed).items() if value is not None})
         if "numpy.random" in sys.modules:
             sys.modules["numpy.random"].seed()  # otherwise all workers would draw the same numbers
-    except BaseException as error:
-        _start_cold(error, env, descriptors)
-
-
-def _start_cold(error: BaseException, env: dict[str, str], descriptors: list[int]) -> NoReturn:
-    """Execute the same command again, as if it were started now."""
-    channel, page, *streams = descriptors
-    for number, real in zip((1, 2), streams):  # noqa: B905
-        try:  # noqa: SIM105
-            os.dup2(real, number)
-        except OSError:
-            pass  # already connected
-    say(f"lmres: a warm worker starts cold: {error!r}")
-    for number in (channel, page):
-        os.set_inheritable(number, True)
-    for name in ("SIGPIPE", "SIGXFSZ"):
-        signal.signal(getattr(signal, name), signal.SIG_DFL)
-    os.execve(sys.orig_argv[0], sys.orig_argv, env)
-
-
-# -- messages ----------------------------------------------------------------------------------------------------------
+    except BaseException as error:  # the same command is executed again, as if it were started now
+        for number, real in zip((1, 2), streams, strict=True):
+            with contextlib.suppress(OSError):  # already connected
+                os.dup2(real, number)
+        say(f"lmres: a warm worker starts cold: {error!r}")
+        for number in (channel, page):
+            os.set_inheritable(number, True)
+        for number in (signal.SIGPIPE, signal.SIGXFSZ):
+            signal.signal(number, signal.SIG_DFL)
+        os.execve(sys.orig_argv[0], sys.orig_argv, env)
 
 
 def _send(channel: socket.socket, message: dict[str, object]) -> None:

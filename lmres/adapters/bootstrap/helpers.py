@@ -12,8 +12,9 @@ from __future__ import annotations
 import dis
 import re
 import sys
-from collections.abc import Iterator
 from types import CodeType, FrameType
+
+from lmres.adapters.spi.outside import inner_code
 
 LIBRARIES = frozenset(
     {"torch", "torchvision", "torchaudio", "numpy", "transformers", "datasets", "tokenizers", "huggingface_hub"}
@@ -37,16 +38,9 @@ def is_helper() -> bool:
 
 def cannot_train(main: CodeType) -> bool:
     """Apply the rules above to the code of a main module."""
-    codes = list(_with_inner(main))
+    codes = [main, *inner_code(main)]
     names = {name for code in codes for name in code.co_names}
     if any(_TRAINS.search(name) or name.partition(".")[0] in _RUNS_OTHER_CODE for name in names):
         return False
     imports = (op.argval for code in codes for op in dis.get_instructions(code) if op.opname == "IMPORT_NAME")
     return {name.partition(".")[0] for name in imports} <= LIBRARIES | sys.stdlib_module_names
-
-
-def _with_inner(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _with_inner(constant)

@@ -1,49 +1,85 @@
-"""Keep what compiled code printed last, in memory that the agent reads after an abort.
+"""Leave in memory that the agent reads how this process has ended. No code of ours can safely run at that moment.
 
-An error of the GPU or of NCCL often reaches NCCL's watchdog or a destructor first. The C++ runtime then prints the
-exception and aborts. Only that text says whose fault it was, and torchrun usually writes it to no file.
+**What compiled code printed last.** An error of the GPU or of NCCL often reaches NCCL's watchdog or a destructor first.
+The C++ runtime then prints the exception and aborts, while another thread may hold the interpreter lock for ever. Only
+that text says whose fault it was, and torchrun usually writes it to no file. So the C library's ``stderr`` gets a line
+buffer in shared memory. Each line is still written at once, and the last message stays in the buffer. Python's
+``sys.stderr`` does not use that stream.
 
-No code of ours can safely run at that moment: another thread may hold the interpreter lock for ever. So the C library's
-``stderr`` gets a line buffer in shared memory. Each line is still written at once, and the last message stays in the
-buffer. Python's ``sys.stderr`` does not use that stream.
+**The exit code.** Only the parent learns it, and a wrapper may hide it (``python train.py | tee log``). So a process
+below a wrapper notes its exit code itself. If it ends without a note, a signal has killed it. Python never sees the
+code of a ``SystemExit`` that ends it, but the C library passes it to the functions that were registered with
+``on_exit``, as ``function(code, argument)``. The interpreter is gone by then, so the function must be one of C that
+stores its first argument at the address in the second. ``srand48_r`` does that, as ``EXIT_NOTE``.
 """
 
 from __future__ import annotations
 
 import ctypes
+import functools
 import mmap
 import os
+from collections.abc import Callable
+from ctypes import c_int, c_long, c_size_t, c_void_p
 
-from lmres.link.files import ABORT_BUFFER, ABORT_BUFFER_BYTES
+from lmres.adapters.interpose import patches, table
+from lmres.link.files import ABORT_BUFFER, ABORT_BUFFER_BYTES, EXIT_NOTE, EXIT_NOTE_BYTES
 from lmres.system import linux
 
 _LINE_BUFFERED = 1  # _IOLBF
 _MAP_FIXED = 0x10
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
-def install() -> int:
+def keep_stderr() -> int:
     """Return the descriptor of the buffer, which stays open. Raises OSError."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    pointer, number = ctypes.c_void_p, ctypes.c_int
-    libc.mmap.restype = pointer
-    libc.mmap.argtypes = (pointer, ctypes.c_size_t, number, number, number, ctypes.c_long)
-    libc.setvbuf.argtypes = (pointer, pointer, number, ctypes.c_size_t)
     descriptor = linux.memfd_create(ABORT_BUFFER)
     os.ftruncate(descriptor, ABORT_BUFFER_BYTES)
-    access = mmap.PROT_READ | mmap.PROT_WRITE
-    # Python would unmap its own ``mmap`` object before the exit.
-    address = libc.mmap(None, ABORT_BUFFER_BYTES, access, mmap.MAP_SHARED, descriptor, 0)
-    stream = pointer.in_dll(libc, "stderr")
-    if address == pointer(-1).value or libc.setvbuf(stream, address, _LINE_BUFFERED, ABORT_BUFFER_BYTES) != 0:
+    buffer, stream = _map(descriptor, ABORT_BUFFER_BYTES), c_void_p.in_dll(_libc, "stderr")
+    if buffer is None or _libc.setvbuf(stream, buffer, _LINE_BUFFERED, c_size_t(ABORT_BUFFER_BYTES)) != 0:
         os.close(descriptor)
         raise OSError(ctypes.get_errno(), "the standard error of compiled code cannot be given a buffer")
-    private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
+    return descriptor
+
+
+def note_exit_code(descriptor: int) -> None:
+    """Note the exit code in this file, and close the descriptor."""
+    note = _map(descriptor, EXIT_NOTE_BYTES)
+    os.close(descriptor)
+    if note is None or _libc.on_exit(_libc.srand48_r, note) != 0:
+        raise OSError(ctypes.get_errno(), "the exit code cannot be noted")
+
+    def noting(original: Callable[..., object], *, takes_code: bool) -> Callable[..., object]:
+        @functools.wraps(original)
+        def call(*args: object, **kwargs: object) -> object:
+            code = args[0] if takes_code and args and isinstance(args[0], int) else 0
+            _libc.srand48_r(c_long(code), note)
+            try:
+                return original(*args, **kwargs)
+            finally:  # reached only if the call has failed
+                ctypes.memset(note, 0, EXIT_NOTE.size)
+
+        return call
+
+    # These end the program without the C library's exit. After an exec, only the wrapper's exit code counts.
+    for name in ("_exit", "execv", "execve"):
+        patches.put(table.EXITS, os, name, noting(getattr(os, name), takes_code=name == "_exit"))
+
+
+def _map(descriptor: int, size: int) -> c_void_p | None:
+    """Map a file, or return None. Python would unmap its own ``mmap`` object before the exit."""
+    _libc.mmap.restype = c_void_p
+    _libc.mmap.argtypes = (c_void_p, c_size_t, c_int, c_int, c_int, c_long)
+    access = mmap.PROT_READ | mmap.PROT_WRITE
+    address = _libc.mmap(None, size, access, mmap.MAP_SHARED, descriptor, 0)
+    if address == c_void_p(-1).value:
+        return None
 
     def in_child() -> None:
-        """Give a forked child, such as a data loader's, its own buffer, with the line that may be unfinished."""
-        unfinished = ctypes.string_at(address, ABORT_BUFFER_BYTES)
-        libc.mmap(address, ABORT_BUFFER_BYTES, access, private, -1, 0)
-        ctypes.memmove(address, unfinished, ABORT_BUFFER_BYTES)
+        """Give a forked child, such as a data loader's, its own memory, with the line that may be unfinished."""
+        unfinished = ctypes.string_at(address, size)
+        _libc.mmap(address, size, access, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED, -1, 0)
+        ctypes.memmove(address, unfinished, size)
 
     os.register_at_fork(after_in_child=in_child)
-    return descriptor
+    return c_void_p(address)

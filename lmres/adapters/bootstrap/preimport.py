@@ -3,7 +3,7 @@
 An import must leave nothing behind that a new worker would not have. So each import is watched, and one with a side
 effect raises ``CannotStartWarm`` with the name of the module to skip:
 
-1. No code of the program runs early (``ImportBlocker``), and the user has no ``sitecustomize``.
+1. No code of the program runs early (``Warmed.find_spec``), and the user has no ``sitecustomize``.
 2. An import leaves no accelerator open (``accelerator``), no child process and no thread, and draws no random numbers.
 3. No import fails, because a failed import would leave half of a package behind.
 
@@ -16,16 +16,11 @@ import importlib
 import os
 import sys
 import threading
-from importlib.machinery import PathFinder
+from collections.abc import Callable, Iterable
+from importlib.machinery import ModuleSpec, PathFinder
 
-from lmres.adapters.bootstrap.accelerator import DeviceCounts, driver_in_use, torch_refuses_forks
+from lmres.adapters.bootstrap.accelerator import DeviceCounts, driver_in_use, in_child, torch_refuses_forks
 from lmres.link.modules import ALL_NAMES, OWN, Places, file_stamp, imported, variables_set
-
-TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from importlib.machinery import ModuleSpec
-    from typing import Any
 
 BY_PREFIX = {"tqdm.utils": "TQDM_", "networkx.utils.backends": "NETWORKX_", "fsspec.config": "FSSPEC"}
 """Modules that list all variables but use only those with this prefix. (tqdm is imported with torch wherever it is
@@ -53,14 +48,6 @@ class CannotStartWarm(BaseException):
         self.name = name
 
 
-def refuse_customization(places: Places) -> None:
-    """Refuse a ``sitecustomize`` or ``usercustomize``: it must run before all other imports."""
-    for name in ("sitecustomize", "usercustomize"):
-        spec = PathFinder.find_spec(name)
-        if spec is not None and not (name == "sitecustomize" and (spec.origin or "").startswith(places.library)):
-            raise CannotStartWarm(f"this interpreter has its own {name} ({spec.origin})")
-
-
 def _with_parents(names: Iterable[str]) -> Iterable[str]:
     """Yield each name after its packages, so that the outermost module with a side effect is found first."""
     for name in names:
@@ -72,10 +59,15 @@ def _with_parents(names: Iterable[str]) -> Iterable[str]:
 
 
 class Warmed:
-    """The imports and their side effects."""
+    """The imports and their side effects. While they run, it is the first finder in ``sys.meta_path``."""
 
     def __init__(self, places: Places) -> None:
+        for name in ("sitecustomize", "usercustomize"):  # these must run before all other imports
+            spec = PathFinder.find_spec(name)
+            if spec is not None and not (name == "sitecustomize" and (spec.origin or "").startswith(places.library)):
+                raise CannotStartWarm(f"this interpreter has its own {name} ({spec.origin})")
         self._places = places
+        self._unfit: CannotStartWarm | None = None
         self._before = dict(os.environ)
         self._folder = os.getcwd()  # noqa: PTH109
         self._environ = EnvironWatch()
@@ -84,47 +76,71 @@ class Warmed:
 
     def run(self, names: Iterable[str]) -> None:
         """Import ``names``. Raises CannotStartWarm if an import has a side effect that a worker must not have."""
-        guard = ImportBlocker(self._places, self._counts.divert)
-        sys.meta_path.insert(0, guard)
+        sys.meta_path.insert(0, self)
         self._environ.begin()
         state = _random_state()
         try:
             for name in _with_parents(names):
                 if name in sys.modules:
                     continue
-                guard.name = name
-                _import(name)
-                if guard.unfit is not None:  # the import caught our exception
-                    raise guard.unfit
-                state = _check_random(name, state)
+                self._import(name)
+                before, state = state, _random_state()
+                if any(then is not None and then != now for then, now in zip(before, state, strict=True)):
+                    raise CannotStartWarm(f"import {name} draws random numbers", name)
                 _check_leftovers(name)
         finally:
             self._environ.end()
             self._counts.end()
-            sys.meta_path.remove(guard)
+            sys.meta_path.remove(self)
         if torch_refuses_forks():
             raise CannotStartWarm("an import uses CUDA, so torch would refuse it in a forked worker")
-        self._compare()
+        for name in sorted(self._before.keys() | os.environ.keys()):
+            if self._before.get(name) != os.environ.get(name):
+                self.changed[name] = os.environ.get(name)
+        if os.getcwd() != self._folder:  # noqa: PTH109
+            raise CannotStartWarm("an import changed the working directory")
+
+    def _import(self, name: str) -> None:
+        self._environ.importing = name
+        try:
+            importlib.import_module(name)
+        except CannotStartWarm:
+            raise
+        except BaseException as error:
+            is_absent = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}.")
+            if not is_absent:
+                raise CannotStartWarm(f"import {name}: {error!r}"[:500], name) from error
+        if self._unfit is not None:  # the import caught our exception
+            raise self._unfit
+
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        """Raise CannotStartWarm if an import would load a module of the program."""
+        self._counts.divert()  # torch may be in the middle of its import
+        for finder in list(sys.meta_path):
+            find = getattr(finder, "find_spec", None)
+            if finder is self or find is None:
+                continue
+            spec: ModuleSpec | None = find(fullname, path, target)
+            if spec is not None:
+                if not self._places.has(spec):
+                    name = self._environ.importing
+                    reason = f"import {name} loads {fullname} from {spec.origin}, which is part of the program"
+                    self._unfit = CannotStartWarm(reason, name)
+                    raise self._unfit
+                return spec
+        return None
 
     def facts(self) -> dict[str, object]:
         """Return the facts from which the agent decides whether this process can become a given worker."""
         return {
-            "read": sorted(self._environ.read),
-            "listed": self._environ.listed,
+            "read": sorted(self._environ.first.keys() - {ALL_NAMES}),
+            "listed": ALL_NAMES in self._environ.first,
             "by": self._environ.first,
             "set": variables_set(self._before),
             "files": self._files(),
             "tops": sorted({name.partition(".")[0] for name in imported() if not name.startswith(OWN)}),
             "modules": len(sys.modules),
         }
-
-    def _compare(self) -> None:
-        now = dict(os.environ)
-        for name in sorted(self._before.keys() | now.keys()):
-            if self._before.get(name) != now.get(name):
-                self.changed[name] = now.get(name)
-        if os.getcwd() != self._folder:  # noqa: PTH109
-            raise CannotStartWarm("an import changed the working directory")
 
     def _files(self) -> dict[str, list[int]]:
         """Return the stamps of the interpreter, the site folders and each package's first file."""
@@ -138,100 +154,36 @@ class Warmed:
         return {path: stamp for path in sorted(paths) if (stamp := file_stamp(path)) is not None}
 
 
-def _import(name: str) -> None:
-    try:
-        importlib.import_module(name)
-    except ModuleNotFoundError as error:
-        if error.name is None or not (name == error.name or name.startswith(error.name + ".")):
-            raise CannotStartWarm(f"import {name}: {error!r}"[:500], name) from error
-    except CannotStartWarm:
-        raise
-    except BaseException as error:
-        raise CannotStartWarm(f"import {name}: {error!r}"[:500], name) from error
-
-
-class ImportBlocker:
-    """Raise an error if an import would load a module of the program. First in ``sys.meta_path`` during the imports.
-
-    ``on_import`` is called before each module is searched, also in the middle of another import.
-    """
-
-    def __init__(self, places: Places, on_import: Callable[[], None] = lambda: None) -> None:
-        self._on_import = on_import
-        self.name: str | None = None
-        self.unfit: CannotStartWarm | None = None
-        self._places = places
-
-    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        self._on_import()
-        for finder in list(sys.meta_path):
-            find = getattr(finder, "find_spec", None)
-            if finder is self or find is None:
-                continue
-            spec: ModuleSpec | None = find(fullname, path, target)
-            if spec is not None:
-                if not self._places.has(spec):
-                    reason = f"import {self.name} loads {fullname} from {spec.origin}, which is part of the program"
-                    self.unfit = CannotStartWarm(reason, self.name)
-                    raise self.unfit
-                return spec
-        return None
-
-
 class EnvironWatch:
     """Record which variables are read through ``os.environ``."""
 
     def __init__(self) -> None:
-        self.read: set[str] = set()
-        self.listed = False
-        self.first: dict[str, str] = {}  # variable: the module whose import read it first
-        self._class: Any = type(os.environ)
-        self._plain = {name: self._class.__dict__[name] for name in ("__getitem__", "__iter__", "__len__")}
+        self.importing = ""
+        self.first: dict[str, str] = {}
+        """For each variable the module whose import read it first. ``ALL_NAMES`` stands for a listing."""
+        self._plain = {name: vars(type(os.environ))[name] for name in ("__getitem__", "__iter__", "__len__")}
 
     def begin(self) -> None:
-        plain = self._plain
-
-        def getitem(env: object, key: object) -> object:
-            name = os.fsdecode(key) if isinstance(key, (str, bytes)) else repr(key)
-            if name not in self.read and not _is_read_by_prefix():
-                self.read.add(name)
-                self.first[name] = _importing()
-            return plain["__getitem__"](env, key)
-
-        def iterate(env: object) -> object:
-            self._note_listing()
-            return plain["__iter__"](env)
-
-        def length(env: object) -> object:
-            self._note_listing()
-            return plain["__len__"](env)
-
-        self._class.__getitem__, self._class.__iter__, self._class.__len__ = getitem, iterate, length
-
-    def _note_listing(self) -> None:
-        if not self.listed and not _is_read_by_prefix():
-            self.listed = True
-            self.first[ALL_NAMES] = _importing()
+        for name, function in self._plain.items():
+            setattr(type(os.environ), name, self._noting(function))
 
     def end(self) -> None:
         for name, function in self._plain.items():
-            setattr(self._class, name, function)
+            setattr(type(os.environ), name, function)
 
+    def _noting(self, plain: Callable[..., object]) -> Callable[..., object]:
+        def call(env: object, *keys: object) -> object:
+            key = keys[0] if keys else ALL_NAMES
+            name = os.fsdecode(key) if isinstance(key, (str, bytes)) else repr(key)
+            if name not in self.first:
+                reader = sys._getframe()
+                while reader.f_back and reader.f_globals.get("__name__") in (__name__, "os", "collections.abc"):
+                    reader = reader.f_back
+                if reader.f_globals.get("__name__") not in BY_PREFIX:
+                    self.first[name] = self.importing
+            return plain(env, *keys)
 
-def _is_read_by_prefix() -> bool:
-    """Return whether a module of ``BY_PREFIX`` is reading the environment."""
-    frame = sys._getframe(2)
-    while frame is not None and frame.f_globals.get("__name__") in (__name__, "os", "collections.abc"):
-        frame = frame.f_back  # type: ignore[assignment]
-    return frame is not None and frame.f_globals.get("__name__") in BY_PREFIX
-
-
-def _importing() -> str:
-    """Return the module of the list that is being imported."""
-    for finder in sys.meta_path:
-        if isinstance(finder, ImportBlocker):
-            return finder.name or ""
-    return ""
+        return call
 
 
 def _random_state() -> list[object]:
@@ -247,17 +199,12 @@ def _random_state() -> list[object]:
     return state
 
 
-def _check_random(name: str, before: list[object]) -> list[object]:
-    now = _random_state()
-    if any(then is not None and then != new for then, new in zip(before, now)):  # noqa: B905
-        raise CannotStartWarm(f"import {name} draws random numbers", name)
-    return now
-
-
 def _check_leftovers(name: str) -> None:
     if (use := driver_in_use()) is not None:
         raise CannotStartWarm(f"import {name} {use}", name)
-    if threading.active_count() > 1 or (_threads() > 1 and _survives_fork()):
+    if threading.active_count() == 1 and _threads() > 1:
+        in_child(lambda: 0)  # libraries that support forks end their idle threads before one: OpenBLAS does
+    if threading.active_count() > 1 or _threads() > 1:
         raise CannotStartWarm(f"import {name} starts a thread", name)
     with open(f"/proc/self/task/{os.getpid()}/children") as file:
         if file.read().strip():
@@ -271,13 +218,3 @@ def _threads() -> int:
         with open(f"/proc/self/task/{thread}/comm") as file:
             count += file.read() != "jemalloc_bg_thd\n"
     return count
-
-
-def _survives_fork() -> bool:
-    """Return whether this process still has other threads after a fork. Libraries that support forks end their idle
-    threads before it: OpenBLAS does."""
-    child = os.fork()
-    if child == 0:
-        os._exit(0)
-    os.waitpid(child, 0)
-    return _threads() > 1

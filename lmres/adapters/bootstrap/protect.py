@@ -29,47 +29,37 @@ RESTORE_S = 600.0
 
 def attach(text: str, session: WorkerSession, counter: StepCounter) -> None:
     """Attach to the vault. ``text``: the value of ``CHECKPOINT_VARIABLE``. Does not raise."""
+    report, resume_step = Reporter(session), 0
 
-    reporter = Reporter(session)
-    resume_step = 0
-    try:
-        settings = ResumeSettings.decode(text)
-        resume_step = settings.resume_step
-        if settings.is_managed:
-            session.managed = settings, counter
-        else:
-            _build(settings, session, counter, reporter)
-    except Exception as error:
-        reason = lack_of_torch(error) or str(error) or repr(error)
-        if resume_step:
-            end_worker(session, f"lmres.errors.{_error_name(error)}", reason)
-        reporter.off(reason)
-
-
-def _error_name(error: BaseException) -> str:
-    name = type(error).__name__
-    return name if name in ("ResumeError", "StateError", "ReshardRefused") else "VaultError"
-
-
-def _build(settings: ResumeSettings, session: WorkerSession, counter: StepCounter, reporter: Reporter) -> None:
-    from lmres.adapters.bootstrap.assemble import build
-
-    def on_failure(error: Exception) -> None:
+    def fail(error: Exception) -> None:
         may_be_helper = session.may_be_helper and not session.attachment.engine.attempts
         advice = f". If {sys.argv[0]} does not train, start it with LMRES_ATTACH=0" if may_be_helper else ""
         end_worker(session, f"lmres.errors.{type(error).__name__}", f"{error}{advice}")
 
-    vault, restored = open_vault(settings, int(os.environ["RANK"]), reporter)
-    session.attachment = build(
-        settings,
-        vault,
-        restored,
-        reporter,
-        counter.reached,
-        on_failure=on_failure,
-        on_aside=(lambda: _stop_protection(counter, reporter)) if settings.hands_off else None,
-    )
-    counter.follow(settings.resume_step)
+    def stop_protection() -> None:
+        counter.count()
+        report.off(
+            "the same failure occurred repeatedly, so the program runs without protection until its next restart"
+        )
+
+    try:
+        settings = ResumeSettings.decode(text)
+        resume_step = settings.resume_step
+        if settings.is_managed:
+            session.keep_for_manager((settings, counter))
+            return
+        from lmres.adapters.bootstrap.assemble import build
+
+        vault, restored = open_vault(settings, int(os.environ["RANK"]), report)
+        aside = stop_protection if settings.hands_off else None
+        session.protect_with(build(settings, vault, restored, report, counter.reached, on_failure=fail, on_aside=aside))
+        counter.follow(resume_step)
+    except Exception as error:
+        reason, name = lack_of_torch(error) or str(error) or repr(error), type(error).__name__
+        if resume_step:
+            name = name if name in ("ResumeError", "StateError", "ReshardRefused") else "VaultError"
+            end_worker(session, f"lmres.errors.{name}", reason)
+        report.off(reason)
 
 
 def open_vault(settings: ResumeSettings, rank: int, reporter: Reporter) -> tuple[WorkerVault, Restored | None]:
@@ -83,8 +73,3 @@ def open_vault(settings: ResumeSettings, rank: int, reporter: Reporter) -> tuple
         available = f"step {restored.step}" if restored is not None else "no state"
         raise StateError(f"the vault has {available} for rank {rank}, but the plan needs step {settings.resume_step}")
     return vault, restored
-
-
-def _stop_protection(counter: StepCounter, reporter: Reporter) -> None:
-    counter.count()
-    reporter.off("the same failure occurred repeatedly, so the program runs without protection until its next restart")

@@ -26,7 +26,7 @@ from lmres.adapters.enabled.files import FoundState, Ranks, StateFiles, interval
 from lmres.adapters.enabled.rounds import LoopRounds
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program import generators
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.runtime.interrupts import pass_on

@@ -15,7 +15,7 @@ from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from threading import get_ident
 from types import CodeType, FrameType
 
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 
 RETURNS = 0
 """In place of a line."""
@@ -102,7 +102,7 @@ class _Traced:
         self.renew()
 
     def renew(self) -> None:
-        if self._frames and sys.gettrace() is None and _is_main_thread():
+        if self._frames and sys.gettrace() is None and get_ident() == _MAIN:
             sys.settrace(self._at_call)
 
     def stop(self) -> None:
@@ -135,10 +135,6 @@ class _Left:
 
     def __del__(self) -> None:
         self._traced.renew()
-
-
-def _is_main_thread() -> bool:
-    return get_ident() == _MAIN
 
 
 _MAIN = get_ident()

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from lmres.adapters.interpose.table import SET_UP, Patch
-from lmres.adapters.interpose.untraced import untraced
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+    from types import CodeType
     from typing import Any
 
 _ABSENT = object()
@@ -38,12 +38,28 @@ def wrap(
         put(row, each, name, wrapper)
 
 
+def replacing(row: Patch, owner: object, name: str, *also: object) -> Callable[[Callable[..., object]], None]:
+    """Return a decorator that puts its function in the place of the original, as ``wrap`` does."""
+    return lambda call: wrap(row, owner, name, lambda _: call, *also)
+
+
 def layer(original: Callable[..., object], call: Callable[..., object]) -> Any:
     """Return ``call``, made to look like ``original``. A compiler skips it, but not the functions that it calls."""
     import functools
 
     untraced(call.__code__)
     return functools.wraps(original)(call)
+
+
+def untraced(code: CodeType, *, all_below: bool = False) -> None:
+    """Hide our code from ``torch.compile``, but not the functions that it calls, unless ``all_below``."""
+    try:
+        from torch._C._dynamo import eval_frame as frames
+
+        skip, look = frames._FrameAction.SKIP, frames._FrameAction.DEFAULT
+        frames.set_code_exec_strategy(code, frames._FrameExecStrategy(skip, skip if all_below else look))
+    except (AttributeError, ImportError, TypeError):
+        return  # another torch version: the compiler then traces our wrapper too
 
 
 def is_installed(row: Patch) -> bool:

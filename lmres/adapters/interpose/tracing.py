@@ -8,7 +8,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 
 TraceFunction = Callable[..., Any]
 """Of a debugger or of ``coverage``."""

@@ -112,7 +112,7 @@ class ReplicaEngine:
         settings, vault, stored = _open_vault(encoded, rank, session, report)
         counter.follow(0)
         engine = cls(replace(settings, adapter=adapter), vault, stored, report, on_step=counter.reached, fail=fail)
-        session.attachment = engine._parts
+        session.protect_with(engine._parts)
         return engine
 
     def _stepped(self, step: int) -> None:

@@ -50,7 +50,8 @@ class ManagerSnapshots:
     def __init__(
         self, session: WorkerSession, state: Callable[[], object], max_of_ranks: Callable[[int], list[int]]
     ) -> None:
-        (self._settings, self.counter), session.managed = session.managed, None  # a later Manager has other steps
+        self._settings, self.counter = session.managed
+        session.keep_for_manager(None)  # a later Manager has other steps
         self._session, self._state, self._report = session, state, Reporter(session)
         self._pace = CapturePace(
             self._settings.interval_steps, self._settings.overhead_budget / RARELY, self._settings.keep_every

@@ -21,7 +21,7 @@ from types import CodeType, FrameType, GeneratorType
 
 import torch
 
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program import loop_end
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.route import WITHIN_A_STEP, Route, Running, Site

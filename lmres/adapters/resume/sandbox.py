@@ -33,7 +33,7 @@ from types import FrameType
 from typing import Any, Literal
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program.outputs import places
 from lmres.adapters.resume import silence
 from lmres.adapters.resume.scratch import ScratchFiles

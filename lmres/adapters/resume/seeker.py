@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Any, Protocol
 
 from lmres.adapters.interpose.lines import instructions_kept
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program import loop_end
 from lmres.adapters.program.route import Route, Site, calls_to
 from lmres.adapters.program.source import SourceLoop, Statement, Text, function_of

@@ -33,7 +33,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from lmres.adapters.capture.tensors import quiet
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.resume import unseen
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.variables.scopes import module_of

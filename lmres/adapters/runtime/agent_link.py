@@ -18,19 +18,7 @@ import select
 import struct
 import time
 
-from lmres.link.page import (
-    BEYOND_AT,
-    COUNTERS,
-    COUNTERS_AT,
-    EVENT,
-    EVENT_AT,
-    HEADER,
-    PAGE_BYTES,
-    PAGE_MAGIC,
-    PAGE_VERSION,
-    PAUSE,
-    PAUSE_AT,
-)
+from lmres.link import page as layout
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -49,10 +37,10 @@ _NUMBER = struct.Struct("i")
 class WorkerSession:
     """An attached worker. ``page`` is the mapped progress page; in a forked child it is private memory."""
 
-    def __init__(self, channel: int, page: mmap.mmap) -> None:
+    def __init__(self, channel: int, page: mmap.mmap, *, may_be_helper: bool) -> None:
         self.page: mmap.mmap | bytearray = page
         self.crashing = False
-        self.may_be_helper = False
+        self.may_be_helper = may_be_helper
         """Whether this process runs below a wrapper and has made no step yet."""
         self.attachment: Any = None
         self.managed: Any = None
@@ -71,17 +59,7 @@ class WorkerSession:
     @property
     def step(self) -> int:
         """Completed optimizer steps."""
-        return int(COUNTERS.unpack_from(self.page, COUNTERS_AT)[0])
-
-    @property
-    def pause_at(self) -> int:
-        """The step after which the agent asks the worker to pause; 0 for none."""
-        return int(PAUSE.unpack_from(self.page, PAUSE_AT)[0])
-
-    @property
-    def beyond(self) -> int:
-        """The steps that the worker makes between saving that step and its pause."""
-        return int(PAUSE.unpack_from(self.page, BEYOND_AT)[0])
+        return int(layout.COUNTERS.unpack_from(self.page, layout.COUNTERS_AT)[0])
 
     @property
     def attached(self) -> bool:
@@ -90,7 +68,28 @@ class WorkerSession:
     @property
     def has_page(self) -> bool:
         """False in a forked child, and in a launcher while the agent has attached its child."""
-        return self.attached and HEADER.unpack_from(self.page)[2] == os.getpid()
+        return self.attached and layout.HEADER.unpack_from(self.page)[2] == os.getpid()
+
+    def protect_with(self, attachment: object) -> None:
+        self.attachment = attachment
+
+    def keep_for_manager(self, managed: object) -> None:
+        """Keep what a ``Manager`` needs. None: one has taken it."""
+        self.managed = managed
+
+    def watch_with(self, watch: object) -> None:
+        self.watch = watch
+
+    def hold_signals_with(self, signals: object) -> None:
+        self.signals = signals
+
+    def note_step(self) -> None:
+        self.may_be_helper = False
+        if self.signals is not None:
+            self.signals.at_step()
+
+    def note_crash(self) -> None:
+        self.crashing = True
 
     def send(self, message: LinkMessage) -> bool:
         """Send a message; drop it if the agent is not ready within ``_SEND_MS``. Return whether it was sent."""
@@ -127,7 +126,11 @@ class WorkerSession:
             return
         if not self.send(Holding()):
             return
-        end, reader = time.monotonic() + _hold_s(), LinkReader()
+        try:
+            hold_s = float(os.environ.get(HOLD_VARIABLE, DEFAULT_HOLD_S))
+        except ValueError:
+            hold_s = DEFAULT_HOLD_S
+        end, reader = time.monotonic() + hold_s, LinkReader()
         while self._usable() and (left_s := end - time.monotonic()) > 0:
             # In turns: a signal that comes just before the call, or to another thread, does not end it.
             if not _poll(self._channel, select.POLLIN, min(250, int(left_s * 1000) + 1)):
@@ -144,15 +147,15 @@ class WorkerSession:
     def mark_progress(self) -> None:
         """Record progress without an optimizer step."""
         moment = time.monotonic_ns()
-        COUNTERS.pack_into(self.page, COUNTERS_AT, self.step, moment)
-        EVENT.pack_into(self.page, EVENT_AT, next(self.events), moment)
+        layout.COUNTERS.pack_into(self.page, layout.COUNTERS_AT, self.step, moment)
+        layout.EVENT.pack_into(self.page, layout.EVENT_AT, next(self.events), moment)
 
     def detach(self) -> None:
         """Detach a forked child: it is not the worker."""
         if self._usable():
             os.close(self._channel)
         self._channel = -1
-        self.page = bytearray(PAGE_BYTES)
+        self.page = bytearray(layout.PAGE_BYTES)
         if self.watch is not None:
             self.watch.detach()
 
@@ -172,7 +175,7 @@ def current() -> WorkerSession | None:
     return _session if _session is not None and _session.attached else None
 
 
-def connect(numbers: str) -> WorkerSession | None:
+def connect(numbers: str, *, may_be_helper: bool = False) -> WorkerSession | None:
     """Connect to the agent through the descriptors in ``numbers``, written as ``REPORT,PAGE``.
 
     Raises ``ValueError`` or ``OSError`` if they are not from an agent. Returns None if this process is not the worker:
@@ -182,19 +185,20 @@ def connect(numbers: str) -> WorkerSession | None:
     channel, page_fd = (int(number) for number in numbers.split(","))
     try:
         identity = _identity(channel)
-        page = mmap.mmap(page_fd, PAGE_BYTES)
+        page = mmap.mmap(page_fd, layout.PAGE_BYTES)
     except OSError:
         return None  # a process in between closed the descriptors, so this is not the worker
-    magic, version, writer = HEADER.unpack_from(page)
-    if magic != PAGE_MAGIC or version != PAGE_VERSION:
-        raise ValueError(f"progress page {magic!r} version {version}, expected {PAGE_MAGIC!r} version {PAGE_VERSION}")
+    magic, version, writer = layout.HEADER.unpack_from(page)
+    if magic != layout.PAGE_MAGIC or version != layout.PAGE_VERSION:
+        expected = f"{layout.PAGE_MAGIC!r} version {layout.PAGE_VERSION}"
+        raise ValueError(f"progress page {magic!r} version {version}, expected {expected}")
     if writer not in (0, os.getpid()) or identity[0] != 0o140000:
         return None
-    HEADER.pack_into(page, 0, magic, version, os.getpid())
+    layout.HEADER.pack_into(page, 0, magic, version, os.getpid())
     os.close(page_fd)  # the mapping stays
     os.set_inheritable(channel, False)
     os.set_blocking(channel, False)
-    _session = session = WorkerSession(channel, page)
+    _session = session = WorkerSession(channel, page, may_be_helper=may_be_helper)
     os.register_at_fork(after_in_child=session.detach)
     return session
 
@@ -226,14 +230,6 @@ def report_fact(name: str, value: str) -> None:
 
     if (session := current()) is not None:
         session.send(WorkerFact(name, value))
-
-
-def _hold_s() -> float:
-    """Return how long a failed worker waits for the plan, in seconds."""
-    try:
-        return max(0.0, float(os.environ.get(HOLD_VARIABLE, DEFAULT_HOLD_S)))
-    except ValueError:
-        return DEFAULT_HOLD_S
 
 
 def _identity(descriptor: int) -> tuple[int, int, int]:

@@ -13,7 +13,6 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 from typing import Protocol
@@ -38,62 +37,49 @@ def install() -> None:
 
 
 def _patch(module: ModuleType) -> None:
-    patches.wrap(table.BUILD_LOCKS, module.FileBaton, "try_acquire", _acquiring)
-    patches.wrap(table.BUILD_LOCKS, module.FileBaton, "release", _releasing)
-    patches.wrap(table.BUILD_LOCKS, module.FileBaton, "wait", _waiting)
+    kind = module.FileBaton
+    acquire, free, wait_for = kind.try_acquire, kind.release, kind.wait
 
-
-def _acquiring(original: Callable[[_Baton], bool]) -> Callable[[_Baton], bool]:
+    @patches.replacing(table.BUILD_LOCKS, kind, "try_acquire")
     def try_acquire(baton: _Baton) -> bool:
         path = Path(baton.lock_file_path)
-        if is_held := original(baton) or _take_over(path):
-            ended, name = threading.Event(), _MARK + os.urandom(8).hex()
-            thread = threading.Thread(target=_beat, args=(path, name, ended), name="lmres-lock", daemon=True)
-            thread.start()
-            vars(baton)[_BEATING] = ended, thread
-        return is_held
+        if not acquire(baton):
+            if not (count := _stale_count(path)):
+                return False
+            try:
+                path.with_name(f".{path.name}-{count}").touch(exist_ok=False)
+            except OSError:  # another process was first to take it over
+                return False
+            say(f"lmres: the build that has locked {path} was interrupted, so this process builds")
+        ended = threading.Event()
+        thread = threading.Thread(target=_beat, args=(path, ended), name="lmres-lock", daemon=True)
+        thread.start()
+        vars(baton)[_BEATING] = ended, thread
+        return True
 
-    return try_acquire
-
-
-def _releasing(original: Callable[[_Baton], None]) -> Callable[[_Baton], None]:
+    @patches.replacing(table.BUILD_LOCKS, kind, "release")
     def release(baton: _Baton) -> None:
         ended, thread = vars(baton).pop(_BEATING, (None, None))
         if ended is not None:
             ended.set()
             thread.join(STALE_S)
-        original(baton)
+        free(baton)
 
-    return release
-
-
-def _waiting(original: Callable[[_Baton], None]) -> Callable[[_Baton], None]:
+    @patches.replacing(table.BUILD_LOCKS, kind, "wait")
     def wait(baton: _Baton) -> None:
         while _count(path := Path(baton.lock_file_path)):
             if _stale_count(path):  # the caller would take the build for complete. Its next start builds
                 raise ProgramError(f"the build that has locked {path} was interrupted while this process waited for it")
-        original(baton)
-
-    return wait
+        wait_for(baton)
 
 
-def _beat(path: Path, name: str, ended: threading.Event) -> None:
+def _beat(path: Path, ended: threading.Event) -> None:
+    name = _MARK + os.urandom(8).hex()
     for count in itertools.count():
         with contextlib.suppress(OSError), path.open("r+") as file:  # other hosts see it once it is closed
             file.write(f"{name}-{count:012}")
         if ended.wait(BEAT_S):
             return
-
-
-def _take_over(path: Path) -> bool:
-    if not (count := _stale_count(path)):
-        return False
-    try:
-        path.with_name(f".{path.name}-{count}").touch(exist_ok=False)
-    except OSError:  # another process was first
-        return False
-    say(f"lmres: the build that has locked {path} was interrupted, so this process builds")
-    return True
 
 
 def _stale_count(path: Path) -> str:

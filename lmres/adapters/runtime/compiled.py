@@ -42,10 +42,11 @@ class CompiledBundles:
         self._left = MAX_BUNDLES
         self._known: set[Hashable] = set()
         """The artifacts and the libraries that are in a bundle."""
-        when_imported("torch._dynamo.callback", self._register, "a standby has to compile")
 
-    def _register(self, module: ModuleType) -> None:
-        module.callback_handler.register_start_callback(self._before_compiling)
+        def register(module: ModuleType) -> None:
+            module.callback_handler.register_start_callback(self._before_compiling)
+
+        when_imported("torch._dynamo.callback", register, "a standby has to compile")
 
     def _before_compiling(self, _: object) -> None:
         self._has_compiled = True
@@ -69,13 +70,13 @@ class CompiledBundles:
             say(f"lmres: {lost}: {error!r:.300}")
 
     def _pack(self) -> None:
-
+        from torch._inductor.runtime.cache_dir_utils import cache_dir
         from torch.compiler._cache import CacheArtifactManager as manager
 
         new = [each for each in list(manager._seen_artifacts) if each not in self._known]
         if not new:
             return
-        cache, machine = _cache_folder(), _machine()
+        cache, machine = Path(cache_dir()).resolve(), _machine()
         libraries = sorted(_libraries(cache) - self._known)
         self._known.update(new, libraries)
         self._left -= 1
@@ -95,10 +96,10 @@ class CompiledBundles:
         self._session.send(Compiled())
 
     def _unpack(self) -> None:
-
         has_kernels, here = False, _machine()
         for path in sorted(Path(self._state_dir, RECEIVED).glob(f"*{BUNDLE_SUFFIX}")):
             from torch._inductor import codecache
+            from torch._inductor.runtime.cache_dir_utils import cache_dir
 
             with zipfile.ZipFile(path) as bundle:
                 torch.compiler.load_cache_artifacts(bundle.read(_ARTIFACTS))
@@ -106,17 +107,10 @@ class CompiledBundles:
                     machine, _, library = name.partition("/")
                     if machine == here:
                         has_kernels |= _is_cpu_kernel(library)
-                        if not (place := _cache_folder() / library).exists():
+                        if not (place := Path(cache_dir(), library)).exists():
                             codecache.write_atomic(str(place), bundle.read(name), make_dirs=True)
         if has_kernels:
             patches.wrap(table.HEADERS, codecache, "_precompile_header", lambda _: lambda *args, **kwargs: None)
-
-
-def _cache_folder() -> Path:
-
-    from torch._inductor.runtime.cache_dir_utils import cache_dir
-
-    return Path(cache_dir()).resolve()
 
 
 def _is_cpu_kernel(library: str) -> bool:
@@ -135,7 +129,6 @@ def _libraries(cache: Path) -> set[str]:
 
 def _machine() -> str:
     """Return a name that is equal on hosts that can run each other's libraries."""
-
     with open("/proc/cpuinfo", errors="replace") as lines:
         features = next((line for line in lines if line.startswith(("flags", "Features"))), os.uname().nodename)
     return hashlib.sha256(repr((features, os.confstr("CS_GNU_LIBC_VERSION"), sys.version)).encode()).hexdigest()[:16]

@@ -15,7 +15,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import torch.distributed as dist
@@ -30,15 +29,13 @@ _RUNNABLE = b"(pt_gloo_runloop) R"
 def install() -> None:
     if not dist.is_available():
         return
+    original = dist.destroy_process_group
 
-    def waiting(original: Callable[..., None]) -> Callable[..., None]:
-        def destroy_process_group(*args: object, **kwargs: object) -> None:
-            original(*args, **kwargs)
-            wait_until_idle()
+    @patches.replacing(table.END_OF_GROUPS, dist, "destroy_process_group", dist.distributed_c10d)
+    def destroy_process_group(*args: object, **kwargs: object) -> None:
+        original(*args, **kwargs)
+        wait_until_idle()
 
-        return destroy_process_group
-
-    patches.wrap(table.END_OF_GROUPS, dist, "destroy_process_group", waiting, dist.distributed_c10d)
     atexit.register(wait_until_idle)
 
 

@@ -9,7 +9,6 @@ While a graph is being recorded our code must not use the device, because CUDA w
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from types import ModuleType
 
@@ -44,7 +43,7 @@ def install(module: ModuleType) -> None:
     kind = module.CUDAGraph
     begin, end, replay = kind.capture_begin, kind.capture_end, kind.replay
 
-    @functools.wraps(begin)
+    @patches.replacing(table.GRAPHS, kind, "capture_begin")
     def capture_begin(self: object, *args: object, **kwargs: object) -> object:
         global _recording
         for call in before:
@@ -58,7 +57,7 @@ def install(module: ModuleType) -> None:
         setattr(self, _KEPT, _recording)
         return result
 
-    @functools.wraps(end)
+    @patches.replacing(table.GRAPHS, kind, "capture_end")
     def capture_end(self: object, *args: object, **kwargs: object) -> object:
         global _recording
         _recording = None
@@ -67,12 +66,9 @@ def install(module: ModuleType) -> None:
         finally:
             _ended()
 
-    @functools.wraps(replay)
+    @patches.replacing(table.GRAPHS, kind, "replay")
     def replayed(self: object, *args: object, **kwargs: object) -> object:
         result = replay(self, *args, **kwargs)
         for call in getattr(self, _KEPT, ()):
             call()
         return result
-
-    for name, function in {"capture_begin": capture_begin, "capture_end": capture_end, "replay": replayed}.items():
-        patches.put(table.GRAPHS, kind, name, function)

@@ -8,6 +8,7 @@ import time
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.link import messages
 from lmres.link.modules import imported, pack, variables_set
+from lmres.link.page import BEYOND_AT, PAUSE, PAUSE_AT
 from lmres.system.log_output import say
 from lmres.system.words import counted
 
@@ -81,10 +82,12 @@ class Reporter:
             say(f"lmres: {remark}")
 
     def pause_at(self) -> int:
-        return self._session.pause_at
+        """Return the step after which the agent asks the worker to pause; 0 for none."""
+        return int(PAUSE.unpack_from(self._session.page, PAUSE_AT)[0])
 
     def beyond(self) -> int:
-        return self._session.beyond
+        """Return the steps that the worker makes between saving that step and its pause."""
+        return int(PAUSE.unpack_from(self._session.page, BEYOND_AT)[0])
 
     def paused(self, step: int, *, not_before: int = 0, problem: str = "") -> None:
         self._session.send(messages.PauseAnswer(step, not_before, problem))

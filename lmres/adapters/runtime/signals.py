@@ -91,8 +91,15 @@ class Signals:
         self._is_due = self._is_delivering = self._has_handled_stop = False
         self._read, self._write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._reading = threading.RLock()
-        _show_as_default()
-        self._take_wakeups()
+        # A worker begins with the user signals ignored. Lightning would take that for a handler, and not set its own.
+        ignored = [number for number in USER_SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, ignored)
+        for number in ignored:
+            signal.signal(number, signal.SIG_DFL)
+            _set_in_libc(number, signal.SIG_IGN)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        if (theirs := signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)) != -1:
+            signal.set_wakeup_fd(theirs)
         if signal.getsignal(_DUE) is signal.SIG_DFL:
             signal.signal(_DUE, lambda _, frame: self.deliver(frame))
         threading.Thread(target=self._watch, name="lmres-signals", daemon=True).start()
@@ -148,19 +155,14 @@ class Signals:
             for number in _WATCHED:
                 action = _getsignal(number)
                 is_default = action == signal.SIG_DFL and number in END_SIGNALS and number not in self._of_libraries
-                if is_default and _is_caught(number):  # by faulthandler or a library in C
+                if is_default and is_among(number, b"SigCgt"):  # by faulthandler or a library in C
                     self._of_libraries.add(number)
-                    continue
-                if type(action) is not _Holder and (callable(action) or is_default):
-                    self._stand_in(number, action)
-
-    def _stand_in(self, number: int, action: Action) -> None:
-        """The program's handler may just have run. The thread would take that signal for one that is held."""
-        with self._reading:
-            signal.signal(number, _Holder(self, action))
-            if number in self._report_wakeups() and number not in self._held:
-                self._report_unseen(number)
-        os.write(self._write, b"\0")
+                elif type(action) is not _Holder and (callable(action) or is_default):
+                    with self._reading:  # its handler may just have run; the thread would take that signal as held
+                        signal.signal(number, _Holder(self, action))
+                        if number in self._report_wakeups() and number not in self._held:
+                            self._report(number, is_unseen=True)
+                    os.write(self._write, b"\0")
 
     def at_forward(self, frame: FrameType) -> None:
         word = self._word(DELIVERY_AT)
@@ -198,7 +200,8 @@ class Signals:
         self._report(number)
         if not callable(action):
             if not self._has_handled_stop:  # else that handler has its time, and the agent kills
-                _die(number)
+                _set_in_libc(number, signal.SIG_DFL)
+                os.kill(os.getpid(), number)
         elif self._is_stopped or self.program is None:
             self._has_handled_stop = self._is_stopped
             action(number, frame)
@@ -206,10 +209,6 @@ class Signals:
             self.program.run_handler(lambda: action(number, frame), frame)
             if self.has_trained and self._got <= set(USER_SIGNALS):
                 self.forget()
-
-    def _take_wakeups(self) -> None:
-        if (theirs := signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)) != -1:
-            signal.set_wakeup_fd(theirs)
 
     def _leave_child(self) -> None:
         self.program, self._held = None, {}
@@ -223,13 +222,11 @@ class Signals:
 
     # -- any thread ----------------------------------------------------------------------------------------------------
 
-    def _report(self, number: int, *, is_held: bool = False) -> None:
+    def _report(self, number: int, *, is_held: bool = False, is_unseen: bool = False) -> None:
+        if is_unseen:
+            self._unseen = self._unseen | {number}
         self._got, self._got_at = self._got if is_held else self._got | {number}, self._session.step
         self._session.send(GotSignal(signal.Signals(number).name, is_held))
-
-    def _report_unseen(self, number: int) -> None:
-        self._unseen = self._unseen | {number}
-        self._report(number)
 
     def _report_wakeups(self) -> bytes:
         """Report the signals that have gone to the program's own handlers. Return all that have come."""
@@ -239,7 +236,7 @@ class Signals:
                 numbers = os.read(self._read, 4096)
             for number in set(numbers).intersection(_WATCHED):
                 if type(signal.getsignal(number)) is not _Holder:
-                    self._report_unseen(number)
+                    self._report(number, is_unseen=True)
         return numbers
 
     def _watch(self) -> None:
@@ -259,11 +256,6 @@ class Signals:
                 signal.pthread_kill(threading.main_thread().ident or 0, _DUE)
 
 
-def install(session: WorkerSession) -> Signals | None:
-    """Return None if another thread imports torch, since only the main thread may set handlers."""
-    return Signals(session) if threading.current_thread() is threading.main_thread() else None
-
-
 _getsignal: Callable[[int], Action] = vars(signal)["_signal"].getsignal
 """``signal.getsignal`` takes microseconds, since it tries to find each handler in an enumeration."""
 
@@ -275,22 +267,8 @@ def _set_in_libc(number: int, action: int) -> None:
     handle(number, int(action))
 
 
-def _is_caught(number: int) -> bool:
+def is_among(number: int, *masks: bytes) -> bool:
+    """Return whether the kernel lists a signal as caught (``SigCgt``) or ignored (``SigIgn``) by this process."""
     with contextlib.suppress(OSError), open("/proc/self/status", "rb") as status:
-        return any(int(line.split()[1], 16) >> number - 1 & 1 for line in status if line.startswith(b"SigCgt:"))
+        return any(int(line.split()[1], 16) >> number - 1 & 1 for line in status if line.startswith(masks))
     return False
-
-
-def _die(number: int) -> None:
-    _set_in_libc(number, signal.SIG_DFL)
-    os.kill(os.getpid(), number)
-
-
-def _show_as_default() -> None:
-    """A worker begins with the user signals ignored. Lightning would take that for a handler, and not set its own."""
-    ignored = [number for number in USER_SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, ignored)
-    for number in ignored:
-        signal.signal(number, signal.SIG_DFL)
-        _set_in_libc(number, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -31,15 +31,6 @@ _PAUSE_FACTOR = 5000
 """The pause between two looks at the open files, as a multiple of the time that a look takes."""
 
 
-def install(session: WorkerSession, each_step: Callable[[], None]) -> StepCounter:
-    """Start counting, once torch is imported. ``each_step`` is called after every new step; it must be cheap and must
-    not raise."""
-    counter = StepCounter(session, each_step)
-    register_optimizer_step_post_hook(counter.hook())
-    torch.cuda._lazy_call(lambda: graphs.install(torch.cuda.graphs))
-    return counter
-
-
 def around_steps(make: Callable[[Any], Any]) -> None:
     """Put ``make(step)`` in the place of each optimizer's ``step``, inside the hooks that torch adds to it."""
     hooked = Optimizer.profile_hook_step
@@ -75,7 +66,8 @@ class StepCounter:
     """Write the step count to the progress page, and report the first step of this process to the agent.
 
     Normally it counts the steps that optimizers complete. Code that restores a step knows the count better: it calls
-    ``follow`` to take over, and then ``reached`` after each step.
+    ``follow`` to take over, and then ``reached`` after each step. ``each_step`` is called after every new step; it must
+    be cheap and must not raise.
     """
 
     def __init__(self, session: WorkerSession, each_step: Callable[[], None]) -> None:
@@ -85,7 +77,13 @@ class StepCounter:
         self._made = 0
         self._rounds = Rounds()
         self._is_led = False
-        self._open_files = _OpenFiles(session)
+        self._next_look_s = 0.0
+        self._kept_open: KeptOpen | None = None
+
+    def install(self) -> None:
+        """Start counting."""
+        register_optimizer_step_post_hook(self.hook())
+        torch.cuda._lazy_call(lambda: graphs.install(torch.cuda.graphs))
 
     def follow(self, step: int) -> None:
         """From now on only ``reached`` sets the count. ``step`` steps are complete already."""
@@ -127,28 +125,18 @@ class StepCounter:
         session = self._session
         if not session.attached:
             return
-        self._open_files.at_step()
+        if time.monotonic() >= self._next_look_s and not NOTE.unpack_from(session.page, SAVES_AT)[0]:
+            self._report_open_files()  # not while another thread saves
         if self._made == 1:
             FIRST.pack_into(session.page, FIRST_AT, moment)
             session.send(FirstStep(step))
         elif self._made == 2:  # the first step has imported the lazy modules, so the list is complete now
             report_modules(session)
 
-
-class _OpenFiles:
-    """Reports the files that the program keeps open, at its first step and when they have changed."""
-
-    def __init__(self, session: WorkerSession) -> None:
-        self._session = session
-        self._next_s = 0.0
-        self._reported: KeptOpen | None = None
-
-    def at_step(self) -> None:
-        began_s, session = time.monotonic(), self._session
-        if began_s < self._next_s or NOTE.unpack_from(session.page, SAVES_AT)[0]:  # another thread may be saving
-            return
-        work_s = time.thread_time()
+    def _report_open_files(self) -> None:
+        """Report the files that the program keeps open, if they have changed."""
+        began_s, work_s = time.monotonic(), time.thread_time()
         found = KeptOpen(frozenset(map(checksum, written_files(os.getpid())[:MAX_KEPT_OPEN])))
-        self._next_s = began_s + max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.thread_time() - work_s))
-        if found != self._reported and session.send(found):
-            self._reported = found
+        self._next_look_s = began_s + max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.thread_time() - work_s))
+        if found != self._kept_open and self._session.send(found):
+            self._kept_open = found

@@ -9,40 +9,24 @@ An operation on CUDA tensors is only queued, so it also gets a span on the devic
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 from threading import get_ident
 from typing import Any
 
 import torch
 from torch._ops import OpOverload
 
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.watch.groups import PageMemory, WatchedGroup, ranks_of, ranks_text
 from lmres.adapters.watch.marks import BACKWARD, COLLECTIVE, WorkerWatch
 from lmres.adapters.watch.timeline import WAIT, DeviceTimeline
-from lmres.link.page import (
-    COUNTERS,
-    COUNTERS_AT,
-    OP_BYTES,
-    PARTNERS,
-    PARTNERS_AT,
-    PARTNERS_WITHIN_STEPS,
-    SHAPE_BYTES,
-)
+from lmres.link import page as layout
 
-NOT_COUNTED = ("send", "recv", "recv_any_source")
-"""These are not counted, because their number legitimately differs between the ranks of a group."""
 _WITH_PARTNER = (b"send", b"recv")
 """Their argument after the group is the other rank, counted within the group."""
-BLOCKING = ("monitored_barrier",)
 _KEY = "BackendSelect"
-_MAX_SHAPES = 4096
 _MAX_GROUPS = 4096
-_UNEQUAL = "alltoall"
-"""For these operations only the type is recorded, because shapes legitimately differ between ranks."""
-_SECOND = ("gather", "gather_into_tensor")
-"""The shape is taken from the second argument, because the first is empty on ranks that receive nothing."""
 _HOST, _ELSEWHERE = -1, -2
 """Where a tensor is, if not on a CUDA device: on the CPU; on another kind of device, or there is no tensor."""
 _libraries: list[torch.library.Library] = []
@@ -56,7 +40,6 @@ class Collectives:
         self._watch = watch
         self._groups: dict[tuple[str, int], WatchedGroup | None] = {}
         self._members: dict[WatchedGroup, list[int]] = {}
-        self._shapes: dict[Hashable, bytes] = {}
         self._unbox = torch.distributed.ProcessGroup.unbox
         self._key = getattr(torch._C.DispatchKey, _KEY)
         self._modes = getattr(torch._C, "_len_torch_function_stack", lambda: 0)
@@ -64,7 +47,6 @@ class Collectives:
         self._partners = Partners(page)
 
     def install(self) -> None:
-        """Register our functions."""
         for function in (DeviceTimeline.open, DeviceTimeline.close, DeviceTimeline.launch, self._await_backward):
             untraced(function.__code__, all_below=True)
         for wrapper in (DeviceTimeline.waiting, self._launch):
@@ -75,21 +57,18 @@ class Collectives:
             op = getattr(torch.ops.c10d, name).default
             arguments = op._schema.arguments
             places = [i for i, a in enumerate(arguments) if "ProcessGroup" in str(a.type)]
-            if not places or self._has_kernel(f"c10d::{name}"):
+            if not places:
                 continue
             flags = [i for i, a in enumerate(arguments) if a.name == "async_op"]
             kernel = self._kernel(op, name.strip("_"), places[0], flags[0] if flags else len(arguments))
             library.impl(name, kernel, _KEY, with_keyset=True)
-        for name in ("wait_tensor", "wait_tensors"):
-            self._install_wait(name)
+        functional = torch.library.Library("_c10d_functional", "IMPL")
+        _libraries.append(functional)
+        for name in sorted({"wait_tensor", "wait_tensors"}.intersection(_names("_c10d_functional"))):
+            functional.impl(name, self._wait(getattr(torch.ops._c10d_functional, name).default), _KEY, with_keyset=True)
 
-    def _install_wait(self, name: str) -> None:
+    def _wait(self, op: OpOverload) -> Callable[..., object]:
         """Record an operation with which compiled graphs and distributed tensors wait."""
-        if name not in _names("_c10d_functional") or self._has_kernel(f"_c10d_functional::{name}"):
-            return
-        library = torch.library.Library("_c10d_functional", "IMPL")
-        _libraries.append(library)
-        op = getattr(torch.ops._c10d_functional, name).default
         watch, key, device = self._watch, self._key, self._watch.device
 
         def wait(keyset: torch._C.DispatchKeySet, *args: object) -> object:
@@ -99,18 +78,15 @@ class Collectives:
                 return call(keyset.remove(key), *args)
             return watch.within(COLLECTIVE, call, (keyset.remove(key), *args), {})
 
-        library.impl(name, wait, _KEY, with_keyset=True)
-
-    def _has_kernel(self, name: str) -> bool:
-        return bool(torch._C._dispatch_has_kernel_for_dispatch_key(name, _KEY))
+        return wait
 
     def _kernel(self, op: OpOverload, name: str, group_at: int, flag_at: int) -> Callable[..., object]:
         watch, key, note, codes = self._watch, self._key, self._note, self._watch.codes
-        encoded = name.encode()[:OP_BYTES]
-        counts = name not in NOT_COUNTED
-        tensor_at = 1 if name in _SECOND else 0
-        typed = _UNEQUAL in name
-        blocking = name in BLOCKING
+        encoded = name.encode()[: layout.OP_BYTES]
+        counts = name not in ("send", "recv", "recv_any_source")  # their number legitimately differs between ranks
+        tensor_at = 1 if name in ("gather", "gather_into_tensor") else 0  # the first is empty where nothing arrives
+        typed = "alltoall" in name  # only the type is recorded, because shapes legitimately differ between ranks
+        blocking = name == "monitored_barrier"
 
         def kernel(keyset: torch._C.DispatchKeySet, *args: object, **kwargs: object) -> object:
             keyset = keyset.remove(key)
@@ -134,15 +110,7 @@ class Collectives:
         return kernel
 
     def _launch(
-        self,
-        op: OpOverload,
-        device: int,
-        group: WatchedGroup,
-        number: int,
-        waits: bool,
-        /,
-        *args: object,
-        **kwargs: object,
+        self, op: OpOverload, device: int, group: WatchedGroup, number: int, waits: bool, /, *args: object, **kw: object
     ) -> object:
         """Queue an operation on a device, inside a span."""
         timeline = self._watch.device
@@ -153,7 +121,7 @@ class Collectives:
             if span is not None and not waits:
                 timeline.waiters.update((self._watch.main, get_ident()))
                 self._await_backward()
-            return op.redispatch(*args, **kwargs)
+            return op.redispatch(*args, **kw)
         finally:
             timeline.close(span)
 
@@ -178,71 +146,55 @@ class Collectives:
             self._watch.sync = None
             process_group = self._unbox(args[group_at])
             key = (process_group.group_name, process_group.size())
-            group = self._groups[key] if key in self._groups else self._new_group(key, process_group)
+            if key not in self._groups:
+                if len(self._groups) >= _MAX_GROUPS:
+                    self._groups.clear()
+                    self._members.clear()
+                self._groups[key] = WatchedGroup(key[0], ranks_text(ranks_of(process_group))) if key[1] > 1 else None
+            group = self._groups[key]
             if group is None:
                 return None, 0, _ELSEWHERE
             if op in _WITH_PARTNER:
-                self._note_partner(group, process_group, args[group_at + 1], sends=op == b"send")
-            shape, place = self._describe(args[tensor_at], typed)
+                if group not in self._members:
+                    self._members[group] = ranks_of(process_group)
+                ranks, own, other = self._members[group], process_group.rank(), args[group_at + 1]
+                if 0 <= other < len(ranks) and 0 <= own < len(ranks):
+                    self._partners.note(ranks[other] - ranks[own], sends=op == b"send")
+            shape, place = self._describe_first(args[tensor_at], typed)
             return group, self._watch.entered(group, op, shape, counts=counts), place
         except Exception as error:
             self._watch.failed(error)
             return None, 0, _ELSEWHERE
 
-    def _note_partner(
-        self, group: WatchedGroup, process_group: torch.distributed.ProcessGroup, other: int, *, sends: bool
-    ) -> None:
-        if group not in self._members:
-            self._members[group] = ranks_of(process_group)
-        ranks, own = self._members[group], process_group.rank()
-        if 0 <= other < len(ranks) and 0 <= own < len(ranks):
-            self._partners.note(ranks[other] - ranks[own], sends=sends)
-
-    def _new_group(self, key: tuple[str, int], process_group: torch.distributed.ProcessGroup) -> WatchedGroup | None:
-        """Return a new record for this group; None for a group of one."""
-        if len(self._groups) >= _MAX_GROUPS:
-            self._groups.clear()
-            self._members.clear()
-        group = None
-        if key[1] > 1:
-            group = WatchedGroup(key[0], ranks_text(ranks_of(process_group)))
-        self._groups[key] = group
-        return group
-
-    def _describe(self, tensors: object, typed: bool) -> tuple[bytes, int]:
-        """Return the first tensor's type and shape as text, and its place."""
+    def _describe_first(self, tensors: object, typed: bool) -> tuple[bytes, int]:
         while isinstance(tensors, (list, tuple)):
             if not tensors:
                 return b"", _ELSEWHERE
             tensors = tensors[0]
         if self._modes():  # the program intercepts tensor functions; ours must not reach it
             with torch._C.DisableTorchFunction():
-                return self._text(tensors, typed), _place(tensors)
-        return self._text(tensors, typed), _place(tensors)
-
-    def _text(self, tensor: torch.Tensor, typed: bool) -> bytes:
-        key = (tensor.dtype, None if typed else tensor.shape)
-        text = self._shapes.get(key)
-        if text is None:
-            if len(self._shapes) >= _MAX_SHAPES:
-                self._shapes.clear()
-            dtype, shape = key
-            name = str(dtype).removeprefix("torch.")
-            text = (name if shape is None else f"{name}{list(shape)}").encode()[:SHAPE_BYTES]
-            self._shapes[key] = text
-        return text
+                return _describe(tensors, typed)
+        return _describe(tensors, typed)
 
 
-def _place(tensor: torch.Tensor) -> int:
-    """Return the index of the tensor's CUDA device, ``_HOST`` or ``_ELSEWHERE``."""
-    return _HOST if tensor.is_cpu else tensor.device.index if tensor.is_cuda else _ELSEWHERE
+@lru_cache(maxsize=4096)
+def _text(dtype: torch.dtype, shape: torch.Size | None) -> bytes:
+    name = str(dtype).removeprefix("torch.")
+    return (name if shape is None else f"{name}{list(shape)}").encode()[: layout.SHAPE_BYTES]
+
+
+def _describe(tensor: torch.Tensor, typed: bool) -> tuple[bytes, int]:
+    """Return the type and shape as text, and the index of the CUDA device, ``_HOST`` or ``_ELSEWHERE``."""
+    place = _HOST if tensor.is_cpu else tensor.device.index if tensor.is_cuda else _ELSEWHERE
+    return _text(tensor.dtype, None if typed else tensor.shape), place
 
 
 def _names(library: str) -> list[str]:
-    """Return the names of a library's operations, without overloads."""
+    """Return the names of a library's operations that have no function under our key yet, without overloads."""
     start = f"{library}::"
-    names = {name[len(start) :] for name in torch._C._dispatch_get_all_op_names() if name.startswith(start)}
-    return sorted(name for name in names if "." not in name)
+    names = {name for name in torch._C._dispatch_get_all_op_names() if name.startswith(start) and "." not in name}
+    free = (name for name in names if not torch._C._dispatch_has_kernel_for_dispatch_key(name, _KEY))
+    return sorted(name.removeprefix(start) for name in free)
 
 
 class Partners:
@@ -263,10 +215,10 @@ class Partners:
 
     def note(self, distance: int, *, sends: bool) -> None:
         """Record a send or a receive. ``distance``: the other rank minus this one."""
-        step = COUNTERS.unpack_from(self._page, COUNTERS_AT)[0]
+        step = layout.COUNTERS.unpack_from(self._page, layout.COUNTERS_AT)[0]
         if step != self._step:
             both = self._sent & self._received
-            if both and step - self._step <= PARTNERS_WITHIN_STEPS:
-                PARTNERS.pack_into(self._page, PARTNERS_AT, step, min(both), max(both))
+            if both and step - self._step <= layout.PARTNERS_WITHIN_STEPS:
+                layout.PARTNERS.pack_into(self._page, layout.PARTNERS_AT, step, min(both), max(both))
             self._step, self._sent, self._received = step, set(), set()
         (self._sent if sends else self._received).add(distance)

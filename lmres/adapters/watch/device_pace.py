@@ -14,7 +14,7 @@ import torch
 from torch.compiler import is_compiling
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.watch.groups import PageMemory
 from lmres.adapters.watch.stream_times import WAITING, StreamTimes
 from lmres.adapters.watch.timeline import MARK, DeviceSpan, DeviceTimeline
@@ -55,7 +55,7 @@ class DevicePacer:
             timeline.listeners.append(self._completed)
             self._mark_stream_waits()
         step = COUNTERS.unpack_from(self._page, COUNTERS_AT)[0]
-        timeline.mark(_Change(_WORK[code], waited_ns, step, timeline.dropped))
+        timeline.open(MARK, tag=_Change(_WORK[code], waited_ns, step, timeline.dropped))
 
     def _mark_stream_waits(self) -> None:
         original, timeline = torch.cuda.Stream.wait_event, self._timeline
@@ -64,9 +64,9 @@ class DevicePacer:
             is_measured = not is_compiling() and timeline.on and stream == self._stream
             if not is_measured:
                 return original(stream, *args, **kwargs)
-            timeline.mark(_BEFORE_WAIT)
+            timeline.open(MARK, tag=_BEFORE_WAIT)
             result = original(stream, *args, **kwargs)
-            timeline.mark(_AFTER_WAIT)
+            timeline.open(MARK, tag=_AFTER_WAIT)
             return result
 
         untraced(wait_event.__code__, all_below=True)

@@ -14,6 +14,7 @@ import threading
 import torch
 
 from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.signals import is_among
 from lmres.adapters.watch import phases
 from lmres.adapters.watch.collectives import Collectives
 from lmres.adapters.watch.marks import WorkerWatch
@@ -26,28 +27,15 @@ _HIGHEST = 1024
 _BELOW = 32
 
 
-def build(session: WorkerSession, *, stacks_signal: int = SIGNAL) -> WorkerWatch:
+def build(session: WorkerSession) -> WorkerWatch:
     """Wrap torch's functions and start recording. If this raises, the wrappers only pass calls on."""
     folder = os.path.join(os.path.dirname(os.path.abspath(torch.__file__)), "")  # noqa: PTH100, PTH118, PTH120
-    watch = WorkerWatch(session, folder, lambda reason: _report_unwatched(session, reason))
-    session.watch = watch
+    watch = WorkerWatch(session, folder, lambda reason: session.send(WatchStatus(armed=False, reason=reason)))
     phases.install(watch)
     if torch.distributed.is_available():
         Collectives(watch, session.page).install()
-    stacks = Stacks(stacks_signal)
-    watch.on_detach.append(stacks.detach)
+    number, stacks = (0, -1) if is_among(SIGNAL, b"SigCgt", b"SigIgn") else (SIGNAL, _offer_stacks())
     watch.begin()
-    _watch_exit(watch)
-    session.send(WatchStatus(armed=True, signal=stacks.signal, stacks_fd=stacks.fd))
-    return watch
-
-
-def _report_unwatched(session: WorkerSession, reason: str) -> None:
-    session.send(WatchStatus(armed=False, reason=reason))
-
-
-def _watch_exit(watch: WorkerWatch) -> None:
-    """Record the end of the main module, and the end of the last exit handler."""
 
     def returned() -> None:
         watch.returned()
@@ -57,6 +45,8 @@ def _watch_exit(watch: WorkerWatch) -> None:
     importlib.import_module("concurrent.futures.thread")
     vars(threading)["_register_atexit"](returned)
     atexit.register(_AfterExitHandlers(watch))
+    session.send(WatchStatus(armed=True, signal=number, stacks_fd=stacks))
+    return watch
 
 
 class _AfterExitHandlers:
@@ -74,29 +64,12 @@ class _AfterExitHandlers:
             self._watch.ending()
 
 
-class Stacks:
-    """Writes the stacks of all threads when the agent asks (``rendezvous.workers.stacks``), by a signal handler in C.
+def _offer_stacks() -> int:
+    """Write the stacks of all threads when the agent asks (``rendezvous.workers.stacks``). Return their descriptor.
 
     ``faulthandler`` takes no lock, so it also answers while C code holds the interpreter lock. It writes to a file in
-    memory. The file's descriptor is high, so that programs that close "all" descriptors up to some number do not close
-    it. ``signal`` is 0 if no handler is installed, because none is wanted or the signal is in use.
+    memory. The descriptor is high, so that programs that close "all" descriptors up to some number do not close it.
     """
-
-    def __init__(self, number: int) -> None:
-        self.signal, self.fd = 0, -1
-        if number and not _is_in_use(number):
-            self.fd = _file()
-            faulthandler.register(number, file=self.fd, all_threads=True, chain=False)
-            self.signal = number
-
-    def detach(self) -> None:
-        """Remove the handler in a forked child: the file belongs to its parent."""
-        if self.signal:
-            faulthandler.unregister(self.signal)
-            self.signal = 0
-
-
-def _file() -> int:
     memory = linux.memfd_create(NAME)
     try:
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
@@ -105,11 +78,6 @@ def _file() -> int:
     finally:
         os.close(memory)
     fcntl.fcntl(number, fcntl.F_SETFL, fcntl.fcntl(number, fcntl.F_GETFL) | os.O_APPEND)
+    faulthandler.register(SIGNAL, file=number, all_threads=True, chain=False)
+    os.register_at_fork(after_in_child=lambda: faulthandler.unregister(SIGNAL))  # the file belongs to the parent
     return number
-
-
-def _is_in_use(number: int) -> bool:
-    """Return whether this process handles or ignores the signal."""
-    with open("/proc/self/status", "rb") as file:
-        masks = dict(line.split(b":", 1) for line in file.read().splitlines() if line.startswith(b"Sig"))
-    return bool((int(masks[b"SigCgt"], 16) | int(masks[b"SigIgn"], 16)) >> (number - 1) & 1)

@@ -28,36 +28,8 @@ from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.watch.device_pace import DevicePacer
 from lmres.adapters.watch.groups import WatchedGroup
 from lmres.adapters.watch.timeline import DeviceTimeline
-from lmres.link.page import (
-    ARMED,
-    ARMED_AT,
-    COUNTERS,
-    COUNTERS_AT,
-    EVENT,
-    EVENT_AT,
-    EVENT_PHASE,
-    FIRST_BATCH_AT,
-    GROUP,
-    GROUP_AT,
-    GROUP_BYTES,
-    GROUP_TEXTS,
-    GROUP_TEXTS_AT,
-    GROUPS,
-    GROUPS_AT,
-    IN_LOOP_AT,
-    MAX_GROUPS,
-    NOTE,
-    OP,
-    PAGE_BYTES,
-    RETURNED_AT,
-    RING,
-    RING_AT,
-    SAVED_AT,
-    SAVES_AT,
-    STARTED_AT,
-    TIMES,
-    TIMES_AT,
-)
+from lmres.link import page as layout
+from lmres.link.page import COUNTERS, COUNTERS_AT, EVENT_AT, EVENT_PHASE, GROUP_AT, GROUP_BYTES, NOTE, OP
 from lmres.scout.hangs.report import PHASES
 
 START, USER, FORWARD, BACKWARD, OPTIMIZER, COLLECTIVE, LOADER, CHECKPOINT_IO, END = range(9)
@@ -74,15 +46,13 @@ _OURS = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__
 class WorkerWatch:
     """Record the progress of one worker. Every hook checks ``on`` first."""
 
-    def __init__(self, session: WorkerSession, torch_folder: str, on_off: Callable[[str], None]) -> None:
-        main = threading.main_thread().ident
+    def __init__(self, session: WorkerSession, torch_folder: str, on_off: Callable[[str], object]) -> None:
         self.on = False
-        self.main = main if main is not None else -1
+        self.main = threading.main_thread().ident or -1
         self.codes = [START]
         """The phases entered and not yet left, innermost last. The first one stays when all others are left."""
         self.sync: tuple[WatchedGroup, int] | None = None
         """A synchronous operation that has just been entered. The next wait is for it."""
-        self.on_detach: list[Callable[[], None]] = []
         self.device = DeviceTimeline(session.page, self.started)
         self._pacer = DevicePacer(session.page, self.device)
         self._page = session.page
@@ -98,31 +68,27 @@ class WorkerWatch:
         self._saves = 0
 
     def begin(self) -> None:
-        now = time.monotonic_ns()
-        EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, self.codes[-1], now)
-        ARMED.pack_into(self._page, ARMED_AT, 1)
+        self.progress()
+        layout.ARMED.pack_into(self._page, layout.ARMED_AT, 1)
         self.on = True
 
     def returned(self) -> None:
         """Record that the main module has ended. The program's other threads and its exit handlers may still run."""
         if self.on:
-            NOTE.pack_into(self._page, RETURNED_AT, COUNTERS.unpack_from(self._page, COUNTERS_AT)[0] + 1)
+            NOTE.pack_into(self._page, layout.RETURNED_AT, COUNTERS.unpack_from(self._page, COUNTERS_AT)[0] + 1)
 
     def ending(self) -> None:
         """Record that all exit handlers have run, and only the interpreter's teardown is left."""
         if self.on:
-            now = time.monotonic_ns()
             self.codes[0] = END
-            EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, END, now)
+            self.progress()
 
     def detach(self) -> None:
         """Stop recording in a forked child."""
         self.on = False
-        self._page = bytearray(PAGE_BYTES)
+        self._page = bytearray(layout.PAGE_BYTES)
         self._lock = threading.RLock()
         self.device.detach()
-        for call in self.on_detach:
-            call()
 
     def failed(self, error: BaseException) -> None:
         """Handle an exception in our recording: raise it if the program's code raised it, otherwise stop recording."""
@@ -134,7 +100,7 @@ class WorkerWatch:
         if self.on:
             self.on = False
             with contextlib.suppress(Exception):
-                ARMED.pack_into(self._page, ARMED_AT, 0)
+                layout.ARMED.pack_into(self._page, layout.ARMED_AT, 0)
             with contextlib.suppress(Exception):
                 self._on_off(f"{type(error).__name__}: {error}")
 
@@ -182,7 +148,7 @@ class WorkerWatch:
             self._since = now
             if self.codes[0] != USER and code in _LEARNING:
                 self.codes[0] = USER
-                NOTE.pack_into(self._page, IN_LOOP_AT, 1)
+                NOTE.pack_into(self._page, layout.IN_LOOP_AT, 1)
             self.codes.append(code)
             self._timed.append(code if code >= COLLECTIVE else timed)
             EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, code, now)
@@ -198,8 +164,9 @@ class WorkerWatch:
             timed = self._timed[-1]
             if timed:
                 self._spend(timed, now - self._since)
-            elif backward_ns:
-                self._wait_of_backward(backward_ns, now)
+            elif backward_ns and self._last_entry[0] > backward_ns:
+                entered_ns, counted_ns = self._last_entry
+                self._spend(COLLECTIVE, max(0, now - entered_ns - (self._times[COLLECTIVE] - counted_ns)))
             waited_ns, self._since = now - self._since, now
             del self.codes[depth:], self._timed[depth:]
             EVENT_PHASE.pack_into(self._page, EVENT_AT, next(self._events), now, self.codes[-1], now)
@@ -208,19 +175,14 @@ class WorkerWatch:
         except Exception as error:
             self.failed(error)
 
-    def _wait_of_backward(self, began_ns: int, now: int) -> None:
-        entered_ns, waited_ns = self._last_entry
-        if entered_ns > began_ns:
-            self._spend(COLLECTIVE, max(0, now - entered_ns - (self._times[COLLECTIVE] - waited_ns)))
-
     def _spend(self, timed: int, spent_ns: int) -> None:
         times = self._times
         times[timed] += spent_ns
-        TIMES.pack_into(self._page, TIMES_AT, times[COLLECTIVE], times[LOADER], times[CHECKPOINT_IO])
+        layout.TIMES.pack_into(self._page, layout.TIMES_AT, times[COLLECTIVE], times[LOADER], times[CHECKPOINT_IO])
 
     def first_batch(self, *, waits: bool) -> None:
         """Record whether the main thread waits for one of the first batches of an iterator."""
-        NOTE.pack_into(self._page, FIRST_BATCH_AT, waits)
+        NOTE.pack_into(self._page, layout.FIRST_BATCH_AT, waits)
 
     @contextlib.contextmanager
     def accessing_files(self, *, saves: bool) -> Iterator[None]:
@@ -243,8 +205,8 @@ class WorkerWatch:
         with self._lock:
             self._saves += change
             if change < 0:
-                NOTE.pack_into(self._page, SAVED_AT, time.monotonic_ns())
-            NOTE.pack_into(self._page, SAVES_AT, self._saves)
+                NOTE.pack_into(self._page, layout.SAVED_AT, time.monotonic_ns())
+            NOTE.pack_into(self._page, layout.SAVES_AT, self._saves)
 
     # -- collectives --------------------------------------------------------------------------------------------------
 
@@ -262,12 +224,13 @@ class WorkerWatch:
             at = GROUP_AT + group.row * GROUP_BYTES
             page = self._page
             step = COUNTERS.unpack_from(page, COUNTERS_AT)[0]
-            OP.pack_into(page, at + RING_AT + (index - 1) % RING * OP.size, index, number, step, op, shape, index)
-            GROUP.pack_into(page, at, index, group.entered, group.left)
+            entry_at = at + layout.RING_AT + (index - 1) % layout.RING * OP.size
+            OP.pack_into(page, entry_at, index, number, step, op, shape, index)
+            layout.GROUP.pack_into(page, at, index, group.entered, group.left)
             if counts:
                 self._last_entry = (now, self._times[COLLECTIVE])
             if self.codes[-1] == BACKWARD:
-                EVENT.pack_into(page, EVENT_AT, next(self._events), now)
+                layout.EVENT.pack_into(page, EVENT_AT, next(self._events), now)
             return number
 
     def over(self, group: WatchedGroup, number: int) -> None:
@@ -277,7 +240,7 @@ class WorkerWatch:
                 group.left = max(group.left, number)
                 if group.row >= 0:
                     at = GROUP_AT + group.row * GROUP_BYTES
-                    GROUP.pack_into(self._page, at, group.written, group.entered, group.left)
+                    layout.GROUP.pack_into(self._page, at, group.written, group.entered, group.left)
         except Exception as error:
             self.failed(error)
 
@@ -286,11 +249,11 @@ class WorkerWatch:
         with self._lock:
             group.started = max(group.started, number)
             if group.row >= 0:
-                NOTE.pack_into(self._page, GROUP_AT + group.row * GROUP_BYTES + STARTED_AT, group.started + 1)
+                NOTE.pack_into(self._page, GROUP_AT + group.row * GROUP_BYTES + layout.STARTED_AT, group.started + 1)
 
     def _assign_row(self, group: WatchedGroup) -> None:
         """Give the group a row in the table: a free one, or that of the group that was unused for longest."""
-        if len(self._table) < MAX_GROUPS:
+        if len(self._table) < layout.MAX_GROUPS:
             group.row = len(self._table)
             self._table.append(group)
         else:
@@ -301,7 +264,7 @@ class WorkerWatch:
         at = GROUP_AT + group.row * GROUP_BYTES
         page = self._page
         page[at : at + GROUP_BYTES] = bytes(GROUP_BYTES)
-        GROUP.pack_into(page, at, 0, group.entered, group.left)
-        NOTE.pack_into(page, at + STARTED_AT, group.started + 1)
-        GROUP_TEXTS.pack_into(page, at + GROUP_TEXTS_AT, group.name, group.ranks)
-        GROUPS.pack_into(page, GROUPS_AT, len(self._table))
+        layout.GROUP.pack_into(page, at, 0, group.entered, group.left)
+        NOTE.pack_into(page, at + layout.STARTED_AT, group.started + 1)
+        layout.GROUP_TEXTS.pack_into(page, at + layout.GROUP_TEXTS_AT, group.name, group.ranks)
+        layout.GROUPS.pack_into(page, layout.GROUPS_AT, len(self._table))

@@ -14,9 +14,10 @@ from threading import get_ident
 
 import torch
 from torch.compiler import is_compiling
+from torch.utils.data import dataloader
 
 from lmres.adapters.interpose import checkpoints, patches, table
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.runtime.steps import around_steps
 from lmres.adapters.watch.marks import BACKWARD, COLLECTIVE, FORWARD, LOADER, OPTIMIZER, WorkerWatch
 
@@ -25,16 +26,30 @@ def install(watch: WorkerWatch) -> None:
     untraced(WorkerWatch.within.__code__)
 
     def phase(code: int, *inside: int) -> Callable[[Callable[..., object]], Callable[..., object]]:
-        return partial(_phase, watch, code=code, inside=inside)
+        """Make each call a phase, except within that phase and those ``inside``."""
+        codes, main, inside = watch.codes, watch.main, (code, *inside)
+
+        def wrap(original: Callable[..., object]) -> Callable[..., object]:
+            def call(*args: object, **kwargs: object) -> object:
+                if is_compiling() or not watch.on or codes[-1] in inside or get_ident() != main:
+                    return original(*args, **kwargs)
+                return watch.within(code, original, args, kwargs)
+
+            return call
+
+        return wrap
 
     # The modules inside a forward are no phases of their own.
-    patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", phase(FORWARD, FORWARD, BACKWARD))
+    patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", phase(FORWARD, BACKWARD))
     patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", phase(BACKWARD))
     around_steps(phase(OPTIMIZER))
     # Some programs call nothing else.
     torch.cuda._lazy_call(lambda: patches.wrap(table.GRAPHS, torch.cuda.CUDAGraph, "replay", phase(FORWARD)))
-    _loaders(watch)
-    _files(watch)
+    patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", partial(_loading, watch, _is_fresh))
+    patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", partial(_loading, watch, lambda _: True))
+    for name in checkpoints.OPENERS:
+        patches.wrap(table.FILES, torch.serialization, name, partial(_opening, watch))
+    checkpoints.around_each(partial(_accessing, watch), "its checkpoint phases are not recorded")
     if torch.distributed.is_available():
         dist = torch.distributed
         for name in ("init_process_group", "new_group", "_verify_params_across_processes"):
@@ -42,30 +57,6 @@ def install(watch: WorkerWatch) -> None:
         patches.wrap(table.END_OF_GROUPS, dist, "destroy_process_group", phase(COLLECTIVE), dist.distributed_c10d)
         patches.wrap(table.WAITS, dist, "_broadcast_coalesced", phase(COLLECTIVE))
         patches.wrap(table.WAITS, dist.Work, "wait", partial(_wait, watch))
-
-
-def _phase(
-    watch: WorkerWatch, original: Callable[..., object], code: int, *, inside: tuple[int, ...] = ()
-) -> Callable[..., object]:
-    """Return ``original`` so that each call is a phase, except in the phases ``inside`` (by default its own)."""
-    codes, main, inside = watch.codes, watch.main, inside or (code,)
-
-    def call(*args: object, **kwargs: object) -> object:
-        if is_compiling() or not watch.on or codes[-1] in inside or get_ident() != main:
-            return original(*args, **kwargs)
-        return watch.within(code, original, args, kwargs)
-
-    return call
-
-
-# -- input, files -----------------------------------------------------------------------------------------------------
-
-
-def _loaders(watch: WorkerWatch) -> None:
-    from torch.utils.data import dataloader
-
-    patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", partial(_loading, watch, _is_fresh))
-    patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", partial(_loading, watch, lambda _: True))
 
 
 def _is_fresh(iterator: object) -> bool:
@@ -92,12 +83,6 @@ def _loading(
     return call
 
 
-def _files(watch: WorkerWatch) -> None:
-    for name in checkpoints.OPENERS:
-        patches.wrap(table.FILES, torch.serialization, name, partial(_opening, watch))
-    checkpoints.around_each(partial(_accessing, watch), "its checkpoint phases are not recorded")
-
-
 def _accessing(watch: WorkerWatch, original: Callable[..., object], saves: bool) -> Callable[..., object]:
     def call(*args: object, **kwargs: object) -> object:
         if is_compiling():
@@ -120,9 +105,6 @@ def _opening(
             yield file
 
     return lambda *args, **kwargs: opened(*args, *kwargs.values())
-
-
-# -- waiting ----------------------------------------------------------------------------------------------------------
 
 
 def _wait(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:

@@ -97,16 +97,12 @@ class DeviceTimeline:
         if self._thread is None:
             self._start()
         if not self.on:
-            self._count()  # the page must not say that the device has completed everything
+            self._list(None)  # the page must not say that the device has completed everything
             return None
         if self._in_graph and not self._graph_waits:
             # A replay launches the collective without us. This span shows at least that the device is not done.
             self._graph_waits = graphs.with_replays(lambda: self.close(self.open(WAIT)))
         return self.open(LAUNCH, group=group, number=number)
-
-    def mark(self, tag: object) -> None:
-        """Record one event on the current stream."""
-        self.open(MARK, tag=tag)
 
     def open(
         self, kind: int, *, group: WatchedGroup | None = None, number: int = 0, tag: object = None, sure: bool = True
@@ -188,16 +184,14 @@ class DeviceTimeline:
     def _graph_ends(self) -> None:
         self._in_graph = self._graph_waits = False
 
-    def _list(self, span: DeviceSpan) -> None:
-        with self._listing:
-            span.is_listed = True
-            self._count()
-            self._spans.append(span)
-
-    def _count(self) -> None:
+    def _list(self, span: DeviceSpan | None) -> None:
+        """Count a span on the page, and hand it to the poller."""
         with self._listing:
             self._queued += 1
             NOTE.pack_into(self._page, QUEUED_AT, self._queued)
+            if span is not None:
+                span.is_listed = True
+                self._spans.append(span)
 
     def _record(self, span: DeviceSpan) -> torch.cuda.Event:
         try:
@@ -317,15 +311,11 @@ class _SpanReader:
         """Make this the poller's device. Otherwise its first call would create a context on device 0."""
         torch.cuda.set_device(device)
         self._current, self._clock = device, (None, self._clock[1])
-        _ignore_captures_of_other_threads()
+        # Else this thread's queries would break a CUDA graph that is not recorded through ``torch.cuda.CUDAGraph``.
+        with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
+            driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
+            driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
 
 
 def _between_ns(first: torch.cuda.Event, second: torch.cuda.Event) -> int:
     return round(float(first.elapsed_time(second)) * 1e6)
-
-
-def _ignore_captures_of_other_threads() -> None:
-    """Keep this thread's queries from breaking a CUDA graph that is not recorded through ``torch.cuda.CUDAGraph``."""
-    with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
-        driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
-        driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))

@@ -153,7 +153,7 @@ def _join(settings: ReplicaSettings, store: Store, keys: Keys, rank: int, ranks:
 
 def _end_as_wrong(session: WorkerSession, replicas: Replicas) -> None:
     """Let the others go on at once, and wait for the plan like a crashed worker. The agent knows the cause."""
-    session.crashing = True
+    session.note_crash()
     replicas.membership.leave(has_finished=False)
     session.hold()
     os._exit(NOT_FIT)

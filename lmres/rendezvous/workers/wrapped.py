@@ -67,7 +67,7 @@ class Entrance:
 
 
 class AttachedProcess:
-    """An attached process that is no child of the agent. It notes its own exit code (``bootstrap.exit_note``)."""
+    """An attached process that is no child of the agent. It notes its own exit code (``bootstrap.last_words``)."""
 
     def __init__(self, process: Process) -> None:
         self.pid = process.pid

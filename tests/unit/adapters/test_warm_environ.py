@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from lmres.adapters.bootstrap.preimport import EnvironWatch
+from lmres.link.modules import ALL_NAMES
 
 BY_PREFIX = "found = {k: v for k, v in os.environ.items() if k.startswith('TQDM_')}"
 
@@ -26,17 +27,15 @@ def look(code: str, module: str) -> None:
 
 def test_reading_by_prefix_does_not_count_as_listing(watch: EnvironWatch) -> None:
     look(BY_PREFIX, "tqdm.utils")
-    assert not watch.listed
-    assert watch.read == set()
+    assert watch.first == {}
 
 
 @pytest.mark.parametrize("code", [BY_PREFIX, "list(os.environ)", "len(os.environ)", "dict(os.environ)"])
 def test_any_other_module_counts_as_listing(watch: EnvironWatch, code: str) -> None:
     look(code, "site_tools")
-    assert watch.listed
+    assert ALL_NAMES in watch.first
 
 
 def test_a_single_variable(watch: EnvironWatch) -> None:
     look("os.environ.get('RANK'); os.getenv('HOME')", "site_tools")
-    assert watch.read == {"RANK", "HOME"}
-    assert not watch.listed
+    assert watch.first.keys() == {"RANK", "HOME"}

@@ -315,11 +315,9 @@ def test_an_exception_of_the_program_is_passed_on(pages: Pages) -> None:
 
 
 def test_a_forked_child_does_not_write_to_the_page(pages: Pages) -> None:
-    gone: list[int] = []
-    pages.watch.on_detach.append(lambda: gone.append(1))
     before = bytes(pages.memory)
     pages.watch.detach()
     pages.watch.within(BACKWARD, lambda: None, (), {})
     pages.watch.over(WatchedGroup("0", "0-1"), 1)
     assert bytes(pages.memory) == before
-    assert (pages.watch.on, gone) == (False, [1])
+    assert not pages.watch.on

@@ -27,19 +27,6 @@ def _hide_folder() -> None:
             del os.environ["PYTHONPATH"]
 
 
-def _stand_by() -> None:
-    """Become a fork server. This returns only in its workers."""
-    try:
-        from lmres.adapters.bootstrap import attach, fork_server  # noqa: F401 (the workers need ``attach``)
-
-        fork_server.stand_by()
-    except BaseException:  # also KeyboardInterrupt, because the interpreter would go on to run the user's program
-        import traceback
-
-        traceback.print_exc()
-        os._exit(1)
-
-
 class _WithoutLmres:
     """A finder that finds nothing. When torch is imported, it reports that this interpreter cannot import lmres."""
 
@@ -87,7 +74,15 @@ _hide_folder()
 sys.path_importer_cache.pop(HERE, None)
 del sys.modules["sitecustomize"]
 if "LMRES_WARM_FD" in os.environ:
-    _stand_by()
+    try:
+        from lmres.adapters.bootstrap import attach, fork_server  # noqa: F401 (the workers need ``attach``)
+
+        fork_server.stand_by()  # returns only in its workers
+    except BaseException:  # also KeyboardInterrupt, because the interpreter would go on to run the user's program
+        import traceback
+
+        traceback.print_exc()
+        os._exit(1)
     _hide_folder()  # the worker has an environment of its own
 try:
     __import__("sitecustomize")  # the user's, now that our folder is off the path

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Mapping
 from types import FrameType
 from typing import Any, NoReturn
 
-from lmres.adapters.interpose.untraced import untraced
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program.source import SourceLoop, function_of, stored_names
 from lmres.adapters.resume.attempt import ResumeAttempt
 from lmres.adapters.resume.old.loops import count_rounds, evaluated, for_loops, untrace
