@@ -19,6 +19,7 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import Mock
 
 from benchmarks.measure import show
 from lmres.errors import LmresError, StoreUnavailable, TransferError
@@ -60,6 +61,8 @@ def silent_vault() -> float:
 
 class Stubborn:
     """A worker that ignores SIGTERM."""
+
+    attached, progress = None, Mock()
 
     def __init__(self) -> None:
         command = ["sh", "-c", "trap '' TERM; echo; exec sleep 60"]

@@ -7,6 +7,7 @@ are imported here, and only when an agent needs them.
 from __future__ import annotations
 
 import logging
+import os
 import uuid
 from dataclasses import replace
 from functools import partial
@@ -23,7 +24,6 @@ from lmres.rendezvous.options import POLL_KEY, AgentOptions, parse_options
 from lmres.rendezvous.protocol.records import Keys
 from lmres.store.open import open_store
 from lmres.system.addresses import default_node_id
-from lmres.system.listen import Ports
 
 log = logging.getLogger("lmres")
 
@@ -50,16 +50,13 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
         log.warning("policy %s: %s", options.policy_path, note)
     if POLL_KEY in parameters.config:
         log.warning("%s has no counterpart: the store wakes the agents when something changes", POLL_KEY)
-    if (
-        options.max_nodes > 1
-        and str(parameters.config.get("store_type")).lower() == "file"
-        and (options.endpoint != parameters.endpoint)
-    ):
+    is_file = str(parameters.config.get("store_type")).lower() == "file" and options.endpoint != parameters.endpoint
+    if is_file and options.max_nodes > 1:
         log.warning(
             "store_type=file joins only the agents of this host: those of another host would train apart, into the "
             "same directory. For several hosts, give store_type=tcp and --rdzv-endpoint=HOST:PORT"
         )
-    extensions = EXTENSIONS
+    extensions = Extensions(start_metrics=partial(_start_metrics, options, policy or Policy()))
     if policy is not None:
         warn_of_idle_settings(policy)
         extensions = replace(extensions, notifier=_start_webhook(options, policy))
@@ -71,10 +68,13 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
     return LmresHandler(options, policy, extensions)
 
 
-def _start_metrics(*, run_id: str, node_id: str, port: int, address: str, ports: Ports) -> MetricsSink:
+def _start_metrics(options: AgentOptions, policy: Policy, node_id: str, address: str) -> MetricsSink | None:
+    port = policy.observe.prometheus_port
+    if not port and not any(name.startswith("OTEL_EXPORTER_OTLP_") for name in os.environ):
+        return None
     from lmres.observer.exporter import AgentMetrics
 
-    return AgentMetrics(run_id=run_id, node_id=node_id, port=port, address=address, ports=ports)
+    return AgentMetrics(run_id=options.run_id, node_id=node_id, port=port, address=address, ports=options.ports)
 
 
 def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
@@ -88,8 +88,6 @@ def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
     store = open_store(options.store, client_id=uuid.uuid4().hex, role="observer")
     return WebhookNotifier(url, rules, store, Keys(run=options.run_key).posted)
 
-
-EXTENSIONS = Extensions(start_metrics=_start_metrics)
 
 _NOT_IN_QUORUM = ("workers.resume: mine 'exact'",)  # no replica trains the batches of one that is away
 

@@ -99,8 +99,6 @@ class StoreProtocolError(StoreError):
 class StoreLost(StoreError):
     """The store was unreachable for longer than allowed. This agent stops its workers and ends."""
 
-    exit_code = ExitCode.INFRASTRUCTURE_LOST
-
 
 class VaultError(LmresError):
     """The state in memory can not be kept, read or copied. Training continues; try the next source."""

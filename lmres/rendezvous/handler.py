@@ -19,11 +19,7 @@ from typing import NoReturn
 
 from torch.distributed.elastic.agent.server import ElasticAgent
 from torch.distributed.elastic.multiprocessing import SignalException
-from torch.distributed.elastic.rendezvous import (
-    RendezvousHandler,
-    RendezvousInfo,
-    RendezvousStoreInfo,
-)
+from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousInfo
 
 from lmres.errors import ExitCode, InternalError
 from lmres.policy.schema import Policy
@@ -84,12 +80,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             self._end(group)
         # All nodes run the same number of workers (checked when they join), so ranks follow from the slot.
         os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
-        return RendezvousInfo(
-            torch_agent.passed_barrier_store(group.world_size),
-            group.rank,
-            group.world_size,
-            RendezvousStoreInfo(group.master_address, group.master_port),
-        )
+        return group
 
     def num_nodes_waiting(self) -> int:
         if not self._is_started:

@@ -165,19 +165,17 @@ class AgentOptions:
 
 
 def parse_options(
-    *,
-    endpoint: str,
-    run_id: str,
-    min_nodes: int,
-    max_nodes: int,
-    local_addr: str | None,
-    config: Mapping[str, object],
+    *, endpoint: str, run_id: str, min_nodes: int, max_nodes: int, local_addr: str | None, config: Mapping[str, object]
 ) -> AgentOptions:
     """Return the checked options. Raises ConfigError that lists every problem with its key, its value and what is
     allowed."""
     reader = _OptionReader(config=config)
-    reader.refuse_unknown()
-    reader.check_nodes(min_nodes, max_nodes)
+    for key in sorted(config.keys() - KEYS.keys(), key=str):
+        name = key if isinstance(key, str) and key.isprintable() and len(key) <= 64 else shown(key)
+        nearest = nearest_name(str(key), KEYS)
+        reader.problems.append(f"{name}: unknown key with value {shown(config[key])} in --rdzv-conf; {nearest}")
+    if not 1 <= min_nodes <= max_nodes:
+        reader.add("--nnodes", f"{min_nodes}:{max_nodes}", "MIN:MAX with 1 <= MIN <= MAX")
     read_timeout_s = reader.seconds("read_timeout", 60.0)
     store = reader.store(endpoint, run_id, max_nodes, read_timeout_s)
     options = AgentOptions(
@@ -188,11 +186,11 @@ def parse_options(
         run_key=store.run,
         min_nodes=min_nodes,
         max_nodes=max_nodes,
-        local_addr=reader.local_addr(local_addr),
+        local_addr=local_addr or None,  # PET_LOCAL_ADDR may be empty
         policy_path=reader.policy_path(),
         restart_context_path=reader.path("lm_resiliency_restart_context_path"),
         state_dir=reader.path("state_dir"),
-        node_id=reader.node_id(),
+        node_id=reader.text("node_id"),
         failure_domain=reader.text("failure_domain"),
         is_host=reader.flag("is_host"),
         ports=reader.ports(),
@@ -201,6 +199,10 @@ def parse_options(
         join_timeout_s=reader.join_timeout_s(),
         heartbeat_timeout_s=reader.milliseconds_as_s("lm_resiliency_heartbeat_timeout_ms", least_ms=30),
     )
+    if local_addr and not is_host(local_addr):
+        reader.add("--local-addr", local_addr, "a name or a numeric address of this host")
+    if options.node_id is not None and not is_node_id(options.node_id):
+        reader.add("node_id", options.node_id, "1 to 128 characters of A-Z a-z 0-9 . _ -, and not . or ..")
     reader.milliseconds_as_s(POLL_KEY)
     reader.raise_problems()
     return options
@@ -285,33 +287,28 @@ def parse_endpoint(endpoint: str, max_nodes: int = 1, default_port: int = DEFAUL
             return "localhost", default_port
         raise ConfigError(f"--rdzv-endpoint: missing; {wants}, the same on every host")
     found = f"--rdzv-endpoint: found {shown(endpoint)}"
-    host, port_text = _split(text, found)
+    host, colon, port = text.partition(":")
+    if text.startswith("["):
+        host, bracket, rest = text[1:].partition("]")
+        colon, port = rest[:1], rest[1:]
+        if not bracket or colon not in ("", ":"):
+            raise ConfigError(f"{found}; allowed: [ADDRESS]:PORT with one pair of brackets")
+        if not isinstance(_address_or_none(host), ipaddress.IPv6Address):
+            raise ConfigError(f"{found}, where {shown(host)} is no IPv6 address; allowed: [ADDRESS]:PORT")
+    elif ":" in port and "/" not in text:
+        # "::1:29400" is itself a valid address, so a guess where the port starts could give the wrong host.
+        raise ConfigError(f"{found}; allowed: an IPv6 address in brackets, such as [::1]:{DEFAULT_PORT}")
     if not is_host(host):
         raise ConfigError(f"{found}, where {shown(host)} is no host name and no address; {wants}")
     if _address_or_none(host) in (ipaddress.IPv4Address(0), ipaddress.IPv6Address(0)):
         raise ConfigError(f"{found}, which no other host can connect to; {wants} of the host that keeps the store")
     if host.lower().rstrip(".").endswith((".ip6.arpa", ".in-addr.arpa")):
         raise ConfigError(f"{found}, a name for reverse lookups only; give the numeric address instead")
-    if port_text is None:
+    if not colon:
         return host, default_port
-    if not _PORT.fullmatch(port_text) or not 0 < int(port_text) < 1 << 16:
-        raise ConfigError(f"{found}, where the port is {shown(port_text)}; allowed: a port from 1 to 65535")
-    return host, int(port_text)
-
-
-def _split(text: str, found: str) -> tuple[str, str | None]:
-    if text.startswith("["):
-        host, bracket, rest = text[1:].partition("]")
-        if not bracket or (rest and not rest.startswith(":")):
-            raise ConfigError(f"{found}; allowed: [ADDRESS]:PORT with one pair of brackets")
-        if not isinstance(_address_or_none(host), ipaddress.IPv6Address):
-            raise ConfigError(f"{found}, where {shown(host)} is no IPv6 address; allowed: [ADDRESS]:PORT")
-        return host, rest[1:] if rest else None
-    if text.count(":") > 1 and "/" not in text:
-        # "::1:29400" is itself a valid address, so a guess where the port starts could give the wrong host.
-        raise ConfigError(f"{found}; allowed: an IPv6 address in brackets, such as [::1]:{DEFAULT_PORT}")
-    host, colon, port = text.partition(":")
-    return host, port if colon else None
+    if not _PORT.fullmatch(port) or not 0 < int(port) < 1 << 16:
+        raise ConfigError(f"{found}, where the port is {shown(port)}; allowed: a port from 1 to 65535")
+    return host, int(port)
 
 
 def is_host(host: str) -> bool:
@@ -354,14 +351,6 @@ class _OptionReader:
             tail = [f"  and {more} more; correct these first"] if more > 0 else []
             raise ConfigError("\n".join(["bad launch options of the lm_resiliency backend:", *lines, *tail]))
 
-    def refuse_unknown(self) -> None:
-        for key in sorted(self.config.keys() - KEYS.keys(), key=str):
-            name = key if isinstance(key, str) and key.isprintable() and len(key) <= 64 else shown(key)
-            self.problems.append(
-                f"{name}: unknown key with value {shown(self.config[key])} in --rdzv-conf; "
-                f"{nearest_name(str(key), KEYS)}"
-            )
-
     def store(self, endpoint: str, run_id: str, max_nodes: int, read_timeout_s: float = 60.0) -> StoreAddress:
         """Return where the store is. After a problem, the result is incomplete."""
         kind = (self.text("store_type") or "tcp").lower()
@@ -373,12 +362,15 @@ class _OptionReader:
         unused = sorted(self.config.keys() & ETCD_KEYS) if kind == "tcp" else []
         for key in unused:
             self.problems.append(f"{key}: found {shown(self.config[key])}; it needs store_type=etcd")
+        secret_file = self.path("secret_file", to_read=True)
+        if secret_file is not None and not secret_file.startswith("/"):  # other processes have other folders
+            self.add("secret_file", secret_file, "a path that begins with /")
         return StoreAddress(
             type="etcd" if kind == "etcd" else "tcp",
             endpoints=self.attempt(lambda: parse_endpoints(endpoint, kind, max_nodes)) or (("", 0),),
             run=self.attempt(lambda: encode_run_id(run_id)) or "",
             etcd=self.etcd_access(read_timeout_s) if kind == "etcd" else EtcdAccess(),
-            secret_file=self.secret_file(),
+            secret_file=secret_file,
         )
 
     def ports(self) -> tuple[int, int]:
@@ -392,12 +384,6 @@ class _OptionReader:
         if int(last) - int(first) + 1 < MIN_PORTS:
             self.add("ports", value, f"a range of at least {MIN_PORTS} ports, since each agent needs as many")
         return int(first), int(last)
-
-    def secret_file(self) -> str | None:
-        value = self.path("secret_file", to_read=True)
-        if value is not None and not value.startswith("/"):  # other processes read it from their own folders
-            self.add("secret_file", value, "a path that begins with /")
-        return value
 
     def etcd_access(self, read_timeout_s: float) -> EtcdAccess:
         prefix = self.text("etcd_prefix") or DEFAULT_PREFIX
@@ -432,12 +418,6 @@ class _OptionReader:
     def path(self, key: str, *, to_read: bool = False) -> str | None:
         value = self.text(key)
         return value and (self.attempt(lambda: local_path(value, what=key, to_read=to_read)) or value)
-
-    def node_id(self) -> str | None:
-        value = self.text("node_id")
-        if value is not None and not is_node_id(value):
-            self.add("node_id", value, "1 to 128 characters of A-Z a-z 0-9 . _ -, and not . or ..")
-        return value
 
     def policy_path(self) -> str | None:
         name, alias = (self.path(key, to_read=True) for key in ("lm_resiliency_worker_config", "policy"))
@@ -490,15 +470,3 @@ class _OptionReader:
                 f"{key}: found {shown(self.config[key])}, while join_timeout has {ours:g} s; give one of the two"
             )
         return ours
-
-    def local_addr(self, value: str | None) -> str | None:
-        # An empty PET_LOCAL_ADDR means the same as none.
-        if not value:
-            return None
-        if not is_host(value):
-            self.add("--local-addr", value, "a name or a numeric address of this host")
-        return value
-
-    def check_nodes(self, min_nodes: int, max_nodes: int) -> None:
-        if not 1 <= min_nodes <= max_nodes:
-            self.add("--nnodes", f"{min_nodes}:{max_nodes}", "MIN:MAX with 1 <= MIN <= MAX")

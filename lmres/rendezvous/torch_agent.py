@@ -13,6 +13,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
@@ -42,53 +43,37 @@ _ignored: set[int] = set()
 """Signals that were ignored when torchrun started, for example by ``nohup``. torch alone would end on them."""
 
 
-def calling_agent(depth: int = 12) -> ElasticAgent | None:
+def calling_agent() -> ElasticAgent | None:
     """Return the ElasticAgent that has called the handler, or None."""
-    frame: FrameType | None = sys._getframe(1)
-    for _ in range(depth):
-        if frame is None:
-            return None
-        candidate = frame.f_locals.get("self")
-        if isinstance(candidate, ElasticAgent):
-            return candidate
-        frame = frame.f_back
-    return None
-
-
-def expected_launch(agent: ElasticAgent) -> Launch | None:
-    """Return how torch will start the first worker, so that an agent without workers can have a fork server.
-
-    None if the structure of torch's agent is unknown, or if it runs a function instead of a command. A wrong answer
-    does no harm: the first worker is then cold, and later fork servers follow the real launch.
-    """
-    try:
-        spec = agent._worker_group.spec
-        if not isinstance(spec.entrypoint, str) or getattr(spec, "numa_options", None) is not None:
-            return None
-        args = macros.substitute([str(word) for word in spec.args], "0")
-    except (AttributeError, TypeError, ValueError, LookupError):
-        return None
-    env = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **os.environ}
-    return Launch(args=(spec.entrypoint, *args), env=bootstrap_env(env))
+    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return next((caller for caller in callers if isinstance(caller, ElasticAgent)), None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerSpec:
-    """What torch will start: ``--nproc-per-node``, ``--role``, ``--event-log-handler``, and ``expected_launch``."""
+    """What torch will start: ``--nproc-per-node``, ``--role`` and ``--event-log-handler``."""
 
     local_world_size: int
     role: str
     event_handler: str
     launch: Launch | None
+    """That of the first worker, so that an agent without workers can have a fork server. None for a function, or if
+    it is not known. A wrong one does no harm: the first worker is then cold, and later fork servers follow it."""
 
 
 def worker_spec(agent: ElasticAgent | None) -> WorkerSpec:
-    spec = _spec(agent)
+    spec, launch = _spec(agent), None
+    program = getattr(spec, "entrypoint", None)
+    if isinstance(program, str) and getattr(spec, "numa_options", None) is None:
+        with contextlib.suppress(AttributeError, TypeError, ValueError, LookupError):
+            args = macros.substitute([str(word) for word in getattr(spec, "args", ())], "0")
+            env = bootstrap_env({"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **os.environ})
+            launch = Launch(args=(program, *args), env=env)
     return WorkerSpec(
         local_world_size=int(getattr(spec, "local_world_size", 1)),
         role=str(getattr(spec, "role", "default_role")),
         event_handler=str(getattr(spec, "event_log_handler", None) or "null"),
-        launch=expected_launch(agent),
+        launch=launch,
     )
 
 
@@ -142,25 +127,19 @@ def passed_barrier_store(world_size: int) -> dist.Store:
 def child_failed(name: str, cause: Cause, folder: Path) -> ChildFailedError:
     """Return torch's own error for failed workers, with the first cause of the whole run as its root cause."""
     error_file = folder / "first_cause.json"
-    with contextlib.suppress(OSError):  # for example a full disk: the error is then raised without a traceback
-        _write_error_file(error_file, cause)
-    failure = ProcessFailure(
-        local_rank=cause.local_rank if cause.local_rank is not None else 0,
-        pid=cause.pid if cause.pid is not None else 0,
-        exitcode=cause.exit_status if cause.exit_status is not None else 1,
-        error_file=str(error_file),
-    )
-    return ChildFailedError(name=name, failures={cause.rank if cause.rank is not None else 0: failure})
-
-
-def _write_error_file(path: Path, cause: Cause) -> None:
     printed = cause.exception.last_lines if cause.exception is not None else cause.output
     lines = [f"first cause: {cause.headline()}", *printed]
     extra = {"py_callstack": "\n".join(lines), "timestamp": str(int(time.time()))}
-    body = {"message": {"message": lines[0], "extraInfo": extra}}
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    with open(fd, "w", encoding="utf-8") as file:
-        json.dump(body, file)
+    with contextlib.suppress(OSError):  # for example a full disk: the error is then raised without a traceback
+        error_file.touch(mode=0o600)
+        error_file.write_text(json.dumps({"message": {"message": lines[0], "extraInfo": extra}}))
+    failure = ProcessFailure(
+        local_rank=cause.local_rank or 0,
+        pid=cause.pid or 0,
+        exitcode=cause.exit_status if cause.exit_status is not None else 1,
+        error_file=str(error_file),
+    )
+    return ChildFailedError(name=name, failures={cause.rank or 0: failure})
 
 
 def install_signal_handlers(on_signal: Callable[[str], bool]) -> None:

@@ -45,7 +45,7 @@ class Harness:
         self.errors: list[BaseException] = []
         self.notes: list[dict[str, Any]] = []
         self.changed = threading.Event()
-        self.guardian = Guardian(token="t" * 16, timeout_s=30, on_problem=lambda text: None)
+        self.guardian = Guardian(token="t" * 16, timeout_s=30)
         self.worker_group = WorkerGroup(
             context(guardian=self.guardian, attach=False, policy=QUICK, poke=self.changed.set),
             token=f"token-{time.monotonic_ns()}",

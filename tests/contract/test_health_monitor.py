@@ -44,7 +44,7 @@ class Patient:
         shared = context(
             policy=Policy(detection=Detection(health=health)),
             state_dir=folder,
-            guardian=Guardian(token="t" * 16, timeout_s=30, on_problem=lambda text: None),
+            guardian=Guardian(token="t" * 16, timeout_s=30),
             events=self.events,
             poke=self.poke,
         )

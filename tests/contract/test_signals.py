@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from torch.distributed.elastic.multiprocessing import SignalException, api
 
-from lmres.assembly import EXTENSIONS
 from lmres.rendezvous import torch_agent
+from lmres.rendezvous.agent.context import Extensions
 from lmres.rendezvous.handler import LmresHandler
 from tests.unit import options_kit
 
@@ -93,7 +93,7 @@ def test_a_signal_ends_an_agent_that_waits_for_the_store(tmp_path: Path) -> None
             min_nodes=1,
             max_nodes=2,
         )
-        handler = LmresHandler(options, None, EXTENSIONS)
+        handler = LmresHandler(options, None, Extensions())
         events = handler._node.events
 
         def send() -> None:

@@ -232,7 +232,7 @@ def test_a_server_that_does_not_answer_is_replaced(pair: Pair, monkeypatch: pyte
     script = pair.write("main.py", "print(1)")
     pair.finish(pair.launch(script))
     pair.warm_up()
-    before = pair.server.pid
+    before = pair.pid
     assert before is not None
     monkeypatch.setattr(fork_server_link, "_ANSWER_S", 0.3)
     monkeypatch.setattr(ForkProcess, "why_not_waiting", lambda self: None)  # it is stopped after this check
@@ -241,7 +241,7 @@ def test_a_server_that_does_not_answer_is_replaced(pair: Pair, monkeypatch: pyte
     assert not forked(worker)
     assert pair.finish(worker).out == "1\n"
     pair.warm_up()
-    assert pair.server.pid != before and gone(before)
+    assert pair.pid != before and gone(before)
 
 
 def test_the_fork_server_survives_the_stop_of_workers(pair: Pair) -> None:
@@ -251,7 +251,7 @@ def test_the_fork_server_survives_the_stop_of_workers(pair: Pair) -> None:
     stop_workers([worker], 0.2)
     assert worker.exit_status() == -signal.SIGTERM
     assert pair.server.ready == 1
-    spare = pair.server.pid
+    spare = pair.pid
     assert spare is not None
     assert not gone(spare)
     assert Path(f"/proc/{spare}/oom_score_adj").read_text() == "1000\n", "it goes first when memory runs out"
@@ -263,11 +263,11 @@ def test_the_fork_server_survives_the_stop_of_workers(pair: Pair) -> None:
 def test_nothing_is_warmed_before_refill_and_a_launch_never_waits(pair: Pair) -> None:
     script = pair.write("main.py", "print(1)")
     pair.finish(pair.launch(script))
-    assert pair.server.pid is None
+    assert pair.pid is None
     pair.server.refill()
     worker = pair.launch(script)  # during the imports or before them
     assert not forked(worker)
-    until(lambda: pair.server.pid is None, "the importing process has ended, since it would slow down the start")
+    until(lambda: pair.pid is None, "the importing process has ended, since it would slow down the start")
     pair.finish(worker)
 
 
@@ -310,9 +310,9 @@ def test_other_surroundings(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None
     assert not pair.is_warm(script)
     assert not pair.is_warm(script, "other arguments")
     assert pair.server.ready == 1, pair.server._logged
-    stale = pair.server.pid
+    stale = pair.pid
     pair.server.refill()
-    until(lambda: pair.server.ready == 1 and pair.server.pid != stale, "one for the new arguments and folder is ready")
+    until(lambda: pair.server.ready == 1 and pair.pid != stale, "one for the new arguments and folder is ready")
     assert pair.is_warm(script, "other arguments")
 
 
@@ -544,7 +544,7 @@ def test_preloaded_workers(tmp_path: Path) -> None:
     try:
         script = pair.write("main.py", "import sys; print('decimal' in sys.modules)")
         env = {**os.environ, "PYTHONPATH": "", "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7"}
-        pair.server.expect(Launch(args=(sys.executable, "-u", script), env=bootstrap_env(env)))
+        pair.server._launch = Launch(args=(sys.executable, "-u", script), env=bootstrap_env(env))
         pair.server.refill()
         worker = pair.launch(script)
         assert forked(worker), pair.server._logged
@@ -585,11 +585,11 @@ def test_a_dead_process_is_replaced_and_a_stopped_one_is_not_used(pair: Pair) ->
     script = pair.write("main.py", "print(1)")
     pair.finish(pair.launch(script))
     pair.warm_up()
-    first = pair.server.pid
+    first = pair.pid
     os.kill(first, signal.SIGKILL)
-    until(lambda: pair.server.ready == 1 and pair.server.pid != first, "another is ready")
+    until(lambda: pair.server.ready == 1 and pair.pid != first, "another is ready")
     assert first in pair.gone
-    second = pair.server.pid
+    second = pair.pid
     os.kill(second, signal.SIGSTOP)
     until(lambda: Path(f"/proc/{second}/stat").read_text().rsplit(")", 1)[1].split()[0] == "T", "it is stopped")
     assert not pair.is_warm(script)
@@ -600,10 +600,10 @@ def test_a_signal_does_not_make_a_waiting_process_run_the_program(pair: Pair, nu
     script = pair.write("main.py", f"open({str(pair.folder / 'ran')!r}, 'a').write('x')")
     pair.finish(pair.launch(script))
     pair.warm_up()
-    first = pair.server.pid
+    first = pair.pid
     os.kill(first, number)
     pair.finish(pair.launch(script))
-    assert pair.server.pid == first and first not in pair.gone
+    assert pair.pid == first and first not in pair.gone
     assert (pair.folder / "ran").read_text() == "xx", "once for each worker"
 
 
@@ -636,7 +636,7 @@ def test_a_standby_that_has_not_run_the_program(pair: Pair) -> None:
     script = pair.write("main.py", "import os; print(os.environ['RANK'])")
     env = {**os.environ, "PYTHONPATH": "", "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7"}
     launch = Launch(args=(sys.executable, "-u", script), env=bootstrap_env(env))
-    pair.server.expect(launch)
+    pair.server._launch = launch
     pair.warm_up()
     worker = pair.launch(script, env={"RANK": "3", "MASTER_PORT": "5", "LMRES_SLOT": "3"})
     assert forked(worker)
@@ -653,7 +653,7 @@ def test_a_standby_that_cannot_import_the_modules_of_other_nodes(pair: Pair, mon
     script = pair.write("main.py", "import sys; print('installed_0' in sys.modules)")
     own["PYTHONPATH"] = str(ROOT)
     env = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", **own}
-    pair.server.expect(Launch(args=(sys.executable, "-u", script), env=bootstrap_env(env)))
+    pair.server._launch = Launch(args=(sys.executable, "-u", script), env=bootstrap_env(env))
     assert pair.server.learn(names)
     pair.warm_up()
     assert pair.server.learned == FIRST_GUESS and len(pair.spawned) == _MAX_EXCLUDED + 2, pair.server._logged
@@ -676,7 +676,7 @@ def test_the_fork_server_dies_with_its_agent(tmp_path: Path) -> None:
         pair = Pair(folder)
         pair.finish(pair.launch(pair.write("main.py", "print(1)")))
         pair.warm_up()
-        (folder / "new").write_text(str(pair.server.pid))
+        (folder / "new").write_text(str(pair.pid))
         (folder / "new").rename(folder / "pid")
         time.sleep(600)
         """)
@@ -765,7 +765,7 @@ def test_the_modules_of_the_running_program_are_learned(tmp_path: Path) -> None:
         pair.warm_up()
         took_s = time.monotonic() - began
         assert len(pair.spawned) == 1, pair.server._logged
-        assert psutil.Process(pair.server.pid).memory_info().rss > 50 * 1024**2, took_s
+        assert psutil.Process(pair.pid).memory_info().rss > 50 * 1024**2, took_s
         worker = pair.launch(script, "report")
         assert forked(worker)
         warm = pair.finish(worker)

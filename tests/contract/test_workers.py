@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -356,7 +357,7 @@ def test_children_also_get_the_grace_period(watched: Watched, tmp_path: Path) ->
 
 def test_a_spared_process_is_left_alone(watched: Watched) -> None:
     spared, worker = watched.python(SLEEPER), watched.python(SLEEPER)
-    report = stop_workers([worker], BOUND_S, spare=[spared.pid])
+    report = stop_workers([worker], BOUND_S, spare=spared.pid)
     assert report.stopped == (worker.pid,)
     assert spared.exit_status() is None
 
@@ -367,6 +368,7 @@ class Unkillable:
     pid = 2**22 + 1  # above the kernel's largest pid
     token = ""
     started_ticks = 1
+    attached, progress = None, Mock()
 
     def exit_status(self) -> int | None:
         return None
@@ -386,6 +388,7 @@ def test_another_process_with_a_workers_pid_is_not_killed() -> None:
 
         class Reused:
             pid, token, started_ticks = stranger.pid, "", 1
+            attached, progress = None, Mock()
 
             def exit_status(self) -> int | None:
                 return 1
@@ -413,7 +416,7 @@ timeout_s, script, path = float(sys.argv[1]), sys.argv[2], sys.argv[3]
 watched = Watched()
 guardian = None
 if timeout_s:
-    guardian = Guardian(token=watched.monitor.token, timeout_s=timeout_s, on_problem=print)
+    guardian = Guardian(token=watched.monitor.token, timeout_s=timeout_s)
     guardian.start()
 worker = watched.python(script, path, 'stay')
 if guardian: guardian.register(worker.pid)
@@ -421,8 +424,7 @@ while not os.path.exists(path): time.sleep(0.01)
 print(worker.pid, guardian.pid if guardian else 0, flush=True)
 while True:
     if guardian:
-        guardian.pulse()
-        fenced_s = guardian.take_fenced()
+        fenced_s = guardian.pulse()
         if fenced_s is not None: print('fenced', fenced_s, worker.exit_status(), flush=True)
     time.sleep(0.05)
 """
@@ -497,10 +499,9 @@ def test_a_guardian_that_was_frozen_too_kills_nothing(tmp_path: Path) -> None:
     wait_gone(agent.worker)
 
 
-def test_a_closed_guardian_kills_nothing(watched: Watched) -> None:
+def test_a_closed_guardian_kills_nothing(watched: Watched, caplog: pytest.LogCaptureFixture) -> None:
     worker = watched.python(SLEEPER)
-    problems: list[str] = []
-    guardian = Guardian(token=worker.token, timeout_s=60.0, on_problem=problems.append)
+    guardian = Guardian(token=worker.token, timeout_s=60.0)
     guardian.start()
     pid = guardian.pid
     assert pid is not None
@@ -510,13 +511,12 @@ def test_a_closed_guardian_kills_nothing(watched: Watched) -> None:
     guardian.close()
     assert gone(pid)
     assert worker.exit_status() is None
-    assert problems == []
+    assert caplog.messages == []
 
 
-def test_a_dead_guardian_is_replaced_a_few_times(watched: Watched) -> None:
+def test_a_dead_guardian_is_replaced_a_few_times(watched: Watched, caplog: pytest.LogCaptureFixture) -> None:
     worker = watched.python(SLEEPER)
-    problems: list[str] = []
-    guardian = Guardian(token=worker.token, timeout_s=60.0, on_problem=problems.append)
+    guardian = Guardian(token=worker.token, timeout_s=60.0)
     guardian.start()
     guardian.register(worker.pid)
     for _ in range(RESTARTS + 1):
@@ -525,7 +525,7 @@ def test_a_dead_guardian_is_replaced_a_few_times(watched: Watched) -> None:
         os.kill(pid, signal.SIGKILL)
         wait_gone(pid)
         guardian.pulse()
-    assert len(problems) == RESTARTS + 1
+    assert len(caplog.messages) == RESTARTS + 1
     assert guardian.pid is None
     guardian.pulse()
     guardian.register(worker.pid)

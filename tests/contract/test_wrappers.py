@@ -156,7 +156,7 @@ def test_the_training_is_attached_and_its_death_is_the_workers(script: Script, t
     pid = script.trainer()
     page = worker.progress.look(pid)
     assert page is not None and page.step == 1
-    assert worker.training_pid == pid and script.group.pids() == {0: pid}
+    assert worker.training_pid == pid and script.group.current == (worker,)
     assert pid == worker.pid or script.events[-1]["pid"] == pid
     assert not script.group.faults.evidence and not script.reasons()
     os.kill(pid, signal.SIGKILL)

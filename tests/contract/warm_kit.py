@@ -7,11 +7,13 @@ import sys
 import textwrap
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 from lmres.link.environment import bootstrap_env
-from lmres.rendezvous.workers.fork_server_link import ForkedChild
-from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers import warm_start
+from lmres.rendezvous.workers.process import ForkedChild, WorkerProcess
 from lmres.rendezvous.workers.warm_start import ForkServer
 from tests.contract.workers_kit import Watched
 from tests.processes import gone
@@ -31,20 +33,28 @@ class Ran:
 class Pair:
     """Workers that are started with a fork server, and the callbacks of the server."""
 
-    def __init__(self, folder: Path, modules: tuple[str, ...] = SOME, **options: Any) -> None:
+    def __init__(
+        self, folder: Path, modules: tuple[str, ...] = SOME, min_available_bytes: int = 0, **options: Any
+    ) -> None:
         self.folder = folder
         self.token = os.urandom(8).hex()
         self.spawned: list[int] = []
         self.gone: list[int] = []
-        self.server = ForkServer(
-            token_length=len(self.token), on_spawn=self.spawned.append, on_gone=self.gone.append,
-            **{"min_available_bytes": 0, **options},
-        )  # fmt: skip
+        self._memory = mock.patch.object(warm_start, "MIN_AVAILABLE_BYTES", min_available_bytes)
+        self._memory.start()
+        guardian: Any = SimpleNamespace(register=self.spawned.append, unregister=self.gone.append)
+        self.server = ForkServer(guardian, token=self.token, **{"launch": None, "preload": False, **options})
         self.server.learn(modules)
         self.server.start()
         self.watched = Watched(token=self.token, prepare_env=bootstrap_env, forks=self.server)
         self.program = folder / "program"
         self.program.mkdir()
+
+    @property
+    def pid(self) -> int | None:
+        """That of the server."""
+        server = self.server._server
+        return server.child.pid if server is not None else None
 
     def write(self, name: str, text: str) -> str:
         file = self.program / name
@@ -94,7 +104,8 @@ class Pair:
     def close(self) -> None:
         self.watched.close()
         self.server.close()
-        assert self.server.pid is None
+        self._memory.stop()
+        assert self.pid is None
         assert all(gone(pid) for pid in self.spawned)
 
 

@@ -77,7 +77,7 @@ def install(helper: socket.socket, fits: Callable[[Mapping[str, str]], bool]) ->
         ours.settimeout(fork_server_link._ANSWER_S)
         set_score(pid, FORK_SERVER)
         return fork_server_link.ForkProcess(
-            child=fork_server_link.ForkedChild(pid),  # type: ignore[arg-type]
+            child=fork_server_link.ForkedChild(pid),  # type: ignore[arg-type, attr-defined]
             channel=ours,
             launch=launch,
         )

@@ -10,10 +10,12 @@ from lmres.cli.main import main
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
 from lmres.policy.schema import Durable, parse_policy
-from lmres.rendezvous.agent.registration import make_config
+from lmres.rendezvous.agent.registration import make_settings
 from lmres.rendezvous.options import AgentOptions, parse_options, split_conf
+from lmres.rendezvous.torch_agent import worker_spec
 from lmres.system.addresses import default_node_id
 from tests.messages import mentions
+from tests.samples import member_of
 
 TOML = """schema_version = 1
 interval = 20  # steps
@@ -96,7 +98,7 @@ def test_a_mistake_is_named_as_it_was_written(tmp_path: Path, text: str, words: 
 
 def test_the_keys_in_milliseconds_hold_also_without_a_policy() -> None:
     given = options("lm_resiliency_heartbeat_timeout_ms=900,lm_resiliency_join_timeout_ms=7000")
-    config = make_config(given, None, node_id="a", local_world_size=1, role="")
+    config = make_settings(given, None, worker_spec(None), me=member_of("a"), ends_store=False).config
     assert (config.heartbeat_timeout_ms, config.heartbeat_interval_ms, given.join_timeout_s) == (900, 300, 7)
 
 

@@ -50,15 +50,13 @@ RETRY_MAX_S = 0.5
 
 SAY_AFTER_S = 10.0
 """So long a wait for the store is not logged, because its host may start a moment later."""
-SINGLE_HOST = ", so the run ends if this host is lost (with store_type=etcd, three hosts share the store)"
-
 NO_MEMBER = (
     ". Most of these members must run: start an agent on each of their hosts, which then starts its member, or name an "
     "etcd cluster that runs"
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class StoreConnection:
     """An agent's connection to the store.
 
@@ -69,7 +67,7 @@ class StoreConnection:
 
     store: StoreClient
     address: str
-    client_id: str = ""
+    client_id: str
     """The agent's first incarnation."""
     secret: Secret | None = None
     server: subprocess.Popen[bytes] | None = None
@@ -87,14 +85,8 @@ def connect(
     """Connect to the store. ``heartbeat_timeout_s``: None if this process writes no heartbeats there. Raises
     ConfigError, or StoreLost if the store does not answer in time."""
     secret = read_secret(options.store.secret_file)  # a problem with it must be known before anything starts
-    if options.store.type == "etcd":
-        return _connect_etcd(options, client_id, state_dir, heartbeat_timeout_s, secret)
-    return _connect_tcp(options, client_id, state_dir, secret)
-
-
-def _connect_etcd(
-    options: AgentOptions, client_id: str, state_dir: Path, heartbeat_timeout_s: float | None, secret: Secret | None
-) -> StoreConnection:
+    if options.store.type == "tcp":
+        return _connect_tcp(options, client_id, state_dir, secret)
     store = EtcdStore(options.store, client_id=client_id, secret=secret)
     supervisor = None
     if options.store.etcd.user is None and not options.store.etcd.has_tls:  # these belong to a cluster that exists
@@ -110,32 +102,10 @@ def _connect_etcd(
     _first_answer(store, options, options.timeout_s, prepare=look, hint=lambda: NO_MEMBER)
     if secret is None:
         _check_unsigned(store, options.run_key)
-    address = _own_address(options, store)
+    address = _own_address(options, store.local_address() or "")
     if supervisor is not None:
         supervisor.start(address)
-    return StoreConnection(
-        store=signed(store, secret), address=address, client_id=client_id, secret=secret, supervisor=supervisor
-    )
-
-
-def _check_unsigned(store: StoreClient, run: str) -> None:
-    """Raise ConfigError if the other agents of the run have a secret. They would ignore this one, and it them."""
-    read = Txn(success=(Get(key=Keys(run=run).of(RunConfig)),))
-    try:
-        (found,) = store.transact(read, timeout_ms=FIRST_TRY_MS).reads
-    except StoreUnavailable:
-        return  # the next request deals with that
-    if found and is_signed(found[0].value):
-        raise ConfigError("secret_file: missing; the other agents of this run have one. Give every agent the same file")
-
-
-def _own_address(options: AgentOptions, store: StoreClient, default: str = "") -> str:
-    """Return this host's address for its peers."""
-    return advertised_address(
-        local_addr=options.local_addr,
-        endpoint_host=options.host,
-        connected_address=store.local_address() or default,
-    )
+    return StoreConnection(signed(store, secret), address, client_id, secret, supervisor=supervisor)
 
 
 def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret: Secret | None) -> StoreConnection:
@@ -151,35 +121,40 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
         nonlocal server
         store.addresses = current_addresses(options.host) or store.addresses
         if server is None and is_local_endpoint(store.addresses, override=options.is_host):
-            server = _host_store(options, store.addresses, state_dir)
+            listener = bind_endpoint(store.addresses, options.port, is_public=not means_loopback(options.host))
+            if listener is not None:  # else another process has the port
+                server = start_server(listener, log_path=state_dir / "store.log", secret_file=options.store.secret_file)
 
-    left_s = max(1.0, options.timeout_s - (time.monotonic() - start))
-    _first_answer(store, options, left_s, prepare=prepare, hint=lambda: _not_host(options, store.addresses))
-    address = _own_address(options, store, store.addresses[0])
+    def hint() -> str:
+        if is_local_endpoint(store.addresses, override=options.is_host):
+            return ""
+        theirs, ours = ", ".join(store.addresses), ", ".join(sorted(local_addresses()))
+        return (
+            f". The endpoint leads to {theirs}; this host's addresses are {ours}, so it does not host "
+            f"the store. If it should host it, give --rdzv-conf=is_host=true"
+        )
+
+    _first_answer(store, options, max(1.0, options.timeout_s - (time.monotonic() - start)), prepare=prepare, hint=hint)
+    address = _own_address(options, store.local_address() or store.addresses[0])
     ends_store = server is not None and store_ends_with_agent()
-    return StoreConnection(
-        store=store, address=address, client_id=client_id, secret=secret, server=server, ends_store=ends_store
-    )
-
-
-def hosting(options: AgentOptions, connection: StoreConnection) -> str:
-    """Return for the log that this agent hosts the store, and what that means; "" if it does not."""
-    if connection.server is None:
-        return ""
-    is_shared = options.max_nodes > 1 and not means_loopback(options.host)
-    return f"it hosts the store at {options.endpoint} (pid {connection.server.pid}){SINGLE_HOST * is_shared}"
-
-
-def _host_store(options: AgentOptions, addresses: tuple[str, ...], state_dir: Path) -> subprocess.Popen[bytes] | None:
-    """Start the store process. Return None if another process has its port."""
-    is_public = not means_loopback(options.host)
-    listener = bind_endpoint(addresses, options.port, is_public=is_public)
-    if listener is None:
-        return None
-    server = start_server(listener, log_path=state_dir / "store.log", secret_file=options.store.secret_file)
-    if store_ends_with_agent():
+    if ends_store:
         log.debug("the store ends with this agent: if it is told to end, the whole run saves its state and ends")
-    return server
+    return StoreConnection(store, address, client_id, secret, server=server, ends_store=ends_store)
+
+
+def _own_address(options: AgentOptions, connected: str) -> str:
+    return advertised_address(local_addr=options.local_addr, endpoint_host=options.host, connected_address=connected)
+
+
+def _check_unsigned(store: StoreClient, run: str) -> None:
+    """Raise ConfigError if the other agents of the run have a secret. They would ignore this one, and it them."""
+    read = Txn(success=(Get(key=Keys(run=run).of(RunConfig)),))
+    try:
+        (found,) = store.transact(read, timeout_ms=FIRST_TRY_MS).reads
+    except StoreUnavailable:
+        return  # the next request deals with that
+    if found and is_signed(found[0].value):
+        raise ConfigError("secret_file: missing; the other agents of this run have one. Give every agent the same file")
 
 
 def _first_answer(
@@ -187,7 +162,7 @@ def _first_answer(
     options: AgentOptions,
     timeout_s: float,
     *,
-    prepare: Callable[[], None] | None = None,
+    prepare: Callable[[], None] | None,
     hint: Callable[[], str],
 ) -> None:
     """Wait until the store answers, at most ``timeout_s``. ``prepare`` is called before each attempt. ``hint``: what
@@ -222,13 +197,3 @@ def _first_answer(
         cause = error.last_attempt.exception()
         message = f"no store answered at --rdzv-endpoint={options.endpoint} within {timeout_s:.0f} s: {cause}{hint()}"
         raise StoreLost(message) from error
-
-
-def _not_host(options: AgentOptions, addresses: tuple[str, ...]) -> str:
-    if is_local_endpoint(addresses, override=options.is_host):
-        return ""
-    ours = ", ".join(sorted(local_addresses()))
-    return (
-        f". The endpoint leads to {', '.join(addresses)}; this host's addresses are {ours}, so it does not host "
-        f"the store. If it should host it, give --rdzv-conf=is_host=true"
-    )

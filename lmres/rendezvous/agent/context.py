@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
@@ -27,10 +28,6 @@ class MetricsSink(Protocol):
     def add_round(self, outcome: Outcome, inputs: Inputs, slot: int | None) -> None: ...
 
     def close(self) -> None: ...
-
-
-class StartMetrics(Protocol):
-    def __call__(self, *, run_id: str, node_id: str, port: int, address: str, ports: Ports) -> MetricsSink: ...
 
 
 class Notifier(Protocol):
@@ -60,10 +57,11 @@ class Notifier(Protocol):
 class Extensions:
     """What an agent needs from the packages that are built on this one. ``lmres.assembly`` provides it.
 
+    ``start_metrics(node_id, address)``: returns None if neither the policy nor the environment asks for metrics.
     ``replica_env(address, group)``: in ``mode: quorum``, the variables that make the workers of this host a replica.
     """
 
-    start_metrics: StartMetrics
+    start_metrics: Callable[[str, str], MetricsSink | None] = lambda node_id, address: None
     replica_env: Callable[[str, int], Mapping[str, str]] = lambda address, group: {}
     notifier: Notifier | None = None
 
@@ -123,3 +121,20 @@ class AgentContext:
 def now_ms() -> int:
     """Return the milliseconds of CLOCK_MONOTONIC."""
     return time.monotonic_ns() // 1_000_000
+
+
+def start_thread(name: str, body: Callable[[], object], on_error: Callable[[BaseException], None]) -> threading.Thread:
+    """Run ``body`` in a daemon thread. ``on_error`` gets the error that ends it, or that keeps it from starting."""
+
+    def run() -> None:
+        try:
+            body()
+        except BaseException as error:
+            on_error(error)
+
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError as error:  # the system allows no more threads
+        on_error(error)
+    return thread

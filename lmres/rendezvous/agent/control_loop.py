@@ -24,12 +24,13 @@ from pathlib import Path
 from typing import Any
 
 from lmres.errors import LmresError, StoreError, StoreLost
-from lmres.link.environment import CHECKPOINT_VARIABLE
+from lmres.gemini.protocol.inventory import Key
+from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 from lmres.link.messages import LinkMessage
 from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.connect import StoreConnection, new_incarnation
-from lmres.rendezvous.agent.context import AgentContext, now_ms
+from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.agent.driver import LEAVE_S, Driver
 from lmres.rendezvous.agent.event_log import EventLog
@@ -44,23 +45,14 @@ from lmres.rendezvous.agent.store_watch import StoreWatch
 from lmres.rendezvous.agent.vault_controller import VaultController, worker_settings
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.options import AgentOptions
+from lmres.rendezvous.protocol import rounds
 from lmres.rendezvous.protocol.agent import Agent
-from lmres.rendezvous.protocol.plan import Plan, plain_text
+from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import signals
 from lmres.rendezvous.protocol.planner.preemption import LAST_TO_END_MS, WRITE_SHARE
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Declined, Delivery, Lease, Member, RollbackDeclined
-from lmres.rendezvous.protocol.rounds import (
-    End,
-    Freeze,
-    Inputs,
-    InspectWorkers,
-    Order,
-    Outcome,
-    Pause,
-    ShowSuccess,
-    StopWorkers,
-)
+from lmres.rendezvous.protocol.records import Delivery, Lease
+from lmres.rendezvous.protocol.rounds import End, Freeze, Inputs, Outcome
 from lmres.rendezvous.protocol.trail import Point, extended
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, vault_plan_of
 from lmres.rendezvous.torch_agent import WorkerSpec
@@ -91,18 +83,8 @@ class ControlLoop:
         events: EventLog,
         torchs: WorkerSpec,
     ) -> None:
-        """Create the parts. ``start`` starts them.
-
-        Args:
-            options: of the launch.
-            policy: None if the user gave none; then nothing is attached inside the workers.
-            life: the agent's state.
-            connection: to the store.
-            node_id: this node's name.
-            state_dir: the agent's folder.
-            events: the agent's event log.
-            torchs: what torch will start.
-        """
+        """Create the parts; ``start`` starts them. ``policy``: None if the user gave none, so that nothing is attached
+        inside the workers. ``torchs``: what torch will start."""
         self._options, self._life, self._connection = options, life, connection
         used, token, address = options.applied_to(policy), uuid.uuid4().hex, connection.address
         self._peers = PeerMonitor(
@@ -117,7 +99,7 @@ class ControlLoop:
             attach=policy is not None,
             agent=agent,
             events=events,
-            guardian=Guardian(token=token, timeout_s=used.heartbeat.timeout_s, on_problem=log.warning),
+            guardian=Guardian(token=token, timeout_s=used.heartbeat.timeout_s),
             state_dir=state_dir,
             local_world_size=torchs.local_world_size,
             poke=life.poke,
@@ -145,13 +127,12 @@ class ControlLoop:
         self._detectors = Detectors(context, workers)
         self._port = MasterPort(options.ports)
         self._restarts_left: int | None = None
-        self._declined: set[Declined | RollbackDeclined] = set()
         self._trail: tuple[Point, ...] = ()
         self._changed = threading.Condition()
         self.outcome: Outcome | None = None
         """That of the last round. The control thread writes it."""
         self._vault_plan: VaultPlan | None = None  # of the outcome's plan
-        self._control: threading.Thread | None = None
+        self._control = threading.Thread()
 
     def start(self, on_round: Callable[[Outcome, Inputs], None]) -> None:
         """Start the parts and the threads. ``on_round`` is called in the control thread, after each round."""
@@ -159,21 +140,10 @@ class ControlLoop:
             if part is not None:
                 part.start()
         self._life.enter(AgentState.RUNNING)
-        self._start_thread("lmres-pulse", self._pulse)
+        start_thread("lmres-pulse", self._pulse, self.fail)
         self._detectors.start()  # after the pulse: it takes time, in which the guardian must not see a frozen process
-        self._control = self._start_thread("lmres-control", lambda: self._run(on_round))
-        self._start_thread("lmres-watch", self._watch.run)
-
-    def _start_thread(self, name: str, body: Callable[[], None]) -> threading.Thread:
-        def run() -> None:
-            try:
-                body()
-            except BaseException as error:
-                self.fail(error)
-
-        thread = threading.Thread(target=run, name=name, daemon=True)
-        thread.start()
-        return thread
+        self._control = start_thread("lmres-control", lambda: self._run(on_round), self.fail)
+        start_thread("lmres-watch", self._watch.run, self.fail)
 
     def _on_worker_note(self, worker: WorkerProcess, message: LinkMessage) -> None:
         self._readiness.worker_note(message, is_wrapped=self.workers.is_wrapped)
@@ -208,15 +178,14 @@ class ControlLoop:
             self._vault.begin(self._vault_plan)
             if plan.recovery_step or not hands_off:
                 env[CHECKPOINT_VARIABLE] = worker_settings(self.context, plan).encode()
-        if not hands_off:
-            env |= self._detectors.worker_env()
-        elif not plan.recovery_step:  # otherwise the workers report it when they have restored their state
+        if self._detectors.is_on and not hands_off:
+            env[WATCH_VARIABLE] = "1"
+        if hands_off and not plan.recovery_step:  # otherwise the workers report it when they have restored their state
             reason = plan.fallback.reason or "protection may be the cause of the last failures"
-            self.context.events.emit(
-                "protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason
-            )
-        self._reporter.formed(plan.generation)
-        restored = (plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
+            emit = self.context.events.emit
+            emit("protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason)
+        self._reporter.recoveries.formed(plan.generation)
+        restored = Key(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
         self.workers.begin(plan.generation, self.context.local_world_size, env, restored=restored, origin=plan.origin)
         self._detectors.begin(plan, slot)
         self._life.enter(AgentState.RUNNING)
@@ -233,7 +202,7 @@ class ControlLoop:
             lambda: self._finish_unwatched(torch_state),
             lambda: self._life.close(torch_state, is_run_over=self._is_run_over()),
             self.workers.stop,
-            lambda: self._control.join(LEAVE_S + 2.0) if self._control is not None else None,
+            lambda: self._control.join(LEAVE_S + 2.0) if self._control.is_alive() else None,
             lambda: self.workers.join_stop(self.context.policy.workers.stop_grace_s + CLOSE_S),
             lambda: self._report_left(torch_state),
             self.workers.close,
@@ -243,7 +212,8 @@ class ControlLoop:
             self._close_vault,
             self.context.guardian.close,
             self._watch.stop,
-            self._leave_store,
+            lambda: self._connection.store.bye(timeout_ms=1_000),  # its process ends when the last agent has done so
+            self._connection.store.close,
             self._port.free,
             self._reap_server,
         )
@@ -264,15 +234,10 @@ class ControlLoop:
 
     def _finish_unwatched(self, torch_state: str) -> None:
         """Report the success of workers that lmres did not start, and wait for the success of the other nodes."""
-        if torch_state == "succeeded" and not self.workers.pids() and self.ending() is None:
+        if torch_state == "succeeded" and not self.workers.current and self.ending() is None:
             self.workers.note_success()
             with self._changed:
                 self._changed.wait_for(self.ending, self._options.join_timeout_s)
-
-    def _leave_store(self) -> None:
-        """Sign off at the store, whose process ends when the last agent has done so."""
-        self._connection.store.bye(timeout_ms=1_000)
-        self._connection.store.close()
 
     def _reap_server(self) -> None:
         """Wait a moment for the store process, which ends by itself when the last agent has left.
@@ -339,7 +304,7 @@ class ControlLoop:
                 round_trips_us=detectors.round_trips.measured_us or None,
                 clock_s=clock_s,
                 trail=self._trail,
-                participation=self._reporter.participation,
+                participation=self._reporter.recoveries.participation,
                 facts=workers.shown_facts or None,
             ),
             facts=(
@@ -358,22 +323,46 @@ class ControlLoop:
 
     def _apply(self, outcome: Outcome) -> None:
         """Pass the outcome of a round to all parts, then carry out its orders."""
-        self._log_notice()
-        self._report_declined()
+        agent, workers = self.context.agent, self.workers
+        if (notice := self._life.take_new_notice()) is not None:
+            workers.end_within((notice.at_ms + WRITE_SHARE * notice.within_ms - now_ms()) / 1000)
+            text = "%s: this agent ends within %d s, and saves what the policy says; another signal ends it at once"
+            log.warning(text, notice.reason, notice.within_ms // 1000)
         if self._vault is not None:
             self._follow_with_vault(self._vault, outcome)
         self._detectors.follow(outcome)
-        self._peers.follow(self.context.agent.me, self.context.agent.cache.peers())
-        self._reporter.report(outcome, self.workers, self._vault.keeping if self._vault is not None else None)
-        self._reporter.report_warm(outcome, self.workers, self._readiness.warm_workers or 0)
-        self._readiness.follow(outcome, has_had_workers=self.workers.generation > 0)
-        self._deliver_signals()  # before the workers leave their pause, so that all get them at one step
+        self._peers.follow(agent.me, agent.cache.peers())
+        keeping = self._vault.keeping if self._vault is not None else None
+        self._reporter.report(outcome, workers, keeping, warm=self._readiness.warm_workers or 0)
+        self._readiness.follow(outcome, has_had_workers=workers.generation > 0)
+        delivery, own = agent.view.get(Delivery), workers.signalled
+        if delivery is not None and (own is None or signals.is_delivered(agent.view, own)):
+            workers.deliver_signals(
+                delivery.revision
+            )  # before they leave their pause, so that all get them at one step
         for order in outcome.orders:
             self._carry_out(order)
-        self._watch.follow(self.context.agent)
+        self._watch.follow(agent)
         with self._changed:
             self.outcome = outcome
             self._changed.notify_all()
+
+    def _carry_out(self, order: rounds.Order) -> None:
+        match order:
+            case rounds.StopWorkers():
+                self.workers.stop(generation=order.generation, at_once=order.at_once)
+            case rounds.ShowSuccess():
+                self.workers.show_success()
+            case rounds.Pause():
+                self.workers.pause.request(order)
+            case rounds.InspectWorkers():
+                self._detectors.look(order.generation)
+            case Freeze() if self._vault is not None:
+                self._vault.freeze(order.generation, lists_all=order.lists_all)
+            case rounds.Thaw() if self._vault is not None:
+                self._vault.thaw()
+            case rounds.SaveStep() if self._vault is not None:
+                self._vault.save(order)
 
     def _follow_with_vault(self, vault: VaultController, outcome: Outcome) -> None:
         agent = self.context.agent
@@ -387,51 +376,6 @@ class ControlLoop:
             of_plan = functools.partial(vault_plan_of, outcome.plan, outcome.slot, view)
             self._vault_plan = view.derived(("vault", outcome.slot), of_plan)
             vault.follow(self._vault_plan)
-
-    def _deliver_signals(self) -> None:
-        view, own = self.context.agent.view, self.workers.signalled
-        if (delivery := view.get(Delivery)) is not None and (own is None or signals.is_delivered(view, own)):
-            self.workers.deliver_signals(delivery.revision)
-
-    def _log_notice(self) -> None:
-        if (notice := self._life.take_new_notice()) is not None:
-            self.workers.end_within((notice.at_ms + WRITE_SHARE * notice.within_ms - now_ms()) / 1000)
-            log.warning(
-                "%s: this agent ends within %d s, and saves what the policy says; another signal ends it at once",
-                notice.reason,
-                notice.within_ms // 1000,
-            )
-
-    def _report_declined(self) -> None:
-        """Report each rehearsal and each rollback that does not take place, once."""
-        view = self.context.agent.view
-        for stored, declined in view.under(Declined):
-            if self._is_news(declined, stored.revision):
-                log.warning("no rehearsal, training continues: %s", plain_text(declined.reason))
-                self.context.events.emit("rehearsal_declined", view.generation, reason=declined.reason)
-        for stored, refused in view.under(RollbackDeclined):
-            if self._is_news(refused, stored.revision):
-                log.warning("no rollback, training continues: %s", plain_text(refused.reason))
-                self.context.events.emit("rollback_declined", view.generation, reason=refused.reason)
-
-    def _is_news(self, record: Declined | RollbackDeclined, revision: int) -> bool:
-        """Return whether this record is seen for the first time, and is not from before this agent's time."""
-        is_known = record in self._declined
-        self._declined.add(record)
-        return not is_known and revision > self.context.agent.view.revision_of(Member, self.context.me.node_id)
-
-    def _carry_out(self, order: Order) -> None:
-        match order:
-            case StopWorkers():
-                self.workers.stop(generation=order.generation, at_once=order.at_once)
-            case ShowSuccess():
-                self.workers.show_success()
-            case Pause():
-                self.workers.pause(order.step, generation=order.generation, ahead=order.ahead, beyond=order.beyond)
-            case InspectWorkers():
-                self._detectors.look(order.generation)
-            case _ if self._vault is not None:
-                self._vault.carry_out(order)
 
     def _stand_down(self, silent_s: float) -> None:
         """Stop the workers at once, because others may be about to start in their place."""
@@ -451,7 +395,9 @@ class ControlLoop:
             error = StoreLost(f"the store at {self._options.endpoint} can not be used any longer: {error}")
         if isinstance(error, StoreLost):
             log.error("%s; the workers are stopped", error)
-            self._report_store_lost(error)
+            fields = {"suspects": [], "evidence": [{"reporter": self.context.me.node_id}], "detail": str(error)}
+            emit = self.context.events.emit
+            emit("fault_detected", self.workers.generation, failure_class="store_lost", verdict="attributed", **fields)
         elif not isinstance(error, LmresError):
             log.error("a thread of lmres failed; the workers are stopped", exc_info=error)
         self.workers.stop()
@@ -459,27 +405,13 @@ class ControlLoop:
             self._life.fail(error)
             self._changed.notify_all()
 
-    def _report_store_lost(self, error: StoreError) -> None:
-        self.context.events.emit(
-            "fault_detected",
-            self.workers.generation,
-            failure_class="store_lost",
-            suspects=[],
-            verdict="attributed",
-            evidence=[{"reporter": self.context.me.node_id}],
-            detail=str(error),
-        )
-
-    # -- other threads ------------------------------------------------------------------------------------------------
-
     def _pulse(self) -> None:
         beat, guardian = self.context.policy.heartbeat, self.context.guardian
         while True:
             time.sleep(min(beat.interval_s, beat.timeout_s / 4))
             if self._life.state is AgentState.CLOSING:
                 return
-            guardian.pulse()
-            if (silent_s := guardian.take_fenced()) is not None:
+            if (silent_s := guardian.pulse()) is not None:
                 log.warning("this agent was frozen for %.1f s, so the guardian has killed its workers", silent_s)
 
 

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Collection
 from importlib import metadata
 
+from lmres.rendezvous.agent.context import start_thread
 from lmres.rendezvous.protocol.records import Equipment
 from lmres.scout.health import rdma
 from lmres.scout.health.probes import readers
@@ -37,20 +38,14 @@ class EquipmentReader:
         asked = modules, wanted, max(self._asked[2], idle_at_ms // AGAIN_MS)
         if asked != self._asked and not self._thread.is_alive():
             self._asked = asked
-            self._thread = threading.Thread(target=self._read, args=asked[:2], name="lmres-equipment", daemon=True)
-            try:
-                self._thread.start()
-            except RuntimeError as error:  # the system allows no more threads
-                self._fail(error)
+            self._thread = start_thread("lmres-equipment", lambda: self._read(modules, wanted), self._fail)
 
     def _read(self, modules: frozenset[str], wanted: frozenset[str]) -> None:
-        try:
-            self.packages = packages_of(modules) if modules else ()
-            self.facts = (Equipment(node_id="", incarnation="", parts=read_parts(wanted)),)
-        except Exception as error:  # damaged metadata can raise any exception
-            self._fail(error)
+        self.packages = packages_of(modules) if modules else ()
+        self.facts = (Equipment(node_id="", incarnation="", parts=read_parts(wanted)),)
 
-    def _fail(self, error: Exception) -> None:
+    def _fail(self, error: BaseException) -> None:
+        """Damaged metadata can raise any exception."""
         if repr(error) != self._problem:
             self._problem = repr(error)
             log.warning("this host is not compared with the others: %r", error)

@@ -7,6 +7,7 @@ events are lost. This is logged once, and training continues. A file that has re
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import os
@@ -34,8 +35,7 @@ class EventLog:
         """``renew_folder`` is called before each write. It must not raise."""
         self._renew_folder = renew_folder
         self._path = path
-        self._run_id = run_id
-        self._node_id = node_id
+        self._own = {"run_id": run_id, "node_id": node_id}
         self._queue: queue.Queue[dict[str, object] | None] = queue.Queue(MAX_QUEUED)
         self._failed = False
         self._full = False
@@ -56,15 +56,7 @@ class EventLog:
 
     def emit(self, event: str, generation: int, **fields: object) -> None:
         """Queue one event. ``fields`` are JSON values."""
-        record = {
-            "time": time.time(),
-            "event": event,
-            "run_id": self._run_id,
-            "node_id": self._node_id,
-            "generation": generation,
-            **self._common,
-            **fields,
-        }
+        record = {"time": time.time(), "event": event, **self._own, "generation": generation, **self._common, **fields}
         for listener in self.listeners:
             listener(record)
         try:
@@ -76,17 +68,12 @@ class EventLog:
 
     def close(self) -> None:
         """Write the queued events, within a limited time."""
-        try:
+        with contextlib.suppress(queue.Full):
             self._queue.put(None, timeout=CLOSE_S)
-        except queue.Full:
-            return
-        self._thread.join(CLOSE_S)
+            self._thread.join(CLOSE_S)
 
     def _run(self) -> None:
-        while True:
-            record = self._queue.get()
-            if record is None:
-                return
+        while (record := self._queue.get()) is not None:
             try:
                 self._append(json.dumps(record, default=str) + "\n")
             except (ValueError, TypeError) as error:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Literal
 
+from lmres.gemini.protocol.inventory import Key
 from lmres.link.messages import Crashed, Difference
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
@@ -60,14 +61,14 @@ class NodeFaults:
         self._oom = OomWatch()
         self._lock = threading.Lock()
         self._generation = self._origin = self._safe_step = 0
-        self._restored: tuple[int, int] | None = None
+        self._restored: Key | None = None
         self._muted: set[object] = set()
         """Kinds of evidence that have reached ``MAX_ALIKE``."""
         self._first_began_ms = self._cold_start_ms = 0
         self._output: LastOutput | None = None
         self._output_generation = 0
 
-    def begin(self, generation: int, restored: tuple[int, int] | None, origin: int) -> None:
+    def begin(self, generation: int, restored: Key | None, origin: int) -> None:
         """Note that new workers start, as in ``WorkerGroup.begin``."""
         self._first_began_ms = self._first_began_ms or now_ms()
         self._oom.renew()
@@ -92,7 +93,7 @@ class NodeFaults:
     def _is_due(self, evidence: Evidence) -> bool:
         """A failure after the loop waits until the last step is safe. Its report would freeze the vaults of ranks that
         are still capturing that step."""
-        cause, safe = evidence.cause, max(self._safe_step, self._restored[0] if self._restored is not None else 0)
+        cause, safe = evidence.cause, max(self._safe_step, self._restored.step if self._restored is not None else 0)
         return not cause.after_loop or (cause.step or 0) <= safe or now_ms() - evidence.at_ms > LAST_STEP_MS
 
     def why_killed(self, pid: int) -> str:
@@ -117,6 +118,7 @@ class NodeFaults:
         generation: int | None = None,
         weight: Literal["primary", "ambiguous", "secondary"] = "primary",
         fit: bool = True,
+        charge: Charge | None = None,
     ) -> None:
         """Store evidence that needs a new plan. The next round sends it.
 
@@ -126,27 +128,22 @@ class NodeFaults:
             generation: by default that of the workers.
             weight: whether it may be the first cause, or only follows from another fault.
             fit: False if this node can not continue at all.
+            charge: says what follows from the cause, if its class does not.
         """
-        self._store(replace(self._evidence(cause, at_ms, generation), weight=weight, fit=fit))
-
-    def add_charge(self, charge: Charge, at_ms: int | None = None, *, generation: int | None = None) -> None:
-        """Store evidence that says itself what follows from it. ``at_ms`` and ``generation``: as for ``add``."""
-        evidence = replace(self._evidence(charge.cause, at_ms, generation), reaction=charge.reaction)
-        self._store(replace(evidence, evict=charge.evict, trusted=charge.trusted, attributed=charge.attributed))
-
-    def _evidence(self, cause: Cause, at_ms: int | None, generation: int | None) -> Evidence:
         me = self._context.me
-        return Evidence(
+        evidence = Evidence(
             generation=self._generation if generation is None else generation,
             reporter=me.node_id,
             incarnation=me.incarnation,
-            weight="primary",
+            weight=weight,
+            fit=fit,
             cause=cause,
             boot_id=me.boot_id,
             at_ms=now_ms() if at_ms is None else at_ms,
         )
-
-    def _store(self, evidence: Evidence) -> None:
+        if charge is not None:
+            evidence = replace(evidence, reaction=charge.reaction, evict=charge.evict)
+            evidence = replace(evidence, trusted=charge.trusted, attributed=charge.attributed)
         kind = _kind(evidence)
         with self._lock:
             if sum(_kind(each) == kind for each in self.evidence) < MAX_ALIKE:
@@ -154,7 +151,7 @@ class NodeFaults:
             elif kind not in self._muted:
                 self._muted.add(kind)
                 text = "reported %d times in this generation, further reports are dropped: %s"
-                log.warning(text, MAX_ALIKE, evidence.cause.headline())
+                log.warning(text, MAX_ALIKE, cause.headline())
         self._context.poke()
 
     # -- faults of workers --------------------------------------------------------------------------------------------
@@ -195,6 +192,9 @@ class NodeFaults:
     ) -> None:
         if not self._should_run(worker):
             return
+        # Only a watched worker marks its first forward.
+        page = worker.progress.look(worker.training_pid) if self._context.policy.detection.enabled else None
+        is_in_set_up = page is not None and not (page.in_loop or worker.reported.seeks or worker.reported.stepped)
         cause = replace(
             self._context.cause(finding.failure_class, finding.detail),
             rank=worker.place.rank if finding.blames else None,
@@ -206,16 +206,11 @@ class NodeFaults:
             step=worker.progress.step if worker.reported.attached else None,
             detect_ms=max(0, now_ms() - at_ms),
             on_way_back=self._restored is not None and not worker.reported.stepped,
-            in_set_up=status > 0 and self._is_in_set_up(worker),
+            in_set_up=status > 0 and is_in_set_up,
             after_loop=worker.has_left_loop,
             cold_start_ms=self.note_cold_start(),
         )
         self.add(self._memory.explained(worker, cause), at_ms, weight=finding.weight)
-
-    def _is_in_set_up(self, worker: WorkerProcess) -> bool:
-        """Return whether the first forward is known not to have begun. Only a watched worker marks it."""
-        page = worker.progress.look(worker.training_pid) if self._context.policy.detection.enabled else None
-        return page is not None and not (page.in_loop or worker.reported.seeks or worker.reported.stepped)
 
     def differs(self, worker: WorkerProcess, found: Difference, group: tuple[WorkerProcess, ...]) -> None:
         """Report that a worker has found a difference between replicas. ``group``: all workers of this node."""
@@ -229,23 +224,23 @@ class NodeFaults:
             worker.reported.note_fault()
             for each in group:
                 each.reported.note_left_out()
-        self.add_charge(charge, generation=place.generation)
+        self.add(charge.cause, generation=place.generation, charge=charge)
 
     def not_finite(self, worker: WorkerProcess, step: int) -> None:
         """Ban the restored state, which is the likely cause, and the snapshots since, which derive from it."""
         restored = self._restored
-        if restored is not None and 0 < step - restored[0] <= SUSPECT_STEPS:
-            since = [(each, self._origin) for each in range(restored[0] + 1, step + 1)]
+        if restored is not None and 0 < step - restored.step <= SUSPECT_STEPS:
+            since = [Key(each, self._origin) for each in range(restored.step + 1, step + 1)]
             reason = f"parameters of rank {worker.place.rank} were not finite at step {step}, soon after a restore"
             self._ban([restored, *since], reason, logging.WARNING)
 
-    def _ban(self, keys: list[tuple[int, int]], reason: str, level: int) -> None:
+    def _ban(self, keys: list[Key], reason: str, level: int) -> None:
         known = {(each.step, each.origin) for each in self.banned}
         new = [Banned(step=step, origin=origin, reason=reason) for step, origin in keys if (step, origin) not in known]
         if new:
             self.banned = (*self.banned, *new)
             text = "the state of step %d and later states derived from it will not be restored again: %s"
-            log.log(level, text, keys[0][0], reason)
+            log.log(level, text, keys[0].step, reason)
             self._context.poke()
 
     def keep_output(self, worker: WorkerProcess) -> None:

@@ -9,42 +9,34 @@ import atexit
 import contextlib
 import logging
 import os
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
+
+from torch.distributed.elastic.rendezvous import RendezvousInfo, RendezvousStoreInfo
 
 from lmres.errors import ConfigError, ExitCode
 from lmres.policy.schema import Policy
-from lmres.rendezvous.agent.connect import connect, hosting, new_incarnation
+from lmres.rendezvous.agent.connect import connect, new_incarnation
 from lmres.rendezvous.agent.context import Extensions, MetricsSink
 from lmres.rendezvous.agent.control_loop import AT_EXIT, ControlLoop, run_each
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
-from lmres.rendezvous.agent.usable_agents import UsableAgents
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.codec import to_plain
 from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.preemption import told_to_leave
+from lmres.rendezvous.protocol.records import Formed
 from lmres.rendezvous.protocol.rounds import End, Inputs, Outcome, StopWorkers
-from lmres.rendezvous.torch_agent import WorkerSpec
-from lmres.system.addresses import default_node_id, gloo_interface, is_loopback
+from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.torch_agent import WorkerSpec, passed_barrier_store
+from lmres.system.addresses import default_node_id, gloo_interface, is_loopback, means_loopback
 from lmres.system.auth import MAKE_SECRET, NO_SECRET
 
 log = logging.getLogger("lmres")
 
 _GLOO = "GLOO_SOCKET_IFNAME"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FormedGroup:
-    """The group that torch may start, with this node's place in it. ``rank`` and ``world_size`` count the nodes
-    that the program sees, ``slot`` those of the group."""
-
-    generation: int
-    slot: int
-    rank: int
-    world_size: int
-    master_address: str
-    master_port: int
+SINGLE_HOST = ", so the run ends if this host is lost (with store_type=etcd, three hosts share the store)"
 
 
 class AgentNode:
@@ -62,15 +54,11 @@ class AgentNode:
         self.state_dir = self._folder.path
         context = options.restart_context_path
         self.context_path = Path(context) if context is not None else self.state_dir / "restart_context.json"
-        self.events = EventLog(
-            self.state_dir / "events.jsonl",
-            run_id=options.run_id,
-            node_id=self.node_id,
-            renew_folder=self._folder.renew,
-        )
+        path = self.state_dir / "events.jsonl"
+        self.events = EventLog(path, run_id=options.run_id, node_id=self.node_id, renew_folder=self._folder.renew)
         self._given_policy, self._extensions = policy, extensions
         self._metrics: MetricsSink | None = None
-        self._usable = UsableAgents()
+        self._usable: tuple[str, ...] = ()
         self._life = Lifecycle(self.policy.recovery.leave_within_s)
         if (notifier := extensions.notifier) is not None:
             self.events.listeners.append(lambda event: notifier.add_event(event, self._run_token))
@@ -93,11 +81,14 @@ class AgentNode:
         os.environ["LMRES_RUN_ID"] = options.run_id  # also marks the store process and the guardian
         connection = connect(options, client_id=new_incarnation(), state_dir=folder, heartbeat_timeout_s=timeout_s)
         self._life.enter(AgentState.STARTING)
-        role = hosting(options, connection)
-        log.info(
-            "this agent is %s; its events are in %s%s", self.node_id, folder / "events.jsonl", role and f"; {role}"
-        )
-        self._start_metrics(connection.address)
+        role = ""
+        if connection.server is not None:
+            is_shared = options.max_nodes > 1 and not means_loopback(options.host)
+            role = f"; it hosts the store at {options.endpoint} (pid {connection.server.pid}){SINGLE_HOST * is_shared}"
+        log.info("this agent is %s; its events are in %s%s", self.node_id, folder / "events.jsonl", role)
+        self._metrics = self._extensions.start_metrics(self.node_id, connection.address)
+        if self._metrics is not None:
+            self.events.listeners.append(self._metrics.add_event)
         if options.max_nodes > 1 and not os.environ.get(_GLOO) and (interface := gloo_interface(connection.address)):
             log.debug("the name of this host does not lead to its network, so workers get %s=%s", _GLOO, interface)
             os.environ[_GLOO] = interface
@@ -116,20 +107,6 @@ class AgentNode:
         atexit.register(self.close, AT_EXIT)
         self._loop.start(self._report_round)
 
-    def _start_metrics(self, address: str) -> None:
-        """Offer metrics, if the policy or the environment asks for them. ``address``: that of this host."""
-        port = self.policy.observe.prometheus_port
-        is_wanted = port or any(name.startswith("OTEL_EXPORTER_OTLP_") for name in os.environ)
-        if is_wanted:
-            self._metrics = self._extensions.start_metrics(
-                run_id=self.options.run_id,
-                node_id=self.node_id,
-                port=port,
-                address=address,
-                ports=self.options.ports,
-            )
-            self.events.listeners.append(self._metrics.add_event)
-
     def _report_round(self, outcome: Outcome, inputs: Inputs) -> None:
         if self._metrics is not None:
             slot = outcome.slot if outcome.slot is None or outcome.group is None else outcome.group
@@ -138,22 +115,22 @@ class AgentNode:
             view, peers = self._loop.context.agent.view, self._loop.context.agent.cache.peers
             notifier.set_peers(view.derived("ports", lambda: {m.node_id: (m.address, m.pulse_port) for m in peers()}))
             notifier.add_wait(outcome.waiting_for if outcome.alert else "", view.generation, self._run_token)
-            if (usable := self._usable.changed(view)) is not None:
+            usable = view.derived("usable", lambda: usable_agents(view))
+            if usable != self._usable:
+                self._usable = usable
                 notifier.add_agents(usable, self.options.min_nodes, self._run_token)
 
-    def next_group(self, restarts_left: int | None) -> FormedGroup | End:
-        """Block until this node is in a formed group, or must end."""
+    def next_group(self, restarts_left: int | None) -> RendezvousInfo | End:
+        """Block until this node is in a formed group that has no workers here yet, or must end."""
         self._blame_unseen_restart()
         with self._loop.ready(restarts_left) as wait:
-            while True:
-                ended = self._loop.ending()
-                if ended is not None:
-                    return ended
-                group = self._formed_group()
-                if group is not None:
-                    self._enter(group)
-                    return group
+            while (ended := self._loop.ending()) is None:
+                match self._loop.outcome:
+                    case Outcome(plan=Plan() as plan, formed=Formed() as formed, slot=int(slot)):
+                        if plan.generation == formed.generation > self.generation:
+                            return self._enter(plan, formed, slot)
                 wait(1.0)
+            return ended
 
     def verdict(self) -> bool | End:
         """Return what torch must do now. torch asks at each of its polls.
@@ -196,47 +173,32 @@ class AgentNode:
         order = outcome.order(StopWorkers)
         return order is not None and order.generation == self._loop.workers.generation
 
-    def _formed_group(self) -> FormedGroup | None:
-        """Return the newest group if it has formed, includes this node, and has no workers here yet."""
-        outcome = self._loop.outcome
-        if outcome is None or outcome.formed is None or outcome.plan is None or outcome.slot is None:
-            return None
-        formed = outcome.formed
-        if formed.generation <= self._loop.workers.generation or formed.generation != outcome.plan.generation:
-            return None
-        return FormedGroup(
-            generation=formed.generation,
-            slot=outcome.slot,
-            rank=self._loop.context.first_rank(outcome.plan) // self._loop.context.local_world_size + outcome.slot,
-            world_size=self._loop.context.world_nodes(outcome.plan),
-            master_address=formed.master_address,
-            master_port=formed.master_port,
-        )
-
-    def _enter(self, group: FormedGroup) -> None:
-        """Prepare everything for the workers of this generation, which torch starts next."""
-        outcome = self._loop.outcome
-        assert outcome is not None and outcome.plan is not None
-        is_first = outcome.plan.action == "start" and outcome.plan.first_slot + group.slot == 0
-        has_other_hosts = self.options.max_nodes > 1 and not is_loopback(group.master_address)
+    def _enter(self, plan: Plan, formed: Formed, slot: int) -> RendezvousInfo:
+        """Prepare everything for the workers of this plan, which torch starts next. ``slot``: within its group."""
+        context = self._loop.context
+        is_first = plan.action == "start" and plan.first_slot + slot == 0
+        has_other_hosts = self.options.max_nodes > 1 and not is_loopback(formed.master_address)
         if is_first and has_other_hosts and self.options.store.secret_file is None:
             log.warning("this run has no secret, so %s. For the next one, %s", NO_SECRET, MAKE_SECRET)
         self._folder.renew()
-        self._write_context(outcome.plan, group)
-        env = self._worker_env(outcome.plan, group)
+        self._write_context(plan, slot)
+        env = self._worker_env(plan, slot)
         os.environ.update(env)
-        if outcome.plan.group is not None:
-            env |= self._extensions.replica_env(self._loop.context.me.address, outcome.plan.group)
-        self._loop.begin(outcome.plan, group.slot, env)
+        if plan.group is not None:
+            env |= self._extensions.replica_env(context.me.address, plan.group)
+        self._loop.begin(plan, slot, env)
+        rank, nodes = context.first_rank(plan) // context.local_world_size + slot, context.world_nodes(plan)
+        master = RendezvousStoreInfo(formed.master_address, formed.master_port)
+        return RendezvousInfo(passed_barrier_store(nodes), rank, nodes, master)
 
-    def _worker_env(self, plan: Plan, group: FormedGroup) -> dict[str, str]:
-        step, recoveries = str(plan.recovery_step), str(group.generation - 1)
+    def _worker_env(self, plan: Plan, slot: int) -> dict[str, str]:
+        step, recoveries = str(plan.recovery_step), str(plan.generation - 1)
         attached = {"LM_RESILIENCY_TORCHRUN_ADAPTER_ATTACHED": "1"} if self._loop.context.attach else {}
         return attached | {
             "LMRES_RUN_ID": self.options.run_id,
             "LMRES_NODE_ID": self.node_id,
-            "LMRES_GENERATION": str(group.generation),
-            "LMRES_SLOT": str(plan.first_slot + group.slot),
+            "LMRES_GENERATION": str(plan.generation),
+            "LMRES_SLOT": str(plan.first_slot + slot),
             "LMRES_RESUME_STEP": step,
             "LMRES_STATE_DIR": str(self.state_dir),
             "LMRES_RESTART_CONTEXT": str(self.context_path),
@@ -248,8 +210,8 @@ class AgentNode:
             "LM_RESILIENCY_GENERATION": recoveries,
         }
 
-    def _write_context(self, plan: Plan, group: FormedGroup) -> None:
-        body = {"run_id": self.options.run_id, "node_id": self.node_id, "slot": group.slot, **to_plain(plan)}
+    def _write_context(self, plan: Plan, slot: int) -> None:
+        body = {"run_id": self.options.run_id, "node_id": self.node_id, "slot": slot, **to_plain(plan)}
         for holder in (body, *body["active"]):  # a replica's plan counts its slots from 0
             holder["slot"] += plan.first_slot
         body["recovery_source"] = {str(plan.first_slot + int(n)): name for n, name in plan.recovery_source.items()}
@@ -283,3 +245,14 @@ class AgentNode:
         cause = self._loop.context.cause("node_unhealthy", reason)
         self._loop.workers.faults.add(cause, generation=plan.generation if plan is not None else None, fit=False)
         return End(exit_code=int(ExitCode.QUARANTINED), reason=reason)
+
+
+def usable_agents(view: View) -> tuple[str, ...]:
+    """Return the incarnations of the active nodes and the standbys, from which the webhook tells that none is left.
+
+    Before the start and while the run may be ending there are none, since standbys come and go then. An active node
+    counts until a plan replaces it: it may just have completed the training."""
+    plan, is_over = view.newest_plan(), view.finished is not None or view.stop_request() is not None
+    if plan is None or plan.action == "stop" or is_over or told_to_leave(view, plan):
+        return ()
+    return tuple(filter(None, (*(n.incarnation for n in plan.active), *(m.incarnation for m in view.standbys()))))

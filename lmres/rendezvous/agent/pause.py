@@ -12,64 +12,58 @@ from dataclasses import replace
 from lmres.link.messages import PauseAnswer, PauseLeft
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.protocol.records import Paused
+from lmres.rendezvous.protocol.rounds import Pause
 from lmres.rendezvous.workers.monitor import WorkerMonitor
 from lmres.rendezvous.workers.process import WorkerProcess
 
 
 class PauseCoordinator:
-    """Passes a pause on to the workers, and sums up their answers. ``WorkerGroup`` owns it and shares its lock."""
+    """Passes a pause on to the workers of one generation, and sums up their answers. Any thread may call it."""
 
-    def __init__(self, context: AgentContext, *, lock: threading.Lock, monitor: WorkerMonitor) -> None:
-        self._context = context
-        self._lock = lock
-        self._monitor = monitor
+    def __init__(
+        self, context: AgentContext, monitor: WorkerMonitor, generation: int, *, expected: int, restored_step: int
+    ) -> None:
+        self._context, self._monitor, self._generation = context, monitor, generation
+        self._expected, self._restored_step = expected, restored_step
+        self._lock = threading.Lock()
         self.paused: Paused | None = None
         """The record for the other agents; None while the workers are not asked to stop."""
-        self.requested_step: int | None = None
+        self._step: int | None = None
         self._beyond = 0
         self._appointed: int | None = None
         """The requested step, if it was requested ahead."""
-        self._generation = 0
-        self._expected = 0
-        self._restored_step = 0
+        self._waits_at: dict[WorkerProcess, int] = {}
+        """The step at whose boundary each worker waits, with its snapshot taken."""
 
-    def begin(self, generation: int, *, expected: int, restored_step: int) -> None:
-        """Forget the last generation. The caller holds the lock."""
-        self.requested_step = self._appointed = self.paused = None
-        self._expected, self._restored_step = expected, restored_step
-        self._generation = generation
-
-    def request(self, step: int | None, *, generation: int, ahead: bool = False, beyond: int = 0) -> None:
-        """Ask the workers to stop at the boundary of ``step`` (1: the next boundary), or to continue (None).
+    def request(self, order: Pause) -> None:
+        """Ask the workers to stop at a step boundary, or to continue.
 
         Workers of an older generation are not released: they wait until they are stopped. ``Paused.reach`` is computed
         from the progress that the workers show *after* the request is on their pages. With ``ahead`` there is no
         record until a worker has come to that step, so a pause for another reason does not wait for it.
-        ``beyond``: they save that step, and stop so many steps later.
         """
+        step, ahead, beyond = order.step, order.ahead, order.beyond
         with self._lock:
-            is_known = step == self.requested_step and (ahead or step is None or self.paused is not None)
-            if is_known or generation != self._generation:
+            is_known = step == self._step and (ahead or step is None or self.paused is not None)
+            if is_known or order.generation != self._generation:
                 return
             appointed = self._appointed
-            self.requested_step, self._appointed, self._beyond = step, step if ahead else None, beyond
+            self._step, self._appointed, self._beyond = step, step if ahead else None, beyond
             workers = self._monitor.workers(self._generation)
             for worker in workers:
                 worker.progress.pause(step or 0, beyond)
             if step is None or ahead:
-                self.paused = None
-                for worker in workers:
-                    worker.reported.paused_at = None
+                self.paused, self._waits_at = None, {}
             elif self.paused is None:
                 done = max((w.progress.step for w in workers), default=0)
                 is_there = appointed is not None and appointed <= done <= appointed + beyond
                 self.paused = self._record((is_there and appointed) or max(done, self._restored_step, 1) + 1)
-        self._update()
+        self.update()
 
     def tell(self, worker: WorkerProcess) -> None:
         """Give the present request to a worker that has just started."""
-        if self.requested_step is not None:
-            worker.progress.pause(self.requested_step, self._beyond)
+        if self._step is not None:
+            worker.progress.pause(self._step, self._beyond)
 
     def _record(self, reach: int) -> Paused:
         me = self._context.me
@@ -86,21 +80,17 @@ class PauseCoordinator:
                     return  # the request was withdrawn in the meantime
                 self.paused = self._record(self._appointed)
             if isinstance(message, PauseLeft):
-                worker.reported.paused_at = None
+                self._waits_at.pop(worker, None)
             elif message.problem:
                 self.paused = replace(self.paused, problem=f"rank {worker.place.rank}: {message.problem[:200]}")
             elif message.not_before:
                 self.paused = replace(self.paused, reach=max(self.paused.reach, message.not_before))
             else:
-                worker.reported.paused_at = step
-        self._update()
+                self._waits_at[worker] = step
+        self.update()
 
-    def protection_lost(self, worker: WorkerProcess) -> None:
-        """Handle a worker's report that it takes no snapshots, so that it can not save its state."""
-        worker.reported.unprotected = True
-        self._update()
-
-    def _update(self) -> None:
+    def update(self) -> None:
+        """Sum up the answers. A worker that has ended, or takes no snapshots, can not save its state."""
         with self._lock:
             if self.paused is None:
                 return
@@ -109,7 +99,7 @@ class PauseCoordinator:
             if unable and not self.paused.problem:
                 problem = f"rank {unable[0].place.rank} has ended, or its state is not protected"
                 self.paused = replace(self.paused, problem=problem)
-            steps = {w.reported.paused_at for w in workers}
-            all_stopped = len(workers) == self._expected and steps == {self.requested_step}
-            self.paused = replace(self.paused, step=self.requested_step if all_stopped else None)
+            steps = {self._waits_at.get(w) for w in workers}
+            all_stopped = len(workers) == self._expected and steps == {self._step}
+            self.paused = replace(self.paused, step=self._step if all_stopped else None)
         self._context.poke()

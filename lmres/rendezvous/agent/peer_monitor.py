@@ -45,7 +45,12 @@ CUT_SHORT_TRIES = 3
 """Number of calls that may be accepted and closed without a word. The listener may be closing, or about to return."""
 MAX_ACCEPTED = 64
 CLOSE_S = 2.0
-KEEPALIVE = {"TCP_KEEPIDLE": 3, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 5}
+KEEPALIVE = (
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 3),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 3),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 5),
+)
 """A host that has rebooted answers a keepalive with a reset, which shows the death early. Nothing depends on it."""
 _CLOSED = frozenset({errno.ECONNRESET, errno.EPIPE, errno.ECONNABORTED, errno.ENOTCONN})
 
@@ -79,7 +84,7 @@ class _Peer:
 
     - ``wanted``: this agent keeps a connection to it.
     - ``how``: how a connection broke, while this is being checked. ``parted``: the last report of a break.
-    - ``caller``: the task that calls it. ``accepted``: the tasks of the connections that it has opened.
+    - ``caller``: the task that calls it.
     """
 
     node_id: str
@@ -88,7 +93,6 @@ class _Peer:
     how: Break | None = None
     parted: PeerLoss | None = None
     caller: asyncio.Task[None] | None = None
-    accepted: set[asyncio.Task[None]] = field(default_factory=set)
     hurry: asyncio.Event = field(default_factory=asyncio.Event)
 
     def note(self, how: Break) -> None:
@@ -105,13 +109,7 @@ class PeerMonitor:
     """
 
     def __init__(
-        self,
-        *,
-        run: str,
-        address: str,
-        poke: Callable[[], None],
-        secret: Secret | None = None,
-        ports: Ports = ANY,
+        self, *, run: str, address: str, poke: Callable[[], None], secret: Secret | None = None, ports: Ports = ANY
     ) -> None:
         """``secret``: that of the run. Peers that do not know it are not heard."""
         self._run, self._poke, self._secret = run, poke, secret
@@ -121,18 +119,15 @@ class PeerMonitor:
         try:
             self._listener = listen_on(_resolve(address, 0)[1], ports)
         except OSError as error:
-            log.warning(
-                "no port can be opened on %s (%s): if this agent dies, it is noticed by its lease only",
-                address,
-                error,
-            )
+            text = "no port can be opened on %s (%s): if this agent dies, it is noticed by its lease only"
+            log.warning(text, address, error)
         self.port: int = self._listener.getsockname()[1] if self._listener is not None else 0
         self._given: tuple[Member, tuple[Member, ...]] | None = None
         self._me: Member | None = None
         self._directory: dict[str, Member] = {}
         self._peers: dict[str, _Peer] = {}
         self._open: Counter[str] = Counter()
-        self._accepted = 0
+        self._accepted: dict[asyncio.Task[None], _Peer | None] = {}  # the connections that others have opened
         self._breaks = 0
         self._loop = asyncio.new_event_loop()
         self._closing = asyncio.Event()
@@ -210,7 +205,7 @@ class PeerMonitor:
         self._directory = {m.incarnation: m for m in members}
         for peer in [p for p in self._peers.values() if is_new or p.incarnation not in self._directory]:
             del self._peers[peer.incarnation]
-            for task in (peer.caller, *peer.accepted):
+            for task in (peer.caller, *(task for task, caller in self._accepted.items() if caller is peer)):
                 if task is not None:
                     task.cancel()
         wanted = {m.incarnation: m for m in neighbours(members, me)}
@@ -313,15 +308,24 @@ class PeerMonitor:
     # -- connections that others open ---------------------------------------------------------------------------------
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._accepted += 1
+        """Serve a peer's connection until it ends. If it breaks, find out whether the peer is alive."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._accepted[task] = None
         try:
-            peer = await self._answer((reader, writer)) if self._accepted <= MAX_ACCEPTED else None
-            if peer is not None:
-                await self._serve_caller(peer, (reader, writer))
+            peer = await self._answer((reader, writer)) if len(self._accepted) <= MAX_ACCEPTED else None
+            if peer is None:
+                return
+            self._accepted[task] = peer
+            self._mark_alive(peer)
+            how = await self._hear(peer, (reader, writer))
+            if how is not None and not self._open[peer.incarnation]:  # a dead peer breaks the other connection too
+                peer.note(how)
+                self._call_now(peer)
         except asyncio.CancelledError:  # by this class; asyncio would report the end of such a task as an error
             return
         finally:
-            self._accepted -= 1
+            del self._accepted[task]
             writer.close()
 
     async def _answer(self, streams: Streams) -> _Peer | None:
@@ -333,26 +337,14 @@ class PeerMonitor:
         streams[1].write(PeerHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation).encode())
         return self._peer(hello.node_id, hello.incarnation) if hello.to == me.incarnation else None
 
-    async def _serve_caller(self, peer: _Peer, streams: Streams) -> None:
-        """Wait until a peer's connection ends. If it breaks, find out whether the peer is alive."""
-        task = asyncio.current_task()
-        assert task is not None
-        peer.accepted.add(task)
-        try:
-            self._mark_alive(peer)
-            how = await self._hear(peer, streams)
-        finally:
-            peer.accepted.discard(task)
-        if how is not None and not self._open[peer.incarnation]:  # a dead peer breaks the other connection too
-            peer.note(how)
-            self._call_now(peer)
-
     # -- any connection -----------------------------------------------------------------------------------------------
 
     async def _hear(self, peer: _Peer, streams: Streams) -> Break | None:
         """Wait until an open connection ends. Return how it broke, or None after a goodbye."""
         reader, writer = streams
-        _keep_alive(writer)
+        with contextlib.suppress(OSError):
+            for option in KEEPALIVE:
+                writer.get_extra_info("socket").setsockopt(*option)
         self._open[peer.incarnation] += 1
         self._publish()
         try:
@@ -422,15 +414,6 @@ async def _greeting(streams: Streams, handshake: Handshake, hello: bytes = b"") 
 def _warn_once(why: str) -> None:
     """Strangers may connect at any rate, and must not fill the log."""
     log.warning("a connection between neighbours was refused, and more may be: %s", why)
-
-
-def _keep_alive(writer: asyncio.StreamWriter) -> None:
-    sock = writer.get_extra_info("socket")
-    with contextlib.suppress(OSError):
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE.items():
-            if hasattr(socket, name):
-                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def _resolve(address: str, port: int) -> tuple[socket.AddressFamily, str]:

@@ -37,12 +37,8 @@ class Readiness:
         self._imports_read = 0  # the newest revision
         if context.attach and context.policy.workers.warm:
             self.forks = ForkServer(
-                token_length=len(token),
-                preload=context.policy.workers.preload,
-                on_spawn=context.guardian.register,
-                on_gone=context.guardian.unregister,
+                context.guardian, token=token, launch=launch, preload=context.policy.workers.preload
             )
-            self.forks.expect(launch)
             self._caches = CompilerCaches(context, store.clone()) if store is not None else None
 
     def start(self) -> None:

@@ -25,37 +25,28 @@ from lmres.system.addresses import boot_name
 FORM_TIMEOUT_S = 60.0
 
 
-def make_config(
-    options: AgentOptions, policy: Policy | None, *, node_id: str, local_world_size: int, role: str
-) -> RunConfig:
-    """Return the settings that all agents must share."""
-    used = options.applied_to(policy)
-    return RunConfig(
-        min_nodes=options.min_nodes,
-        max_nodes=options.max_nodes,
-        local_world_size=local_world_size,
-        role=role,
-        heartbeat_interval_ms=round(used.heartbeat.interval_s * 1000),
-        heartbeat_timeout_ms=round(used.heartbeat.timeout_s * 1000),
-        policy=json.dumps(shared_policy(policy), sort_keys=True) if policy is not None else None,
-        written_by=node_id,
-        version=__version__,
-        token=uuid.uuid4().hex[:16],
-    )
-
-
 def make_settings(
     options: AgentOptions, policy: Policy | None, torchs: WorkerSpec, *, me: Member, ends_store: bool
 ) -> AgentSettings:
-    """Return the agent's settings. If the user gave a policy, all agents must have the same."""
+    """Return the agent's settings. All agents must have the same ``config``."""
     used = options.applied_to(policy)
+    config = RunConfig(
+        min_nodes=options.min_nodes,
+        max_nodes=options.max_nodes,
+        local_world_size=torchs.local_world_size,
+        role=torchs.role,
+        heartbeat_interval_ms=round(used.heartbeat.interval_s * 1000),
+        heartbeat_timeout_ms=round(used.heartbeat.timeout_s * 1000),
+        policy=json.dumps(shared_policy(policy), sort_keys=True) if policy is not None else None,
+        written_by=me.node_id,
+        version=__version__,
+        token=uuid.uuid4().hex[:16],
+    )
     stop_grace_s = max(used.workers.stop_grace_s, given_shutdown_timeout_s() or 0.0)
     return AgentSettings(
         keys=Keys(run=options.run_key),
         me=me,
-        config=make_config(
-            options, policy, node_id=me.node_id, local_world_size=torchs.local_world_size, role=torchs.role
-        ),
+        config=config,
         recovery=used.recovery,
         checkpointing=Checkpointing.of(policy),
         watched=policy is not None and policy.detection.enabled,

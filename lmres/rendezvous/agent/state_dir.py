@@ -53,8 +53,9 @@ class StateDir:
     def renew(self) -> None:
         """Make the folder again if it was removed. Never raises."""
         with self._guard:
-            if self._is_there():
-                return
+            with contextlib.suppress(OSError):
+                if os.path.samestat(os.fstat(self._locks[0]), (self.path / _LOCK_NAME).stat()):
+                    return
             try:
                 prepare_state_dir(self.path)
                 old, self._locks = self._locks, self._lock()
@@ -75,23 +76,17 @@ class StateDir:
             fcntl.flock(locks[-1], fcntl.LOCK_SH | fcntl.LOCK_NB)
         return locks
 
-    def _is_there(self) -> bool:
-        try:
-            return os.path.samestat(os.fstat(self._locks[0]), (self.path / _LOCK_NAME).stat())
-        except OSError:
-            return False
 
-
-def default_state_dir(*, run_id: str, node_id: str, environ: Mapping[str, str] | None = None) -> Path:
+def default_state_dir(*, run_id: str, node_id: str, environ: Mapping[str, str] = os.environ) -> Path:
     """Return the folder for this user, run and node, used when no ``state_dir`` is given."""
-    env = os.environ if environ is None else environ
-    uid = os.geteuid()
+    uid, runtime = os.geteuid(), Path(environ.get("XDG_RUNTIME_DIR", ""))
     digest = hashlib.sha256(f"{run_id}\0{node_id}".encode(errors="replace")).hexdigest()[:12]
-    name = f"lmres-{uid}-{_short(run_id)}-{_short(node_id)}-{digest}"
-    runtime = env.get("XDG_RUNTIME_DIR", "")
-    if runtime and _is_own_folder(Path(runtime), uid):
-        return Path(runtime) / name
-    return Path(env.get("TMPDIR") or tempfile.gettempdir()) / name
+    run, node = (re.sub(r"[^A-Za-z0-9_]+", "_", text)[:_SHOWN_CHARS] for text in (run_id, node_id))
+    name = f"lmres-{uid}-{run}-{node}-{digest}"
+    with contextlib.suppress(OSError):
+        if runtime.is_absolute() and runtime.is_dir() and runtime.stat().st_uid == uid and os.access(runtime, os.W_OK):
+            return runtime / name
+    return Path(environ.get("TMPDIR") or tempfile.gettempdir()) / name
 
 
 def prepare_state_dir(path: Path) -> Path:
@@ -112,23 +107,19 @@ def prepare_state_dir(path: Path) -> Path:
         reason = error.strerror or str(error)
         raise _refused(path, f"it can not be made or opened ({reason})", "give a folder that can be") from error
     try:
-        _take(path, folder)
+        found = os.fstat(folder)
+        if found.st_uid != os.geteuid():
+            raise _refused(path, _owner(found.st_uid), "give a folder of your own")
+        if stat.S_IMODE(found.st_mode) & 0o077:
+            if found.st_mode & stat.S_ISVTX or path.is_mount():
+                raise _refused(path, "it is a folder that the system shares", "give a folder inside it")
+            # The user created this folder before. From now on it belongs to the agent, so close it to others.
+            os.fchmod(folder, 0o700)
+        elif not os.access(path, os.W_OK | os.X_OK):
+            raise _refused(path, "it can not be written", f"run: chmod 700 {path}")
     finally:
         os.close(folder)
     return path
-
-
-def _take(path: Path, folder: int) -> None:
-    found = os.fstat(folder)
-    if found.st_uid != os.geteuid():
-        raise _refused(path, _owner(found.st_uid), "give a folder of your own")
-    if stat.S_IMODE(found.st_mode) & 0o077:
-        if found.st_mode & stat.S_ISVTX or path.is_mount():
-            raise _refused(path, "it is a folder that the system shares", "give a folder inside it")
-        # The user created this folder before. From now on it belongs to the agent, so close it to others.
-        os.fchmod(folder, 0o700)
-    elif not os.access(path, os.W_OK | os.X_OK):
-        raise _refused(path, "it can not be written", f"run: chmod 700 {path}")
 
 
 def lock_state_dir(path: Path) -> int:
@@ -179,18 +170,6 @@ def write_private_json(path: Path, obj: Mapping[str, object]) -> None:
         if temporary is not None:
             with contextlib.suppress(OSError):  # it is gone if all went well
                 Path(temporary).unlink()
-
-
-def _short(text: str) -> str:
-    return re.sub(r"[^A-Za-z0-9_]+", "_", text)[:_SHOWN_CHARS]
-
-
-def _is_own_folder(path: Path, uid: int) -> bool:
-    try:
-        found = path.stat()
-    except (OSError, ValueError):
-        return False
-    return path.is_absolute() and stat.S_ISDIR(found.st_mode) and found.st_uid == uid and os.access(path, os.W_OK)
 
 
 def _owner(uid: int) -> str:

@@ -56,9 +56,12 @@ class StoreWatch:
         with self._read:
             self._read.wait_for(lambda: self._is_over or self._decides is not None)
         while not self._is_over:
+            # Registrations and evidence wake only the agents that decide. The others read them with their next
+            # heartbeat. So does an agent that joins a large run, or etcd would send each registration to each of them.
+            prefixes = (self._keys.ctl, self._keys.reg, self._keys.reports) if self._decides else (self._keys.ctl,)
             revision = self._revision
             try:
-                changed = self._store.wait(self._prefixes(), after_revision=revision, timeout_ms=WATCH_MS)
+                changed = self._store.wait(prefixes, after_revision=revision, timeout_ms=WATCH_MS)
             except StoreError:
                 self._pause(self._retry_s)
                 continue
@@ -67,15 +70,6 @@ class StoreWatch:
                 self._pause(min(0.1, 0.004 * max(2, self._members)))
                 with self._read:
                     self._read.wait_for(lambda: self._is_over or self._revision > revision, self._retry_s)  # noqa: B023
-
-    def _prefixes(self) -> tuple[str, ...]:
-        """Return the keys that wake this agent.
-
-        Registrations and evidence wake only the agents that decide. The others read them with their next heartbeat.
-        So does an agent that joins a large run, or etcd would send each registration to each of them.
-        """
-        keys = self._keys
-        return (keys.ctl, keys.reg, keys.reports) if self._decides else (keys.ctl,)
 
     def _pause(self, seconds: float) -> None:
         with self._read:

@@ -37,7 +37,7 @@ from lmres.rendezvous.agent.vault_supervisor import (
 )
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Saved, VaultSummary
-from lmres.rendezvous.protocol.rounds import Freeze, Order, SaveStep, Thaw
+from lmres.rendezvous.protocol.rounds import SaveStep
 from lmres.rendezvous.protocol.vault_orders import VaultPlan, assignment, preparation, setting_aside
 from lmres.scout.consensus import ranks
 from lmres.scout.failures import traits_of
@@ -162,7 +162,7 @@ class VaultController:
             return  # the plan's workers are not started yet
         self._vault_plan = vault_plan
         if not self._is_frozen(generation) and vault_plan is not before and vault_plan.places != before.places:
-            self._orders.put(lambda: self._reassign(vault_plan))
+            self._orders.put(lambda: self._assign(vault_plan) if self._supervisor.vault is not None else None)
 
     def begin(self, vault_plan: VaultPlan) -> None:
         """Keep what the workers of this plan capture. Called just before they start."""
@@ -200,15 +200,6 @@ class VaultController:
         self._supervisor.squeeze()
         self._orders.put(self._supervisor.limit)
 
-    def carry_out(self, order: Order) -> None:
-        match order:
-            case Freeze():
-                self.freeze(order.generation, lists_all=order.lists_all)
-            case Thaw():
-                self.thaw()
-            case SaveStep():
-                self.save(order)
-
     def save(self, order: SaveStep) -> None:
         """Save these snapshots outside this host, in files or in other vaults. ``saved`` holds the result."""
         if order != self._save_order:
@@ -240,8 +231,9 @@ class VaultController:
     def _run(self) -> None:
         while True:
             order: Callable[[], None] | None = self._check
+            due_in_s = self._supervisor.due_in_s if self._supervisor.vault is None else 0
             with contextlib.suppress(queue.Empty):
-                order = self._orders.get(timeout=self._next_check_in_s())
+                order = self._orders.get(timeout=min(due_in_s or STATUS_EVERY_S, STATUS_EVERY_S))
             if order is None:
                 return
             try:
@@ -252,17 +244,12 @@ class VaultController:
                 log.exception("an order to the vault failed")
                 self._report_problem(repr(error))
 
-    def _next_check_in_s(self) -> float:
-        """Return how long to wait for an order before the next check of the vault."""
-        if self._supervisor.vault is None:
-            return min(self._supervisor.due_in_s or STATUS_EVERY_S, STATUS_EVERY_S)
-        return STATUS_EVERY_S
-
     def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Pass on an event of the vault, in the vault's thread."""
         self._had_state = self._had_state or kind in ("safe", "restored")
-        if kind == "saved" and self._is_ordered(fields):
-            self._report_saved(str(fields["problem"]))
+        order = self._save_order
+        if kind == "saved" and order is not None and (order.step, order.origin) == (fields["step"], fields["origin"]):
+            self._report_saved(str(fields["problem"]))  # an earlier order may finish late
         elif kind == "set_aside":
             self._report_set_aside(fields)
         elif kind == "listed":
@@ -270,11 +257,6 @@ class VaultController:
         elif kind == "safe":  # the first one, for which the log waits
             self._orders.put(self._check)
         self._on_event(kind, fields)
-
-    def _is_ordered(self, saved: Mapping[str, Any]) -> bool:
-        """Whether this result belongs to the current order. An earlier order may finish late."""
-        order = self._save_order
-        return order is not None and (order.step, order.origin) == (saved["step"], saved["origin"])
 
     def _on_vault_death(self) -> None:
         """Handle the death of the vault, in the vault's thread."""
@@ -317,13 +299,11 @@ class VaultController:
             log.warning("%s can not be written (%s): if this agent is restarted, its vault begins empty", note, error)
 
     def _freeze(self, frozen: _Frozen) -> None:
-        me, generation = self._context.me, frozen.generation
-        holdings = Holdings(node_id=me.node_id, incarnation=me.incarnation, generation=generation, ever=self._had_state)
         has_files, lists_all = durable_directory(self._context.policy) is not None, frozen.lists_all
-        holdings = replace(holdings, is_partial=has_files and not lists_all, group=self._supervisor.group)
+        holdings = replace(self._no_holdings(frozen.generation), is_partial=has_files and not lists_all)
         try:
             vault = self._supervisor.living()
-            holdings = self._with_copies(holdings, vault, vault.freeze(generation, lists_all=lists_all))
+            holdings = self._with_copies(holdings, vault, vault.freeze(frozen.generation, lists_all=lists_all))
         except LmresError as error:
             self._report_problem(str(error))
             unlisted = f"no vault can read the files: {error}" if has_files else ""
@@ -408,37 +388,24 @@ class VaultController:
             )
             self._context.poke()
 
-    def _assign(self, vault_plan: VaultPlan) -> None:
+    def _assign(self, vault_plan: VaultPlan, *, may_retry: bool = True) -> None:
         """Order the vault to keep the states of this plan, with copies on the nodes that the plan allows."""
         try:
-            self._assign_to(self._supervisor.living(), vault_plan)
+            vault = self._supervisor.living()
+            if self._reported_vault is not vault and (self._reported is None or self._reported.generation == 0):
+                # A report without snapshots only informs other nodes where this vault accepts copies.
+                self._reported = replace(self._no_holdings(0), address=vault.address, port=vault.port)
+                self._reported_vault = vault
+                self._context.poke()
+            self._plans.assign(vault, vault_plan)
         except VaultError:
-            if self._supervisor.vault is not None:
+            if self._supervisor.vault is not None or not may_retry:
                 raise
-            self._assign_to(self._supervisor.living(), vault_plan)  # it was killed a moment ago
+            self._assign(vault_plan, may_retry=False)  # it was killed a moment ago
 
-    def _assign_to(self, vault: Vault, vault_plan: VaultPlan) -> None:
-        if self._reported_vault is not vault and (self._reported is None or self._reported.generation == 0):
-            self._reported, self._reported_vault = self._empty_holdings(vault), vault
-            self._context.poke()
-        self._plans.assign(vault, vault_plan)
-
-    def _reassign(self, vault_plan: VaultPlan) -> None:
-        if self._supervisor.vault is not None:
-            self._assign(vault_plan)
-
-    def _empty_holdings(self, vault: Vault) -> Holdings:
-        """Return a report without snapshots. It only informs other nodes where this vault accepts copies."""
-        me = self._context.me
-        return Holdings(
-            node_id=me.node_id,
-            incarnation=me.incarnation,
-            generation=0,
-            address=vault.address,
-            port=vault.port,
-            ever=self._had_state,
-            group=self._supervisor.group,
-        )
+    def _no_holdings(self, generation: int) -> Holdings:
+        node_id, group = self._context.me.node_id, self._supervisor.group
+        return Holdings(node_id=node_id, incarnation="", generation=generation, ever=self._had_state, group=group)
 
     def _check(self) -> None:
         """Start a vault if there is none, otherwise update ``keeping``."""
@@ -452,6 +419,7 @@ class VaultController:
         copies, durable, safe = status["copies"], status["durable"], status["safe"]
         newest, verified, local = durable.get("newest"), status.get("verified"), status["ranks"].values()
         budget, lag = status.get("budget") or {}, status.get("lag") or {}
+        problems = (peer["problem"] for peer in copies["peers"].values() if peer["problem"])
         self.keeping = VaultSummary(
             memory_bytes=status["memory_bytes"],
             memory_limit_bytes=status["memory_limit_bytes"],
@@ -472,9 +440,7 @@ class VaultController:
             safe_after_s=lag.get("safe_after_s"),
             lag_s=lag.get("lag_s"),
             lag_steps=max(lag["lag_steps"], (step or 0) - safe[0]) if lag and safe is not None else None,
-            problem=str(
-                durable.get("problem") or "; ".join(p["problem"] for p in copies["peers"].values() if p["problem"])
-            ),
+            problem=str(durable.get("problem") or "; ".join(problems)),
         )
 
     def _report_problem(self, reason: str) -> None:

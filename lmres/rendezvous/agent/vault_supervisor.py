@@ -8,23 +8,20 @@ when a new vault holds a safe state (``back``).
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
 from lmres.errors import VaultError
 from lmres.gemini.client.agent import END_S, Vault
 from lmres.gemini.protocol.messages import VaultOptions
-from lmres.gemini.protocol.pace import MAX_LOSS_S
 from lmres.gemini.protocol.retention import Retention
 from lmres.policy import paths
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.system.backoff import Retry
-
-log = logging.getLogger("lmres")
 
 LINGER_S = 30.0
 LEAST_SHARE = 1 / 8
@@ -34,36 +31,28 @@ ASIDE_VARIABLE = "LMRES_SET_ASIDE_IN"
 STAYS_OFF = "Training continues without protection; a new vault is tried from time to time, and with the next plan"
 
 
+@dataclass(eq=False)
 class VaultSupervisor:
     """Keeps one vault process running.
 
     Its methods may wait for the vault, so only one thread may call them. ``squeeze`` may be called by any.
     """
 
-    def __init__(
-        self,
-        context: AgentContext,
-        *,
-        on_event: Callable[[str, Mapping[str, Any]], None],
-        on_gone: Callable[[], None],
-        why_killed: Callable[[int], str],
-    ) -> None:
-        """``on_event`` and ``on_gone`` are called in the vault's thread.
+    context: AgentContext
+    on_event: Callable[[str, Mapping[str, Any]], None]
+    """Is called in the vault's thread, like ``on_gone``."""
+    on_gone: Callable[[], None]
+    why_killed: Callable[[int], str]
+    """Returns the evidence that the kernel killed a process to free memory, or an empty string."""
 
-        ``why_killed`` returns the evidence that the kernel killed a process to free memory, or an empty string.
-        """
-        self._context = context
-        self._policy = context.policy
-        self._on_event = on_event
-        self._on_gone = on_gone
-        self._why_killed = why_killed
+    def __post_init__(self) -> None:
+        self._policy = self.context.policy
         self._vault: Vault | None = None
         self.group: int | None = None
         """In ``mode: quorum``, the replica whose states the next vault keeps."""
         self._retry = Retry()
         self._reported_loss = 0
         """0: the state is protected; 1: reported as lost for a moment; 2: reported as lost until further notice."""
-        self._has_warned_of_lag = False
         self._share = 1.0  # share of the memory that the policy allows
 
     @property
@@ -82,25 +71,27 @@ class VaultSupervisor:
         if vault is None or self.ask() is None:
             if vault is not None:
                 vault.release()
-            checkpoint = self._policy.checkpoint
+            checkpoint, detection = self._policy.checkpoint, self._policy.detection
+            # A state that differs between replicas is held back if the policy acts on it.
+            compare: Literal["hold", "report"] = "hold" if detection.corruption.action == "replace" else "report"
             directory = durable_directory(self._policy)
             self._retry.started(now_ms())
             options = VaultOptions(
-                run_id=self._context.vault_name(self.group),
-                node_id=self._context.me.node_id,
-                address=self._context.me.address,
+                run_id=self.context.vault_name(self.group),
+                node_id=self.context.me.node_id,
+                address=self.context.me.address,
                 memory_limit_fraction=self._share * checkpoint.memory_limit_fraction,
                 linger_s=LINGER_S,
                 durable_directory=directory,
                 durable_every=checkpoint.durable.interval_steps if directory is not None else None,
                 durable_every_s=checkpoint.durable.interval_s if directory is not None else None,
                 retention=Retention(newest=checkpoint.durable.keep, every=keep_every(self._policy)),
-                compare=_compare(self._policy),
+                compare=compare if detection.enabled and not self.context.is_replica else "off",  # replicas compare
                 anchors=replays(self._policy) > 0,
-                secret_file=self._context.secret_file,
-                ports=self._context.ports,
+                secret_file=self.context.secret_file,
+                ports=self.context.ports,
             )
-            self._vault = vault = Vault.start(options, state_dir=self._context.state_dir, on_event=self._on_vault_event)
+            self._vault = vault = Vault.start(options, state_dir=self.context.state_dir, on_event=self._on_vault_event)
         return vault
 
     def ask(self) -> dict[str, Any] | None:
@@ -143,44 +134,21 @@ class VaultSupervisor:
 
     def _on_vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         if kind == "gone":
-            why = self._why_killed(fields["pid"]) if fields["killed"] else ""
+            why = self.why_killed(fields["pid"]) if fields["killed"] else ""
             self._report_loss(1, f"{why or fields['reason']}. A new vault is started and training continues")
             if self._retry.is_hopeless(now_ms()):
                 self._report_loss(2, f"{self._retry.starts} vaults have died in a row. {STAYS_OFF}")
-            self._on_gone()
-            return
-        if kind == "not_kept":
-            log.warning(
-                "step %d is not written to files although checkpoint.durable.keep_every names it: it could not be"
-                " captured on all ranks",
-                fields["step"],
-            )
-            return
-        if kind == "overdue":
-            self._warn_of_lag(fields)
+            self.on_gone()
             return
         if kind == "safe" and self._reported_loss:
             self._reported_loss = 0
-            self._on_event("back", {"reason": f"a new vault protects the state, from step {fields['step']} on"})
-        self._on_event(kind, fields)
-
-    def _warn_of_lag(self, fields: Mapping[str, Any]) -> None:
-        if not self._has_warned_of_lag:
-            self._has_warned_of_lag = True
-            log.warning(
-                "a fault would cost more than %g s of work: rank %d has made %d steps (%.1f s) without a capture,"
-                " because no memory was free for it. The copies are too slow, or the state outgrows its memory."
-                " Training goes on; 'lmres status' shows the lag, and this warning is not repeated",
-                MAX_LOSS_S,
-                fields["rank"],
-                fields["steps"],
-                fields["work_s"],
-            )
+            self.on_event("back", {"reason": f"a new vault protects the state, from step {fields['step']} on"})
+        self.on_event(kind, fields)
 
     def _report_loss(self, level: int, reason: str) -> None:
         if level > self._reported_loss:
             self._reported_loss = level
-            self._on_event("gone", {"reason": reason})
+            self.on_event("gone", {"reason": reason})
 
 
 def durable_directory(policy: Policy) -> str | None:
@@ -206,14 +174,6 @@ def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
         found.append(str(Path(os.environ.get(ASIDE_VARIABLE, ""), ASIDE_NAME, name).absolute()))
     home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111  (never raises)
     return (*found, str(Path(home, ASIDE_NAME, name)))
-
-
-def _compare(policy: Policy) -> Literal["off", "report", "hold"]:
-    """Return what the vault does with a state that differs between replicas: hold it back if the policy acts on it. In
-    ``mode: quorum`` the workers compare (``lmres.quorum.corruption``)."""
-    if not policy.detection.enabled or policy.mode == "quorum":
-        return "off"
-    return "hold" if policy.detection.corruption.action == "replace" else "report"
 
 
 def replays(policy: Policy) -> int:

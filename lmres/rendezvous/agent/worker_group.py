@@ -22,15 +22,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 
+from lmres.gemini.protocol.inventory import Key
 from lmres.link import messages
 from lmres.link.environment import bootstrap_env
-from lmres.rendezvous.agent.context import AgentContext, now_ms
+from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.faults import NodeFaults
 from lmres.rendezvous.agent.own_checkpoints import OwnCheckpointWatch
 from lmres.rendezvous.agent.pause import PauseCoordinator
-from lmres.rendezvous.agent.rank_lines import of_rank
+from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.protocol.plan import plain_text
-from lmres.rendezvous.protocol.records import Paused, Signalled
+from lmres.rendezvous.protocol.records import Signalled
 from lmres.rendezvous.torchrun_args import given_shutdown_timeout_s
 from lmres.rendezvous.workers import patch
 from lmres.rendezvous.workers.admission import WHO_ATTACHES, AttachedBelow, Settled, not_attached
@@ -83,8 +84,9 @@ class _Stop:
 class _Generation:
     """All that is forgotten when the next workers start. It is replaced as a whole, so no thread sees a mixture."""
 
-    number: int = 0
-    expected: int = 0
+    number: int
+    expected: int
+    pause: PauseCoordinator
     state: GroupState = GroupState.STARTING
     launched: int = 0
     unsettled: set[WorkerProcess] = field(default_factory=set)
@@ -108,21 +110,13 @@ class WorkerGroup:
         on_error: Callable[[BaseException], None],
         on_out_of_memory: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create the group. ``start`` starts its threads.
-
-        Args:
-            context: what the agent's parts share.
-            token: marks the workers' environment.
-            forks: forks workers that start warm.
-            on_note: gets each message of a worker, after this class.
-            on_error: gets the error that has ended one of the threads.
-            on_out_of_memory: is called when the kernel has killed a process of this agent to free memory.
-        """
+        """``token`` marks the workers' environment. ``on_note`` gets each message of a worker, after this class, and
+        ``on_error`` the error that has ended one of the threads. ``on_out_of_memory`` is called when the kernel has
+        killed a process of this agent to free memory."""
         self._context, self._on_note, self._on_error = context, on_note, on_error
         given_s = given_shutdown_timeout_s()
         self._grace_s = context.policy.workers.stop_grace_s if given_s is None else given_s
         self._lock = threading.Lock()
-        self._now = _Generation()
         self.is_wrapped = False
         """Whether a process below a worker has ever made a step."""
         self.succeeded = 0
@@ -137,9 +131,9 @@ class WorkerGroup:
             prepare_env=bootstrap_env if context.attach else dict,
             forks=forks,
         )
-        self._memory = MemoryWatch(self.monitor.workers, on_error)
+        self._memory = MemoryWatch(self.monitor.workers)
         self.faults = NodeFaults(context, self._memory, should_run=self._should_run, on_out_of_memory=on_out_of_memory)
-        self._pause_coordinator = PauseCoordinator(context, lock=self._lock, monitor=self.monitor)
+        self._now = _Generation(0, 0, PauseCoordinator(context, self.monitor, 0, expected=0, restored_step=0))
         self._own_checkpoints = OwnCheckpointWatch(context)
         self._device_memory = DeviceMemory()
         self._delivered = 0
@@ -148,7 +142,7 @@ class WorkerGroup:
 
     def start(self) -> None:
         self.monitor.start()
-        self._memory.start()
+        start_thread("lmres-memory", self._memory.run, self._on_error)
         patch.install(self.monitor)
 
     def close(self) -> None:
@@ -159,30 +153,18 @@ class WorkerGroup:
         self._device_memory.close()
 
     def begin(
-        self,
-        generation: int,
-        expected: int,
-        env: Mapping[str, str],
-        *,
-        restored: tuple[int, int] | None = None,
-        origin: int = 0,
+        self, generation: int, expected: int, env: Mapping[str, str], *, restored: Key | None = None, origin: int = 0
     ) -> None:
-        """Count the next workers that torch starts as workers of a new generation.
-
-        Args:
-            generation: its number.
-            expected: how many workers torch will start.
-            env: variables that are added to torch's environment.
-            restored: step and origin of the state that they restore; None if they start from step 0.
-            origin: that of the snapshots that they take.
-        """
+        """Count the next ``expected`` workers that torch starts as those of a new generation. They get the further
+        variables ``env``, restore the state ``restored`` if there is one, and take snapshots of this ``origin``."""
         self.faults.begin(generation, restored, origin)
         self._own_checkpoints.begin()
+        step = restored.step if restored is not None else 0
+        pause = PauseCoordinator(self._context, self.monitor, generation, expected=expected, restored_step=step)
         with self._lock:
             for worker in self.monitor.workers():
                 self._context.guardian.unregister(worker.pid)
-            self._pause_coordinator.begin(generation, expected=expected, restored_step=restored[0] if restored else 0)
-            self._now = _Generation(generation, expected)
+            self._now = _Generation(generation, expected, pause)
         self.monitor.set_generation(generation, env)
 
     # -- what is known of the newest generation -----------------------------------------------------------------------
@@ -240,14 +222,13 @@ class WorkerGroup:
         return self._now.signalled
 
     @property
-    def paused(self) -> Paused | None:
-        """The workers' answer to a request to stop at a step; None without a request."""
-        return self._pause_coordinator.paused
+    def pause(self) -> PauseCoordinator:
+        return self._now.pause
 
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the other agents."""
-        return (*self._own_checkpoints.facts, *self.faults.facts, *filter(None, (self.signalled, self.paused)))
+        return (*self._own_checkpoints.facts, *self.faults.facts, *filter(None, (self.signalled, self.pause.paused)))
 
     @property
     def shown_facts(self) -> dict[str, str]:
@@ -257,10 +238,6 @@ class WorkerGroup:
             for name, value in worker.reported.facts.items():
                 values.setdefault(plain_text(name), {})[plain_text(value)] = None
         return {name: "; ".join(each) for name, each in values.items()}
-
-    def pids(self) -> dict[int, int]:
-        """Return the pids of the processes that train, by local rank."""
-        return {w.place.local_rank: w.training_pid for w in self.current}
 
     def _should_run(self, worker: WorkerProcess) -> bool:
         now = self._now
@@ -280,16 +257,13 @@ class WorkerGroup:
 
     def hand_back(self) -> None:
         """Let torch see all exit codes."""
-        self._advance(self._now, GroupState.HANDED_BACK)
+        with self._lock:
+            self._now.state = GroupState.HANDED_BACK
 
     def note_success(self) -> None:
         """Note that the workers have ended well. Only torch sees that if it runs a function instead of a command."""
         self.succeeded = self.generation
         self._context.poke()
-
-    def _advance(self, now: _Generation, state: GroupState) -> None:
-        with self._lock:
-            now.state = max(now.state, state)
 
     # -- stopping -----------------------------------------------------------------------------------------------------
 
@@ -337,26 +311,17 @@ class WorkerGroup:
         def let_saves_end() -> None:
             await_saves(workers, lambda: min(stop.saves_end_s, self._last_saves_end_s))
 
-        def end_pause() -> None:
-            """A program may react to SIGTERM at its next step, for example to save a checkpoint."""
-            for worker in workers:
-                worker.progress.pause(0)
+        def is_printing(worker: WorkerProcess) -> bool:
+            return worker.reported.failed and not worker.reported.holding and worker.exit_status() is None
 
         let_saves_end()
         printed_by_s = time.monotonic() + TRACEBACK_S
-        while not at_once and any(map(_is_printing, workers)) and time.monotonic() < printed_by_s:
+        while not at_once and any(map(is_printing, workers)) and time.monotonic() < printed_by_s:
             time.sleep(0.01)
         for worker in workers:
             worker.release()
-        guardian, grace_s = self._context.guardian.pid, 0.0 if at_once else self._grace_s
-        report = stop_workers(
-            workers,
-            grace_s,
-            spare=[guardian] if guardian is not None else [],
-            wrapped=[w.attached.pid for w in workers if w.attached is not None and not w.attached.has_ended],
-            on_told=end_pause,
-            on_late=let_saves_end,
-        )
+        grace_s = 0.0 if at_once else self._grace_s
+        report = stop_workers(workers, grace_s, spare=self._context.guardian.pid or 0, on_late=let_saves_end)
         if report.killed and not at_once:
             log.warning("workers did not end within %.1f s after SIGTERM and were killed: %s", grace_s, report.killed)
         if report.unkillable:
@@ -397,10 +362,6 @@ class WorkerGroup:
         if (stopper := self._now.stop.thread) is not None:
             stopper.join(timeout_s)
 
-    def pause(self, step: int | None, *, generation: int, ahead: bool = False, beyond: int = 0) -> None:
-        """Ask the workers to stop at the boundary of ``step``, or to continue (None). See ``PauseCoordinator``."""
-        self._pause_coordinator.request(step, generation=generation, ahead=ahead, beyond=beyond)
-
     def deliver_signals(self, revision: int) -> None:
         """Let the programs have the signals that the workers hold back. ``revision``: that of the ``Delivery``."""
         if revision > self._delivered:
@@ -412,7 +373,7 @@ class WorkerGroup:
 
     def _started(self, worker: WorkerProcess) -> None:
         self._context.guardian.register(worker.pid)
-        self._pause_coordinator.tell(worker)
+        self.pause.tell(worker)
         if self.stopping:
             self.stop()  # a newer plan arrived while torch was starting this generation
         if worker.pipe.entrance is not None and (self.is_wrapped or not is_from_torchrun(worker.args)):
@@ -426,7 +387,8 @@ class WorkerGroup:
         now.unsettled -= {settled}
         if now.started_ms is None and not now.unsettled and now.launched == now.expected:
             now.started_ms = now_ms()
-            self._advance(now, GroupState.RUNNING)
+            with self._lock:
+                now.state = max(now.state, GroupState.RUNNING)
             self._context.poke()
 
     def _reported(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
@@ -449,9 +411,9 @@ class WorkerGroup:
                     text = "if rank %d aborts, its message will not be known: %s"
                     log.info(text, rank, error, extra=of_rank(generation, rank))
             case messages.PauseAnswer() | messages.PauseLeft():
-                self._pause_coordinator.worker_answered(worker, message)
+                self.pause.worker_answered(worker, message)
             case messages.ProtectionLost():
-                self._pause_coordinator.protection_lost(worker)
+                self.pause.update()
             case messages.NotFinite():
                 self.faults.not_finite(worker, message.step)
             case messages.Difference() if self._should_run(worker):
@@ -497,8 +459,3 @@ class WorkerGroup:
     def _keep_output(self, worker: WorkerProcess) -> None:
         if not self._now.has_run_succeeded:
             self.faults.keep_output(worker)
-
-
-def _is_printing(worker: WorkerProcess) -> bool:
-    """Return whether a failed worker is still printing its traceback."""
-    return worker.reported.failed and not worker.reported.holding and worker.exit_status() is None

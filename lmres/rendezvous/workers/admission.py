@@ -11,6 +11,7 @@ import contextlib
 import logging
 import os
 import socket
+import struct
 import time
 from collections.abc import Callable
 
@@ -18,9 +19,8 @@ from msgspec.structs import replace
 
 from lmres.link.messages import Crashed, FirstStep, LinkMessage, ModelBuilt, ProtectionLost, StateRestored
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.rendezvous.workers.proctree import Family, read_process
+from lmres.rendezvous.workers.proctree import Family, open_pidfd, read_process
 from lmres.rendezvous.workers.wrapped import AttachedProcess, Entrance, command_of, why_not_attachable
-from lmres.system import linux
 
 log = logging.getLogger("lmres")
 
@@ -36,6 +36,7 @@ WHO_ATTACHES = (
     " is not in a container of its own. If it was taken for a helper, start it with LMRES_ATTACH=1"
 )
 _POLL_S = 0.02
+_PEER = struct.Struct("3i")
 _MARK = "If it does not train, start it with LMRES_ATTACH=0"
 
 
@@ -102,17 +103,20 @@ class Admission:
             self._drop(connection)
         self._unfollow()
 
-    def exception(self) -> Crashed | None:
-        """After the worker's end, return the early exception of a process that has turned out to be no helper."""
-        failed = self._worker.failed_process()
-        return failed.exception if failed is not None else None
-
     # -- requests -----------------------------------------------------------------------------------------------------
 
     def _accept(self) -> None:
-        if (accepted := self._entrance.accept()) is not None:
-            self._waiting.add(accepted[0])
-            self._loop.add_reader(accepted[0], self._answer, *accepted)
+        try:
+            connection, _ = self._entrance.socket.accept()
+        except (BlockingIOError, ConnectionError):
+            return
+        pid, uid, _ = _PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
+        if uid != os.geteuid():
+            connection.close()
+            return
+        connection.setblocking(False)
+        self._waiting.add(connection)
+        self._loop.add_reader(connection, self._answer, connection, pid)
 
     def _drop(self, connection: socket.socket) -> None:
         self._loop.remove_reader(connection)
@@ -155,10 +159,10 @@ class Admission:
             return list(worker.pipe.worker_fds)
         self._followed = attached = AttachedProcess(process)
         worker.hand_to(attached)
-        try:
-            self._pidfd = linux.pidfd_open(pid)
+        self._pidfd = open_pidfd(pid)
+        if self._pidfd >= 0:
             self._loop.add_reader(self._pidfd, self._check_end)
-        except OSError:
+        else:
             self._loop.call_soon(self._poll, attached)
         self._report(AttachedBelow(self._command))
         return [*worker.pipe.worker_fds, attached.note]
@@ -222,9 +226,7 @@ class Admission:
         self._loop.call_later(LOOK_S, self._look)
         is_late = time.monotonic() - self._began_s >= PATIENCE_S
         if worker.attached is None:
-            family = Family(set(), since=worker.started_ticks)
-            family.add_root(worker.pid, worker.started_ticks)
-            members = family.members()
+            members = Family({worker.pid: worker.started_ticks}, set(), worker.started_ticks).members()
             if cause := why_not_attachable(members, self._entrance):
                 self._report_off(cause)
             elif is_late and members and not worker.reported.attached:

@@ -22,7 +22,7 @@ import msgspec
 from lmres.errors import RecordError
 from lmres.link.environment import FD_VARIABLE, MARK_VARIABLE
 from lmres.link.modules import MAX_MESSAGE_BYTES
-from lmres.rendezvous.workers.process import start_tied
+from lmres.rendezvous.workers.process import ForkedChild, start_tied
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.warm_fit import Imports, Launch, UnfitImport
 from lmres.system.framing import FrameReader, frame
@@ -30,24 +30,6 @@ from lmres.system.oom_score import FORK_SERVER, set_score, take_back
 
 _ANSWER_S = 5.0
 _PR_SET_CHILD_SUBREAPER = 36
-
-
-class ForkedChild:
-    """A child of this process that another one has forked, with the part of ``Popen`` that ``WorkerProcess`` uses."""
-
-    def __init__(
-        self,
-        pid: int,
-    ) -> None:
-        self.pid = pid
-        self.returncode: int | None = None
-
-    def wait(self) -> int:
-        if self.returncode is None:
-            self.returncode = 0  # as in Popen, if other code has reaped the process
-            with contextlib.suppress(ChildProcessError):
-                self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
-        return self.returncode
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -80,9 +62,8 @@ class ForkProcess:
         frames = FrameReader(MAX_MESSAGE_BYTES)
         while True:
             try:
-                answer: Imports | UnfitImport = msgspec.convert(
-                    json.loads(frames.read(self.channel.recv)), Imports | UnfitImport
-                )
+                fields = json.loads(frames.read(self.channel.recv))
+                answer: Imports | UnfitImport = msgspec.convert(fields, Imports | UnfitImport)
                 return answer
             except TimeoutError:
                 continue

@@ -1,19 +1,19 @@
 """The agent's side of its guardian, a process that survives a SIGKILL of the agent (see ``guardian_main``).
 
 Any thread may call any method, and none raises because of the guardian. If the guardian dies, it is restarted up to
-three times. After that the run continues without it. ``on_problem`` is called with a message each time.
+three times. After that the run continues without it. The log says so each time.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import socket
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from lmres.link.environment import FDS_VARIABLE, TOKEN_VARIABLE
@@ -21,96 +21,43 @@ from lmres.rendezvous.workers.proctree import read_process
 from lmres.system.daemon import signals_blocked
 from lmres.system.oom_score import VITAL, set_score
 
+log = logging.getLogger("lmres")
+
 RESTARTS = 3
 
 _PROGRAM = Path(__file__).with_name("guardian_main.py")
 # The first two would mark the guardian as a worker. A preloaded library would only increase its memory.
 _NOT_INHERITED = (TOKEN_VARIABLE, FDS_VARIABLE, "LD_PRELOAD")
-_BYE_S = 2.0
 
 
 class Guardian:
     """The guardian of this agent in this run."""
 
-    def __init__(self, *, token: str, timeout_s: float, on_problem: Callable[[str], None]) -> None:
+    def __init__(self, *, token: str, timeout_s: float) -> None:
         """``timeout_s``: if the agent sends no pulse for this long, the guardian kills its workers. It is the length
         of the lease."""
-        self._token = token
-        self._timeout_s = timeout_s
-        self._on_problem = on_problem
+        self._arguments = str(os.getpid()), token, str(timeout_s)
         self._lock = threading.RLock()
         self._workers: dict[int, int] = {}  # pid: start time
-        self._process: subprocess.Popen[bytes] | None = None
-        self._channel: socket.socket | None = None
+        self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None  # with the channel to it
         self._restarts_left = RESTARTS
-        self._pulsed_at: float | None = None
-        self._fenced_s: float | None = None
-        self._behind = False
+        self._pulsed_at = time.monotonic()
 
     @property
     def pid(self) -> int | None:
         """The pid of the guardian, or None while there is none."""
-        return self._process.pid if self._process is not None else None
+        running = self._running
+        return running[0].pid if running is not None else None
 
     def start(self) -> None:
         """Start the guardian. It begins to measure the agent's silence at the first pulse or worker."""
-        with self._lock:
-            if self._process is None:
-                self._spawn()
-
-    def pulse(self) -> None:
-        """Report that this agent is alive. Never blocks, even if the guardian does not read."""
-        with self._lock:
-            self._read_messages()
-            self._pulsed_at = time.monotonic()
-            if self._behind:
-                self._send_state()  # some messages were lost because the guardian did not read for a long time
-            self._send_or_restart("pulse")
-
-    def register(self, pid: int) -> None:
-        """Make the guardian responsible for this worker and its descendants. The worker must not be reaped yet."""
-        process = read_process(pid)
-        with self._lock:
-            if process is not None:
-                self._workers[pid] = process.started
-                self._send_or_restart(f"worker {pid} {process.started}")
-
-    def unregister(self, pid: int) -> None:
-        with self._lock:
-            if self._workers.pop(pid, None) is not None:
-                self._send_or_restart(f"gone {pid}")
-
-    def take_fenced(self) -> float | None:
-        """Return how many seconds this agent was silent if the guardian killed its workers for that since the last
-        call, else None."""
-        with self._lock:
-            self._read_messages()
-            seconds, self._fenced_s = self._fenced_s, None
-            return seconds
-
-    def close(self) -> None:
-        """End the guardian. The caller is responsible for the workers from now on."""
-        with self._lock:
-            self._restarts_left = 0
-            process, self._process = self._process, None
-            if process is None:
-                return
-            self._send("bye")
-            try:
-                process.wait(_BYE_S)
-            except subprocess.TimeoutExpired:
-                process.kill()  # before its channel closes, which would look like the agent's death
-                process.wait()
-            self._drop_channel()
-
-    def _spawn(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        ours.setblocking(False)
         try:
-            env = {name: value for name, value in os.environ.items() if name not in _NOT_INHERITED}
-            with signals_blocked():
-                self._process = subprocess.Popen(
-                    [sys.executable, "-I", "-S", str(_PROGRAM), str(theirs.fileno()), str(os.getpid())],
-                    env=env,
+            with theirs, signals_blocked():
+                process = subprocess.Popen(
+                    [sys.executable, "-I", "-S", str(_PROGRAM), str(theirs.fileno()), *self._arguments],
+                    env={name: value for name, value in os.environ.items() if name not in _NOT_INHERITED},
                     cwd="/",
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,  # stderr is inherited, so that a traceback is not lost
@@ -119,66 +66,66 @@ class Guardian:
                 )
         except OSError as error:
             ours.close()
-            self._on_problem(f"cannot start the guardian ({error}): workers may outlive a killed agent")
+            log.warning("cannot start the guardian (%s): workers may outlive a killed agent", error)
             return
-        finally:
-            theirs.close()
-        set_score(self._process.pid, VITAL)
-        ours.setblocking(False)
-        self._channel = ours
-        self._send_state()
+        set_score(process.pid, VITAL)
+        self._running = process, ours
 
-    def _send_state(self) -> None:
-        self._behind = False
-        self._send(f"token {self._token}")
-        self._send(f"timeout {self._timeout_s}")
-        for pid, started in self._workers.items():
-            self._send(f"worker {pid} {started}")
+    def pulse(self) -> float | None:
+        """Report that this agent is alive. Never blocks, even if the guardian does not read.
 
-    def _send_or_restart(self, line: str) -> None:
-        if self._process is not None and not self._send(line):
-            self._restart()
+        Return how many seconds this agent was silent if the guardian has killed its workers for that, else None.
+        """
+        with self._lock:
+            silent_s, now = None, time.monotonic()
+            with contextlib.suppress(OSError):  # there is no message
+                while self._running is not None and (message := self._running[1].recv(64)):
+                    silent_s = max(float(message), now - self._pulsed_at)
+            self._pulsed_at = now
+            self._send("pulse")
+            return silent_s
 
-    def _send(self, line: str) -> bool:
-        """Return False if the guardian is gone."""
-        if self._channel is None:
-            return False
+    def register(self, pid: int) -> None:
+        """Make the guardian responsible for this worker and its descendants. The worker must not be reaped yet."""
+        process = read_process(pid)
+        with self._lock:
+            if process is not None:
+                self._workers[pid] = process.started
+                self._send("workers")
+
+    def unregister(self, pid: int) -> None:
+        with self._lock:
+            if self._workers.pop(pid, None) is not None:
+                self._send("workers")
+
+    def close(self) -> None:
+        """End the guardian. The caller is responsible for the workers from now on."""
+        with self._lock:
+            if self._running is None:
+                return
+            (process, channel), self._running = self._running, None
+            process.kill()  # before its channel closes, which would look like the agent's death
+            process.wait()
+            channel.close()
+
+    def _send(self, verb: str) -> None:
+        """Send a message, which names all workers. Restart a guardian that is gone. The caller holds the lock."""
+        if self._running is None:
+            return
+        process, channel = self._running
+        words = [verb, *(f"{pid}:{started}" for pid, started in self._workers.items())]
         try:
-            self._channel.send(line.encode("ascii"), socket.MSG_NOSIGNAL)
+            channel.send(" ".join(words).encode(), socket.MSG_NOSIGNAL)
         except BlockingIOError:
-            self._behind = True
+            pass  # it has not read for a long time; the next pulse says the same
         except OSError:
-            return False
-        return True
-
-    def _restart(self) -> None:
-        process, self._process = self._process, None
-        self._drop_channel()
-        if process is not None:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(0)
-        status = process.returncode if process is not None else None
-        if self._restarts_left <= 0:
-            self._on_problem(
-                f"the guardian died again (status {status}) and is not restarted: workers may outlive a killed agent"
-            )
-            return
-        self._restarts_left -= 1
-        self._on_problem(f"the guardian died (status {status}) and is restarted")
-        self._spawn()
-
-    def _read_messages(self) -> None:
-        if self._channel is None:
-            return
-        with contextlib.suppress(OSError):
-            while message := self._channel.recv(4096):
-                if message.startswith(b"fenced "):
-                    silent_s = float(message.split()[1])
-                    if self._pulsed_at is not None:
-                        silent_s = max(silent_s, time.monotonic() - self._pulsed_at)
-                    self._fenced_s = silent_s
-
-    def _drop_channel(self) -> None:
-        if self._channel is not None:
-            self._channel.close()
-            self._channel = None
+            self._running = None
+            channel.close()
+            if self._restarts_left <= 0:
+                text = "the guardian died again (status %s) and is not restarted: workers may outlive a killed agent"
+                log.warning(text, process.poll())
+                return
+            self._restarts_left -= 1
+            log.warning("the guardian died (status %s) and is restarted", process.poll())
+            self.start()
+            self._send(verb)

@@ -1,16 +1,16 @@
 """The guardian's process: it kills the workers when the agent cannot.
 
-It holds one end of a socket pair; only the agent has the other end. The agent sends the messages ``token T``,
-``timeout SECONDS``, ``worker PID STARTED``, ``gone PID``, ``pulse`` and ``bye``.
+It holds one end of a socket pair; only the agent has the other end. Each message of the agent is the word ``pulse``
+or ``workers``, and then ``PID:STARTED`` for each worker.
 
 1. If the agent dies (its end closes, or its pidfd reports the exit), the guardian kills all workers with their
    descendants, and ends.
 2. If the agent sends no pulse within the timeout (it is stopped or stuck), the guardian kills the workers and
-   continues to listen. By then the cluster has given their place to others. The message ``fenced SECONDS`` waits in
-   the socket until the agent runs again.
+   continues to listen. By then the cluster has given their place to others. A message with the seconds of
+   silence waits in the socket until the agent runs again.
 3. Silence counts only while the guardian itself runs. If the guardian was stopped, or the machine slept or was
    overloaded, the measurement starts again. So it may kill the workers late, but never wrongly.
-4. On ``bye``, the guardian ends and kills nothing.
+4. An agent that ends in order kills its guardian.
 
 It is started by path with ``python -I -S`` and imports only ``proctree`` and what that needs, without any other
 package. So it needs only about 10 MB. It ignores the terminal's and the job's signals to stop.
@@ -31,7 +31,7 @@ from lmres.rendezvous.workers import proctree
 from lmres.system import linux
 
 KILL_S = 10.0
-_MESSAGE_BYTES = 4096
+_MESSAGE_BYTES = 65536
 _TURNS_IN_TIMEOUT = 20
 _LONGEST_TURN_S = 0.5
 _GAP_TURNS = 4
@@ -40,93 +40,47 @@ _GAP_TURNS = 4
 class GuardianProcess:
     """The state and the rules of the guardian."""
 
-    def __init__(self, channel: int, agent: int) -> None:
+    def __init__(self, channel: int, agent: int, token: str, timeout_s: float) -> None:
         process = proctree.read_process(agent)
-        self.channel = channel
-        self.agent = agent
+        self.channel, self.agent, self.token, self.timeout_s = channel, agent, token, timeout_s
         self.since = process.started if process is not None else 0
-        self.family = proctree.Family(set(), self.since)
         self.workers: dict[int, int] = {}
-        self.timeout_s = 0.0
-        self.pulse_at = 0.0  # 0: no pulse and no worker yet, so silence does not count
+        self.turn_s = min(_LONGEST_TURN_S, timeout_s / _TURNS_IN_TIMEOUT)
+        self.pulse_at = 0.0  # 0: no message yet, so silence does not count
         self.turn_at = time.monotonic()
         self.fenced = False
 
-    def turn_s(self) -> float:
-        return min(_LONGEST_TURN_S, self.timeout_s / _TURNS_IN_TIMEOUT) if self.timeout_s else _LONGEST_TURN_S
-
     def listen(self) -> bool:
-        """Read and handle all messages of the agent. Return False if it said bye, or if it is gone; in that case the
-        workers are killed first."""
-        while True:
-            try:
-                message = os.read(self.channel, _MESSAGE_BYTES)
-            except BlockingIOError:
-                return True
-            except OSError:
-                message = b""
-            if not message:
-                self.kill()
-                return False
-            if message == b"bye":
-                return False
-            try:
-                self.handle(*message.decode("ascii").split())
-            except (ValueError, TypeError):
-                self.send("ignored a message")
-
-    def handle(self, verb: str, value: str = "", started: str = "0") -> None:
-        if verb == "pulse":
-            self.pulse_at = time.monotonic()
-            self.fenced = False
-        elif verb == "worker":
-            self.workers[int(value)] = int(started)
-            self.family.add_root(int(value), int(started))
-            self.pulse_at = self.pulse_at or time.monotonic()
-        elif verb == "gone":
-            self.workers.pop(int(value), None)
-            self.family.remove_root(int(value))
-        elif verb == "timeout":
-            self.timeout_s = float(value)
-        elif verb == "token":
-            self.family = proctree.Family({value}, self.since)
-            self.family.exclude(self.agent)
-            for pid, begun in self.workers.items():
-                self.family.add_root(pid, begun)
+        """Read all messages of the agent. Return False if it is gone."""
+        try:
+            while message := os.read(self.channel, _MESSAGE_BYTES):
+                verb, *workers = message.split()
+                self.workers = {int(pid): int(started) for pid, started in (each.split(b":") for each in workers)}
+                if verb == b"pulse" or not self.pulse_at:
+                    self.pulse_at, self.fenced = time.monotonic(), False
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
 
     def check_silence(self) -> None:
         """Kill the workers if the agent has been silent for too long."""
         now = time.monotonic()
-        if now - self.turn_at > _GAP_TURNS * self.turn_s() and self.pulse_at:
+        if now - self.turn_at > _GAP_TURNS * self.turn_s and self.pulse_at:
             self.pulse_at = now
         self.turn_at = now
         silent_s = now - self.pulse_at
-        if self.pulse_at and self.timeout_s and not self.fenced and silent_s > self.timeout_s:
+        if self.pulse_at and not self.fenced and silent_s > self.timeout_s:
             self.fenced = True
             self.kill()
-            self.send(f"fenced {silent_s:.3f}")
+            try:  # noqa: SIM105 (importing contextlib would cost more than this whole file)
+                os.write(self.channel, b"%.3f" % silent_s)
+            except OSError:
+                pass  # the agent is gone or does not read; the next turn notices it
             self.turn_at = time.monotonic()
 
     def kill(self) -> None:
-        self.family.kill(time.monotonic() + KILL_S)
-
-    def send(self, line: str) -> None:
-        try:  # noqa: SIM105 (importing contextlib would cost more than this whole file)
-            os.write(self.channel, line.encode("ascii"))
-        except OSError:
-            pass  # the agent is gone or does not read; the next turn notices it
-
-
-def watch_agent(poller: select.poll, agent: int) -> None:
-    """Watch the agent's pidfd too, because a fork of the agent may keep its end of the socket open."""
-    try:
-        descriptor = linux.pidfd_open(agent)
-    except OSError:
-        return
-    if os.getppid() == agent:
-        poller.register(descriptor, select.POLLIN)
-    else:
-        os.close(descriptor)
+        family = proctree.Family(self.workers, {self.token}, self.since, agent=self.agent)
+        family.kill(time.monotonic() + KILL_S)
 
 
 def main() -> None:
@@ -136,13 +90,13 @@ def main() -> None:
     os.set_blocking(channel, False)
     poller = select.poll()
     poller.register(channel, select.POLLIN)
-    watch_agent(poller, agent)
-    guard = GuardianProcess(channel, agent)
+    pidfd = proctree.open_pidfd(agent)  # a fork of the agent may keep its end of the socket open
+    if pidfd >= 0 and os.getppid() == agent:
+        poller.register(pidfd, select.POLLIN)
+    guard = GuardianProcess(channel, agent, sys.argv[3], float(sys.argv[4]))
     while True:
-        events = [number for number, _event in poller.poll(int(guard.turn_s() * 1000))]
-        if not guard.listen():
-            return
-        if any(number != channel for number in events):
+        events = dict(poller.poll(int(guard.turn_s * 1000)))
+        if not guard.listen() or pidfd in events:
             guard.kill()
             return
         guard.check_silence()

@@ -9,13 +9,13 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.rendezvous.workers.proctree import Process, scan
+from lmres.rendezvous.workers.proctree import Process, scan, with_descendants
 from lmres.scout.evidence import killed_loader, may_be_out_of_memory
 from lmres.scout.leaks import MemoryHistory
 
@@ -25,23 +25,15 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class MemoryWatch:
-    """The thread that samples. ``workers`` returns the present ones. ``on_error`` gets the error that ends it."""
+    """Samples while a thread is in ``run``. ``workers`` returns the present ones."""
 
-    def __init__(
-        self, workers: Callable[[], Sequence[WorkerProcess]], on_error: Callable[[BaseException], None]
-    ) -> None:
-        self._workers, self._on_error = workers, on_error
+    def __init__(self, workers: Callable[[], Sequence[WorkerProcess]]) -> None:
+        self._workers = workers
         self._histories: dict[WorkerProcess, MemoryHistory] = {}
         self._lock, self._closing = threading.Lock(), threading.Event()
-        self._thread = threading.Thread(target=self._run, name="lmres-memory", daemon=True)
-
-    def start(self) -> None:
-        self._thread.start()
 
     def close(self) -> None:
         self._closing.set()
-        if self._thread.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join(_LONGEST_S)
 
     def explained(self, worker: WorkerProcess, cause: Cause) -> Cause:
         """Return the cause with the growth of the worker's memory, if there was one and it can explain the failure."""
@@ -50,18 +42,15 @@ class MemoryWatch:
             growth = history.growth() if history is not None and _may_lack_memory(cause) else ""
         return replace(cause, detail=f"its memory {growth}; {cause.detail}", has_leaked=True) if growth else cause
 
-    def _run(self) -> None:
+    def run(self) -> None:
         began_s = due_s = time.monotonic()
-        try:
-            while not self._closing.wait(_SHORTEST_S):
-                workers, now_s = [worker for worker in self._workers() if worker.reported.stepped], time.monotonic()
-                if set(workers) != self._histories.keys():
-                    began_s = due_s = now_s
-                if now_s >= due_s:
-                    self._sample(workers)
-                    due_s = now_s + min((now_s - began_s) / _SAMPLES_PER_AGE, _LONGEST_S)
-        except BaseException as error:
-            self._on_error(error)
+        while not self._closing.wait(_SHORTEST_S):
+            workers, now_s = [worker for worker in self._workers() if worker.reported.stepped], time.monotonic()
+            if set(workers) != self._histories.keys():
+                began_s = due_s = now_s
+            if now_s >= due_s:
+                self._sample(workers)
+                due_s = now_s + min((now_s - began_s) / _SAMPLES_PER_AGE, _LONGEST_S)
 
     def _sample(self, workers: Sequence[WorkerProcess]) -> None:
         table = scan() if workers else {}
@@ -79,13 +68,9 @@ def _may_lack_memory(cause: Cause) -> bool:
     return may_be_out_of_memory(cause.exit_status or 0)
 
 
-def _sizes(table: Mapping[int, Process], root: int) -> dict[Hashable, int]:
+def _sizes(table: dict[int, Process], root: int) -> dict[Hashable, int]:
     """Return the bytes of this process and of each one below it. A process that is ending has none, and is left out."""
-    family: set[int] = set()
-    children = {root} & table.keys()
-    while children:
-        family |= children
-        children = {pid for pid, process in table.items() if process.parent in children} - family
+    family = with_descendants({root}, table)
     return {(pid, table[pid].started): size for pid in family if (size := _private_bytes(pid))}
 
 

@@ -18,6 +18,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from lmres.link.environment import REPLICA_VARIABLE, TOKEN_VARIABLE
@@ -28,51 +29,30 @@ from lmres.rendezvous.workers.warm_start import ForkServer
 
 log = logging.getLogger(__name__)
 
-OnExit = Callable[[WorkerProcess, int, int], None]
-"""``on_exit(worker, status, monotonic_ms)``, with ``status`` as in ``Popen.returncode``."""
-OnReport = Callable[[WorkerProcess, LinkMessage], None]
-PrepareEnv = Callable[[dict[str, str]], dict[str, str]]
-
 _POLL_S = 0.02
 _READ_BYTES = 256 * 1024
 _JOIN_S = 5.0
 
 
+@dataclass(eq=False, kw_only=True)
 class WorkerMonitor:
     """The workers of one agent. Any thread may call any method, but not while it holds a lock that a callback needs."""
 
-    def __init__(
-        self,
-        *,
-        token: str,
-        on_exit: OnExit,
-        on_report: OnReport,
-        on_error: Callable[[BaseException], None],
-        may_show: ExitFilter = lambda worker, status: True,
-        on_start: Callable[[WorkerProcess], None] = lambda worker: None,
-        prepare_env: PrepareEnv = dict,
-        forks: ForkServer | None = None,
-    ) -> None:
-        """Create the monitor. ``start`` starts its thread.
+    token: str
+    """Marks the environment of every worker. It is unique to this agent and run."""
+    on_exit: Callable[[WorkerProcess, int, int], None]
+    """Gets each worker that has ended, once, with its status as in ``Popen.returncode`` and the time in ms."""
+    on_report: Callable[[WorkerProcess, LinkMessage], None]
+    on_error: Callable[[BaseException], None]
+    may_show: ExitFilter
+    on_start: Callable[[WorkerProcess], None] = lambda worker: None
+    """Gets a worker right after its start, in the thread that has started it."""
+    prepare_env: Callable[[dict[str, str]], dict[str, str]] = dict
+    """Gets torch's environment with that of the generation, and returns the worker's."""
+    forks: ForkServer | None = None
+    """Is asked to fork a worker before a new process is started. The caller closes it."""
 
-        Args:
-            token: marks the environment of every worker. It is unique to this agent and run.
-            on_exit: gets each worker that has ended, once.
-            on_report: gets each message of a worker.
-            on_error: gets the error that has ended the thread.
-            may_show: says whether torch may see an exit status.
-            on_start: gets a worker right after its start, in the thread that has started it.
-            prepare_env: gets torch's environment with that of the generation, and returns the worker's.
-            forks: is asked to fork a worker before a new process is started. The caller closes it.
-        """
-        self.token = token
-        self._on_exit = on_exit
-        self._on_report = on_report
-        self._on_error = on_error
-        self._may_show = may_show
-        self._on_start = on_start
-        self._prepare_env = prepare_env
-        self._forks = forks
+    def __post_init__(self) -> None:
         self._lock = threading.Lock()
         self._generation = 0
         self._extra_env: dict[str, str] = {}
@@ -100,10 +80,9 @@ class WorkerMonitor:
         if not self._thread.is_alive():
             for admission in self._admissions.values():
                 admission.close()
+            self._loop.close()
         for worker in self.workers():
             worker.close()
-        if not self._thread.is_alive():
-            self._loop.close()
 
     def set_generation(self, generation: int, env: Mapping[str, str]) -> None:
         """Set the generation of the next workers and the variables ``env`` that are added to torch's environment."""
@@ -133,17 +112,15 @@ class WorkerMonitor:
         with self._lock:
             generation = self._generation
             full = {**env, **self._extra_env}
-        full = self._prepare_env(full)
+        full = self.prepare_env(full)
         place = WorkerPlace(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
-        forked = self._forks.fork(args, full, place, self.token, stdout, stderr) if self._forks is not None else None
+        forked = self.forks.fork(args, full, place, stdout, stderr) if self.forks is not None else None
         child, pipe = forked or start_cold(args, {**full, TOKEN_VARIABLE: self.token}, stdout, stderr)
         logs = tuple(Path(file.name) for file in (stderr, stdout) if file is not None and not isinstance(file, int))
-        worker = WorkerProcess(
-            child, pipe, args=args, place=place, token=self.token, may_show=self._may_show, logs=logs
-        )
+        worker = WorkerProcess(child, pipe, args=args, place=place, token=self.token, may_show=self.may_show, logs=logs)
         with self._lock:
             self._workers.append(worker)
-        self._on_start(worker)
+        self.on_start(worker)
         self._call(self._watch, worker)
         return worker
 
@@ -165,7 +142,7 @@ class WorkerMonitor:
             "the thread that watches the workers failed; their exits are noticed later from now on", exc_info=error
         )
         self._loop.stop()
-        self._on_error(error)
+        self.on_error(error)
 
     def _watch(self, worker: WorkerProcess) -> None:
         self._watched[worker] = LinkReader()
@@ -177,7 +154,7 @@ class WorkerMonitor:
                 self._loop,
                 is_replica=REPLICA_VARIABLE in self._extra_env,
                 read_reports=lambda: self._read_reports(worker),
-                report=lambda message: self._on_report(worker, message),
+                report=lambda message: self.on_report(worker, message),
                 on_failure=lambda: self._report_exit(worker, worker.failure, time.monotonic_ns() // 1_000_000),
             )
         if worker.pidfd >= 0:
@@ -208,15 +185,15 @@ class WorkerMonitor:
         del self._watched[worker]
         if (admission := self._admissions.pop(worker, None)) is not None:
             admission.close()
-            if (exception := admission.exception()) is not None:
-                self._on_report(worker, exception)
+            if (failed := worker.failed_process()) is not None and failed.exception is not None:
+                self.on_report(worker, failed.exception)  # it came early, but the process was no helper
         self._report_exit(worker, status, now_ms)
         self._exited.discard(worker)
 
     def _report_exit(self, worker: WorkerProcess, status: int | None, at_ms: int) -> None:
         if status is not None and worker not in self._exited:
             self._exited.add(worker)
-            self._on_exit(worker, status, at_ms)
+            self.on_exit(worker, status, at_ms)
 
     def _read_reports(self, worker: WorkerProcess) -> None:
         reader = self._watched[worker]
@@ -233,9 +210,9 @@ class WorkerMonitor:
             invalid_before = reader.junk
             messages = reader.feed(data)
             if invalid_before == 0 and reader.junk:
-                log.warning("rank %s (pid %s) sent a line that is not a valid message; all such lines are ignored",
-                            worker.place.rank, worker.pid)  # fmt: skip
+                text = "rank %s (pid %s) sent a line that is not a valid message; all such lines are ignored"
+                log.warning(text, worker.place.rank, worker.pid)
             for message in messages:
                 if worker in self._admissions:
                     self._admissions[worker].heard(message)
-                self._on_report(worker, message)
+                self.on_report(worker, message)

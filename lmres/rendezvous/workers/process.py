@@ -1,6 +1,6 @@
 """A worker process that torch polls and that this package controls.
 
-It has the interface of ``subprocess.Popen``. Behind it is either a new process (``start_cold``) or a fork of the fork
+It has what torch uses of ``subprocess.Popen``. Behind it is either a new process (``start_cold``) or a fork of the fork
 server. It adds three things:
 
 1. **A hidden exit.** ``poll()`` returns None until torch may see the exit status. That is read without reaping the
@@ -28,12 +28,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Protocol
+from typing import IO
 
 from lmres.link.environment import FDS_VARIABLE, has_bootstrap
 from lmres.link.messages import Release
 from lmres.rendezvous.workers.output import LastWords
-from lmres.rendezvous.workers.proctree import read_process, wait_gone
+from lmres.rendezvous.workers.proctree import open_pidfd, read_process, wait_gone
 from lmres.rendezvous.workers.progress import ProgressPage
 from lmres.rendezvous.workers.reports import Reported
 from lmres.rendezvous.workers.wrapped import AttachedProcess, Entrance
@@ -89,13 +89,22 @@ class WorkerPipe:
             self.entrance.socket.close()
 
 
-class Child(Protocol):
-    """A child process of this one: a ``Popen``, or a ``ForkedChild``."""
+@dataclass(eq=False, slots=True)
+class ForkedChild:
+    """A child of this process that another one has forked, with the part of ``Popen`` that ``WorkerProcess`` uses."""
 
     pid: int
-    returncode: int | None
+    returncode: int | None = None
 
-    def wait(self) -> int: ...
+    def wait(self) -> int:
+        if self.returncode is None:
+            self.returncode = 0  # as in Popen, if other code has reaped the process
+            with contextlib.suppress(ChildProcessError):
+                self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        return self.returncode
+
+
+Child = subprocess.Popen[bytes] | ForkedChild
 
 
 class WorkerProcess:
@@ -132,7 +141,7 @@ class WorkerProcess:
         self._status: int | None = None
         self._result: int | None = None
         # The process is not reaped yet, so no other process can have its pid.
-        self.pidfd = _open_pidfd(self.pid)
+        self.pidfd = open_pidfd(self.pid)
         """Becomes readable when the process ends; -1 if the kernel does not support it."""
         process = read_process(self.pid)
         self.started_ticks = process.started if process is not None else 0
@@ -199,9 +208,15 @@ class WorkerProcess:
         return self._result
 
     def _own_status(self) -> int | None:
+        """Return the status of the process itself. It is stored before this class reaps the process."""
         if self._status is None:
-            reaped = self._child.returncode
-            self._status = reaped if reaped is not None else self._peek()
+            try:
+                result = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
+            except ChildProcessError:  # another thread has just reaped it, or other code
+                self._status = STATUS_LOST if self._status is None else self._status
+            else:
+                if result is not None:
+                    self._status = result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
         return self._status
 
     def poll(self) -> int | None:
@@ -225,18 +240,6 @@ class WorkerProcess:
         assert self.returncode is not None
         return self.returncode
 
-    def send_signal(self, sig: int) -> None:
-        """Send a signal to the process if it still runs."""
-        if self.exit_status() is None:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, sig)
-
-    def terminate(self) -> None:
-        self.send_signal(signal.SIGTERM)
-
-    def kill(self) -> None:
-        self.send_signal(signal.SIGKILL)
-
     def release(self) -> None:
         """Allow a worker to exit that waits after an exception, or holds a signal back."""
         self.progress.stop()
@@ -246,36 +249,12 @@ class WorkerProcess:
     def close(self) -> None:
         """Close the descriptors. The exit status and the progress remain readable."""
         self.pipe.close()
+        self.exit_status()
         if self.attached is not None:
             self.attached.close()
         if self.pidfd >= 0:
-            self.exit_status()
             fd, self.pidfd = self.pidfd, -1
             os.close(fd)
-
-    def _peek(self) -> int | None:
-        kind, number = (linux.P_PIDFD, self.pidfd) if self.pidfd >= 0 else (os.P_PID, self.pid)
-        try:
-            result = os.waitid(kind, number, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-        except ChildProcessError:
-            # This class stores the status before it reaps. Without a stored status, other code has reaped the process.
-            return self._status if self._status is not None else STATUS_LOST
-        if result is None:
-            return None
-        return result.si_status if result.si_code == os.CLD_EXITED else -result.si_status
-
-
-def _open_pidfd(pid: int) -> int:
-    try:
-        descriptor = linux.pidfd_open(pid)
-    except OSError:
-        return -1
-    try:
-        os.waitid(linux.P_PIDFD, descriptor, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-    except OSError:  # Linux 5.3 has the descriptor, but cannot wait for it
-        os.close(descriptor)
-        return -1
-    return descriptor
 
 
 def handled_by_torch() -> frozenset[signal.Signals]:
@@ -304,12 +283,7 @@ def start_cold(args: Sequence[str], env: Mapping[str, str], stdout: Stream, stde
 
 
 def start_tied(
-    args: Sequence[str],
-    env: Mapping[str, str],
-    *,
-    stdout: Stream,
-    stderr: Stream,
-    pass_fds: Sequence[int],
+    args: Sequence[str], env: Mapping[str, str], *, stdout: Stream, stderr: Stream, pass_fds: Sequence[int]
 ) -> subprocess.Popen[bytes]:
     """Start a process as torch does, in its own session. The kernel kills it when the calling thread ends."""
     return subprocess.Popen(

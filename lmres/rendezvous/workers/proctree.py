@@ -76,12 +76,17 @@ def carries(pid: int, marker: bytes) -> bool:
         return False
 
 
+def open_pidfd(pid: int) -> int:
+    """Return a descriptor that becomes readable when the process ends; -1 if it is gone, or the kernel gives none."""
+    try:
+        return linux.pidfd_open(pid)
+    except OSError:
+        return -1
+
+
 def send_signal(process: Process, signum: int) -> bool:
     """Send a signal to exactly this process. Return False if it is gone or the signal is not permitted."""
-    try:
-        descriptor = linux.pidfd_open(process.pid)
-    except OSError:
-        descriptor = -1
+    descriptor = open_pidfd(process.pid)
     try:
         now = read_process(process.pid)
         if now is None or now.started != process.started:
@@ -113,12 +118,9 @@ def wait_gone(processes: list[Process], timeout_s: float) -> list[Process]:
 
 
 def _await_end(process: Process, end: float) -> None:
-    poller, descriptor = select.poll(), -1
-    try:
-        descriptor = linux.pidfd_open(process.pid)
+    poller, descriptor = select.poll(), open_pidfd(process.pid)
+    if descriptor >= 0:
         poller.register(descriptor, select.POLLIN)
-    except OSError:  # it is gone, the kernel is old, or no descriptor is free
-        pass
     try:
         # Checked after the pidfd is open, because another process may have had the pid by then.
         while still_alive(process) and (left_s := end - time.monotonic()) > 0:
@@ -131,40 +133,22 @@ def _await_end(process: Process, end: float) -> None:
 class Family:
     """The processes that belong to some workers (the roots). Each search also remembers what it found."""
 
-    def __init__(self, markers: set[str], since: int) -> None:
-        """``markers``: the tokens of rule 4. ``since``: a start time in clock ticks; a process that started earlier
-        cannot belong."""
+    def __init__(self, roots: dict[int, int], markers: set[str], since: int, *, agent: int = 0, spare: int = 0) -> None:
+        """``roots``: their start times by pid. ``markers``: the tokens of rule 4. ``since``: a process that started
+        earlier cannot belong. ``agent`` is no member, even if a rule applies. Nor are ``spare``, its session and its
+        descendants."""
+        self._roots, self._since, self._spare = roots, since, spare
         self._markers = [f"{TOKEN_VARIABLE}={token}".encode() for token in sorted(markers) if token]
-        self._since = since
-        self._roots: dict[int, int] = {}
         self._seen: dict[int, int] = {}
-        self._excluded = {os.getpid(), 1}
-        self._excluded_trees: set[int] = set()
-
-    def add_root(self, pid: int, started: int) -> None:
-        self._roots[pid] = started
-
-    def remove_root(self, pid: int) -> None:
-        self._roots.pop(pid, None)
-
-    def exclude(self, pid: int) -> None:
-        """Do not count this process as a member, even if a rule applies. Its children may still be members."""
-        self._excluded.add(pid)
-
-    def exclude_tree(self, pid: int) -> None:
-        """Do not count this process, its session and its descendants as members."""
-        self._excluded_trees.add(pid)
+        self._excluded = {os.getpid(), 1, agent}
 
     def members(self) -> list[Process]:
         """Return every member that runs now, including the roots, in order of pid."""
         table = scan()
-        children: dict[int, list[int]] = {}
-        for process in table.values():
-            children.setdefault(process.parent, []).append(process.pid)
-        tops = {p.pid for p in table.values() if not self._excluded_trees.isdisjoint((p.pid, p.session))}
-        excluded = _with_descendants(tops, children) | self._excluded
+        spared = {p.pid for p in table.values() if self._spare and self._spare in (p.pid, p.session)}
+        excluded = with_descendants(spared, table) | self._excluded
         first = {p.pid for p in table.values() if p.pid not in excluded and self._belongs(p, table)}
-        family = [table[pid] for pid in sorted(_with_descendants(first, children) - excluded)]
+        family = [table[pid] for pid in sorted(with_descendants(first, table) - excluded)]
         members = [process for process in family if process.alive and process.started >= self._since]
         self._seen.update((process.pid, process.started) for process in members)
         return members
@@ -203,12 +187,11 @@ class Family:
         return started is not None and (holder is None or holder.started == started)
 
 
-def _with_descendants(pids: set[int], children: dict[int, list[int]]) -> set[int]:
-    family = set(pids)
-    waiting = list(pids)
-    while waiting:
-        for child in children.get(waiting.pop(), ()):
-            if child not in family:
-                family.add(child)
-                waiting.append(child)
+def with_descendants(pids: set[int], table: dict[int, Process]) -> set[int]:
+    """Return those of these pids that are in the process table, and all processes below them."""
+    family: set[int] = set()
+    children = pids & table.keys()
+    while children:
+        family |= children
+        children = {pid for pid, process in table.items() if process.parent in children} - family
     return family

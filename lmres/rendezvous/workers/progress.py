@@ -28,7 +28,7 @@ from lmres.system import linux
 MAX_RANKS = 65536
 """Groups with more ranks are shown without their ranks."""
 
-_READS = 4
+_READS = 5
 _KIND = (page.PAGE_MAGIC, page.PAGE_VERSION)
 _STEP_END = page.COUNTERS_AT + page.COUNTERS.size
 _SPAN = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9})(?:/([1-9][0-9]{0,8}))?)?")
@@ -82,12 +82,13 @@ class ProgressPage:
     """The agent's side of one worker's page."""
 
     def __init__(self) -> None:
-        self._fd = linux.memfd_create("lmres-progress")
+        self.fd = linux.memfd_create("lmres-progress")
+        """The descriptor to pass to the worker."""
         try:
-            os.ftruncate(self._fd, page.PAGE_BYTES)
-            os.pwrite(self._fd, page.HEADER.pack(page.PAGE_MAGIC, page.PAGE_VERSION, 0), 0)
+            os.ftruncate(self.fd, page.PAGE_BYTES)
+            os.pwrite(self.fd, page.HEADER.pack(page.PAGE_MAGIC, page.PAGE_VERSION, 0), 0)
         except OSError:
-            os.close(self._fd)
+            os.close(self.fd)
             raise
         self._step = 0
         self._lock = threading.Lock()
@@ -95,15 +96,10 @@ class ProgressPage:
         """Why the last ``look`` failed; empty if it succeeded."""
 
     @property
-    def fd(self) -> int:
-        """The descriptor to pass to the worker."""
-        return self._fd
-
-    @property
     def step(self) -> int:
         """The number of completed steps. It remains readable after ``close``."""
         with self._lock:  # the lock keeps the descriptor open
-            data = os.pread(self._fd, _STEP_END, 0) if self._fd >= 0 else b""
+            data = os.pread(self.fd, _STEP_END, 0) if self.fd >= 0 else b""
         if len(data) == _STEP_END and page.HEADER.unpack_from(data)[:2] == _KIND:
             self._step = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)[0]
         return self._step
@@ -124,16 +120,16 @@ class ProgressPage:
 
     def _write(self, at: int, word: int) -> None:
         with self._lock, contextlib.suppress(OSError):
-            if self._fd >= 0:
-                os.pwrite(self._fd, page.NOTE.pack(word), at)
+            if self.fd >= 0:
+                os.pwrite(self.fd, page.NOTE.pack(word), at)
 
     def clear(self, writer: int) -> None:
         """Empty the page for this process, 0 for any. A request to pause stays."""
         with self._lock:
-            if self._fd >= 0:
+            if self.fd >= 0:
                 header, rest_at = page.HEADER.pack(*_KIND, writer), page.PAUSE_AT + page.PAUSE.size
-                os.pwrite(self._fd, header.ljust(page.PAUSE_AT, b"\0"), 0)
-                os.pwrite(self._fd, bytes(page.PAGE_BYTES - rest_at), rest_at)
+                os.pwrite(self.fd, header.ljust(page.PAUSE_AT, b"\0"), 0)
+                os.pwrite(self.fd, bytes(page.PAGE_BYTES - rest_at), rest_at)
 
     def look(self, pid: int | None = None) -> PageView | None:
         """Return the contents of the page. None: it cannot be read, and ``blind`` holds the reason. Never raises.
@@ -141,7 +137,16 @@ class ProgressPage:
         ``pid`` is the worker's. A page that another process has written is not accepted.
         """
         try:
-            view = self._look(pid)
+            if self.fd < 0:
+                raise ValueError("the page is closed")
+            data = os.pread(self.fd, page.PAGE_BYTES, 0)
+            for _ in range(_READS):
+                before, data = data, os.pread(self.fd, page.PAGE_BYTES, 0)
+                if data[: page.GROUP_AT] == before[: page.GROUP_AT]:
+                    break
+            if len(data) < page.PAGE_BYTES or len(before) < page.PAGE_BYTES:
+                raise ValueError(f"the page has {len(data)} bytes, expected {page.PAGE_BYTES}")
+            view = decode(data, before, pid)
         except (OSError, ValueError, struct.error) as error:
             self.blind = str(error)
             return None
@@ -151,22 +156,9 @@ class ProgressPage:
     def close(self) -> None:
         self._step = self.step
         with self._lock:
-            fd, self._fd = self._fd, -1
+            fd, self.fd = self.fd, -1
             if fd >= 0:
                 os.close(fd)
-
-    def _look(self, pid: int | None) -> PageView:
-        if self._fd < 0:
-            raise ValueError("the page is closed")
-        before = os.pread(self._fd, page.PAGE_BYTES, 0)
-        data = os.pread(self._fd, page.PAGE_BYTES, 0)
-        for _ in range(_READS):
-            if data[: page.GROUP_AT] == before[: page.GROUP_AT]:
-                break
-            before, data = data, os.pread(self._fd, page.PAGE_BYTES, 0)
-        if len(data) < page.PAGE_BYTES or len(before) < page.PAGE_BYTES:
-            raise ValueError(f"the page has {len(data)} bytes, expected {page.PAGE_BYTES}")
-        return decode(data, before, pid)
 
 
 def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
@@ -238,33 +230,24 @@ def _group(data: bytes, before: bytes, index: int) -> GroupObservation | None:
     written, entered, left = page.GROUP.unpack_from(data, at)
     name, ranks = page.GROUP_TEXTS.unpack_from(data, at + page.GROUP_TEXTS_AT)
     texts = slice(at + page.GROUP_TEXTS_AT, at + page.GROUP_TEXTS_AT + page.GROUP_TEXTS.size)
-    if data[texts] != before[texts]:  # the entry is being replaced by another group
-        return None
-    name_text = _text(name)
-    if not name_text:
+    if data[texts] != before[texts] or not _text(name):  # the entry is being replaced by another group
         return None
     marks = []
     for place in range(max(1, written - MAX_RECENT + 1), written + 1):
-        mark = _op(data, before, at + page.RING_AT + (place - 1) % page.RING * page.OP.size, place)
-        if mark is not None:
-            marks.append(mark)
+        op_at = at + page.RING_AT + (place - 1) % page.RING * page.OP.size
+        entry = slice(op_at, op_at + page.OP.size)
+        first, number, step, op, shape, last = page.OP.unpack(data[entry])
+        if first == place == last and data[entry] == before[entry] and _text(op):  # else the worker was writing it
+            marks.append(OpMark(number=number, op=_text(op), shape=_text(shape), step=step))
     (started,) = page.NOTE.unpack_from(data, at + page.STARTED_AT)
     return GroupObservation(
-        name=name_text,
+        name=_text(name),
         ranks=parse_ranks(_text(ranks)),
         entered=entered,
         left=min(left, entered),
         recent=tuple(marks),
         started=min(started - 1, entered) if started else None,
     )
-
-
-def _op(data: bytes, before: bytes, at: int, place: int) -> OpMark | None:
-    first, number, step, op, shape, last = page.OP.unpack_from(data, at)
-    if first != place or last != place or data[at : at + page.OP.size] != before[at : at + page.OP.size]:
-        return None  # the worker was writing this entry
-    name = _text(op)
-    return OpMark(number=number, op=name, shape=_text(shape), step=step) if name else None
 
 
 def _text(field: bytes) -> str:
@@ -284,9 +267,7 @@ def parse_ranks(text: str) -> tuple[int, ...]:
         match = _SPAN.fullmatch(part)
         if match is None:
             return ()
-        first, last, step = (int(number) if number else None for number in match.groups())
-        assert first is not None
-        ranks = range(first, (first if last is None else last) + 1, step or 1)
+        ranks = range(int(match[1]), int(match[2] or match[1]) + 1, int(match[3] or 1))
         if len(result) + len(ranks) > MAX_RANKS:
             return ()
         result += ranks

@@ -28,8 +28,6 @@ class Reported:
     """Why its progress can not be recorded, empty if it can. None until the program has imported torch."""
     stacks: tuple[int, int] | None = None
     """The signal that makes it write its stacks, and the descriptor that it writes them to."""
-    paused_at: int | None = None
-    """The step at whose boundary it waits, with its snapshot taken."""
     unprotected: bool = False
     """It takes no snapshots."""
     kept_open: frozenset[int] | None = None
@@ -66,6 +64,8 @@ class Reported:
                 self.unwatched = "" if message.armed else message.reason[:500] or "unknown"
                 if message.signal and message.stacks_fd >= 0:
                     self.stacks = message.signal, message.stacks_fd
+            case messages.ProtectionLost():
+                self.unprotected = True
             case messages.KeptOpen():
                 self.kept_open = message.checksums
             case messages.ProgramSaves():

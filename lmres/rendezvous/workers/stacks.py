@@ -32,30 +32,30 @@ def read_stacks(pid: int, signal: int, fd: int, timeout_s: float = MAX_WAIT_S) -
     descriptor refers to another file. The caller must ensure that ``pid`` is still the worker, for example as its
     parent that has not reaped it. Blocks for up to ``timeout_s``, at most half a second.
     """
+    path = f"/proc/{pid}/fd/{fd}"
     try:
-        return _read(pid, signal, fd, min(timeout_s, MAX_WAIT_S))
+        if signal <= 0 or not _answers(pid, signal) or not _is_ours(path):
+            return ()
+        with open(os.open(path, os.O_RDWR | os.O_CLOEXEC), "rb", buffering=0) as opened:
+            file = opened.fileno()
+            if not _is_ours(f"/proc/self/fd/{file}"):
+                return ()
+            if os.fstat(file).st_size > MAX_BYTES:
+                os.ftruncate(file, 0)  # the handler appends, so the file would grow without limit
+            start = os.fstat(file).st_size
+            tgkill = getattr(ctypes.CDLL(None), "tgkill", None)
+            if tgkill is None:
+                os.kill(pid, signal)
+            elif tgkill(pid, pid, signal) != 0:  # to the main thread itself, so that it is marked as the current one
+                return ()
+            end = _settled(file, start, time.monotonic() + min(timeout_s, MAX_WAIT_S))
+            return parse(os.pread(file, min(end - start, MAX_BYTES), start).decode("utf-8", "replace"))
     except (OSError, ValueError):
         return ()
 
 
-def _read(pid: int, signal: int, fd: int, timeout_s: float) -> tuple[str, ...]:
-    if signal <= 0 or not _answers(pid, signal):
-        return ()
-    path = f"/proc/{pid}/fd/{fd}"
-    if not os.readlink(path).startswith(FILE):  # noqa: PTH115
-        return ()
-    file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    try:
-        if not _is_ours(file):
-            return ()
-        if os.fstat(file).st_size > MAX_BYTES:
-            os.ftruncate(file, 0)  # the handler appends, so the file would grow without limit
-        start = os.fstat(file).st_size
-        _signal_main_thread(pid, signal)
-        end = _settled(file, start, time.monotonic() + timeout_s)
-        return parse(os.pread(file, min(end - start, MAX_BYTES), start).decode("utf-8", "replace"))
-    finally:
-        os.close(file)
+def _is_ours(link: str) -> bool:
+    return os.readlink(link).startswith(FILE)  # noqa: PTH115
 
 
 def _answers(pid: int, signal: int) -> bool:
@@ -65,19 +65,6 @@ def _answers(pid: int, signal: int) -> bool:
     caught = int(fields[b"SigCgt"], 16) >> (signal - 1) & 1
     blocked = int(fields[b"SigBlk"], 16) >> (signal - 1) & 1
     return bool(caught) and not blocked and fields[b"State"].split()[0] in (b"R", b"S", b"D")
-
-
-def _is_ours(file: int) -> bool:
-    return os.readlink(f"/proc/self/fd/{file}").startswith(FILE)  # noqa: PTH115
-
-
-def _signal_main_thread(pid: int, signal: int) -> None:
-    """Signal the main thread itself if the C library can. ``faulthandler`` then marks it as the current thread."""
-    tgkill = getattr(ctypes.CDLL(None, use_errno=True), "tgkill", None)
-    if tgkill is None:
-        os.kill(pid, signal)
-    elif tgkill(pid, pid, signal) != 0:
-        raise OSError(ctypes.get_errno(), "tgkill")
 
 
 def _settled(file: int, start: int, deadline_s: float) -> int:

@@ -18,27 +18,15 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
+from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import Family, Process, read_process, send_signal, wait_gone
 from lmres.rendezvous.workers.wrapped import output_readers
 
 KILL_S = 4.5
 """The time allowed for killed processes to end, in seconds. A large process needs seconds to release its memory."""
-
-_POLL_S = 0.02
-
-
-class Stoppable(Protocol):
-    """The attributes of a worker that are needed to stop it. ``started_ticks`` is its start time from /proc."""
-
-    pid: int
-    token: str
-    started_ticks: int
-
-    def exit_status(self) -> int | None: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,31 +40,25 @@ class StopReport:
 
 
 def stop_workers(
-    workers: Sequence[Stoppable],
-    grace_s: float,
-    *,
-    spare: Collection[int] = (),
-    wrapped: Collection[int] = (),
-    on_told: Callable[[], None] = lambda: None,
-    on_late: Callable[[], None] = lambda: None,
+    workers: Sequence[WorkerProcess], grace_s: float, *, spare: int = 0, on_late: Callable[[], None] = lambda: None
 ) -> StopReport:
     """Stop all workers together, within ``grace_s`` + 5 s.
 
-    ``spare``: processes that are left alone with their sessions and descendants, even if they have the workers' token.
-    ``wrapped``: the attached processes below wrappers. ``on_told`` is called after SIGTERM was sent.
+    ``spare``: a process that is left alone with its session and descendants, even if it has the workers' token.
     ``on_late`` is called if a worker has outlasted a grace period, and may give it more time.
     """
-    family = _family(workers, spare)
+    agent, roots = read_process(os.getpid()), {worker.pid: worker.started_ticks for worker in workers}
+    family = Family(roots, {worker.token for worker in workers}, agent.started if agent is not None else 0, spare=spare)
     members = family.members()
+    wrapped = [w.attached.pid for w in workers if w.attached is not None and not w.attached.has_ended]
     _terminate(workers, members, {reader for pid in wrapped for reader in output_readers(pid, members)})
-    on_told()
-    _wait(workers, members, time.monotonic() + grace_s)
+    for worker in workers:
+        worker.progress.pause(0)  # a program may react to SIGTERM at its next step, for example to save a checkpoint
+    wait_gone(members, grace_s)
     if grace_s and any(worker.exit_status() is None for worker in workers):
         on_late()
     stopped = {worker.pid for worker in workers if worker.exit_status() is not None}
-    end = time.monotonic() + KILL_S
-    killed, left = family.kill(end)
-    _wait(workers, [], end)
+    killed, left = family.kill(time.monotonic() + KILL_S)
     unkillable = {process.pid for process in left}
     unkillable.update(worker.pid for worker in workers if worker.exit_status() is None)
     return StopReport(
@@ -86,18 +68,7 @@ def stop_workers(
     )
 
 
-def _family(workers: Iterable[Stoppable], spare: Iterable[int]) -> Family:
-    workers = tuple(workers)
-    agent = read_process(os.getpid())
-    family = Family({worker.token for worker in workers}, since=agent.started if agent is not None else 0)
-    for worker in workers:
-        family.add_root(worker.pid, worker.started_ticks)
-    for pid in spare:
-        family.exclude_tree(pid)
-    return family
-
-
-def _terminate(workers: Iterable[Stoppable], members: Sequence[Process], readers: set[int]) -> None:
+def _terminate(workers: Iterable[WorkerProcess], members: Sequence[Process], readers: set[int]) -> None:
     groups = set()
     with_reader = {process.group for process in members if process.pid in readers}
     for worker in workers:
@@ -108,24 +79,10 @@ def _terminate(workers: Iterable[Stoppable], members: Sequence[Process], readers
             with contextlib.suppress(OSError):
                 os.killpg(worker.pid, signal.SIGTERM)
                 groups.add(worker.pid)
-    for process in sorted(
-        members, key=lambda member: member.started
-    ):  # a shell first, or it would start the next command
+    for process in sorted(members, key=lambda member: member.started):  # else a shell would start its next command
         if process.group not in groups and process.pid not in readers:
             send_signal(process, signal.SIGTERM)
     for process in members:
         now = read_process(process.pid)
         if now is not None and now.state == "T":
             send_signal(process, signal.SIGCONT)
-
-
-def _wait(workers: Sequence[Stoppable], members: list[Process], end: float) -> None:
-    """Wait until every worker and member has ended, or until ``end``."""
-    while True:
-        left_s = end - time.monotonic()
-        if left_s <= 0:
-            return
-        members = wait_gone(members, left_s)
-        if members or all(worker.exit_status() is not None for worker in workers):
-            return
-        time.sleep(min(_POLL_S, left_s))  # reached only if a worker object has no process

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -150,18 +150,12 @@ def difference(started: Launch, wanted: Launch) -> str | None:
     return None
 
 
-def variables(names: Iterable[str]) -> dict[str, str]:
-    """Return the checksums of environment variables by name, from ``$NAME=CHECKSUM``. Other names are left out."""
-    pairs = (name.removeprefix(SET).partition("=")[::2] for name in names if name.startswith(SET))
-    return dict(pairs)
-
-
 def read_too_early(imports: Imports, set_by_program: Mapping[str, str]) -> str | None:
     """Return a variable that an import has read before its value can be known. None: there is none.
 
     Its value belongs to one worker, or the program sets it before it imports the module.
     """
-    set_by_imports = variables(imports.set)
+    set_by_imports = dict(name.removeprefix(SET).partition("=")[::2] for name in imports.set if name.startswith(SET))
     own = {name for name, checksum in set_by_program.items() if set_by_imports.get(name) != checksum}
     early = sorted(imports.read & (LAUNCH_VARIABLES | own))
     early += sorted(name for name in own if name.startswith(_READ_BY_LIBRARIES))
@@ -173,7 +167,13 @@ def read_too_early(imports: Imports, set_by_program: Mapping[str, str]) -> str |
 def _hidden(launch: Launch, tops: Collection[str], imported: Collection[str]) -> str | None:
     """Return why a new worker might import a module from the program's folders instead of the installed one. None: it
     does not. ``imported`` holds the paths of the imported files."""
-    for folder in sorted(_folders(launch)):
+    folders = {Path(entry).absolute() for entry in launch.env.get("PYTHONPATH", "").split(os.pathsep)[1:]}
+    if launch.args[2] == "-m":
+        folders.add(Path.cwd())
+    else:  # with and without following links
+        script = Path(launch.args[2]).absolute()
+        folders |= {script} if script.is_dir() else {script.parent, script.resolve().parent}
+    for folder in sorted(folders):
         try:
             names = {entry.name.partition(".")[0] for entry in folder.iterdir()}
         except FileNotFoundError:
@@ -185,13 +185,3 @@ def _hidden(launch: Launch, tops: Collection[str], imported: Collection[str]) ->
             if spec is not None and spec.has_location and spec.origin not in imported:
                 return f"{spec.origin} has the name of an installed module"
     return None
-
-
-def _folders(launch: Launch) -> set[Path]:
-    """Return the folders in which the program's imports are searched first, with and without following links."""
-    folders = {Path(entry).absolute() for entry in launch.env.get("PYTHONPATH", "").split(os.pathsep)[1:]}
-    program = launch.args[2]
-    if program == "-m":
-        return folders | {Path.cwd()}
-    script = Path(program).absolute()
-    return folders | ({script} if script.is_dir() else {script.parent, script.resolve().parent})

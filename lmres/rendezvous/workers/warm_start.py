@@ -19,12 +19,13 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from lmres.gemini.memory import host_room
 from lmres.link.environment import TOKEN_VARIABLE, has_bootstrap
 from lmres.link.modules import MAX_NAMES, OWN, SET
 from lmres.rendezvous.workers.fork_server_link import ForkProcess, start_server
+from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.process import Child, Stream, WorkerPipe, WorkerPlace
 from lmres.rendezvous.workers.warm_fit import (
     Imports,
@@ -43,6 +44,7 @@ FIRST_GUESS = ("torch", "torch.distributed", "torch.nn.parallel", "torch.optim",
 """Modules that nearly every program needs. The first optimizer step imports the last two. Missing ones are skipped."""
 
 MIN_AVAILABLE_BYTES = 2560 * 1024**2
+"""No server is started while less memory is available on the host, or in this control group."""
 PRELOAD_S = 120.0
 """How long the first workers wait for the imports. After that they start cold."""
 
@@ -59,27 +61,13 @@ class ForkServer:
     """The fork server of one agent. Any thread may call any method, but only one at a time ``fork``. No method
     raises."""
 
-    def __init__(
-        self,
-        *,
-        token_length: int,
-        preload: bool = False,
-        on_spawn: Callable[[int], None] = lambda pid: None,
-        on_gone: Callable[[int], None] = lambda pid: None,
-        min_available_bytes: int = MIN_AVAILABLE_BYTES,
-    ) -> None:
-        """``token_length`` is the number of characters in the workers' token.
-        ``preload``: the first workers are forked too. ``on_spawn`` and ``on_gone`` get the pid of a server that started
-        or ended. No server is started while less than ``min_available_bytes`` of memory are available on the host (or
-        in this control group)."""
-        self._token_length = token_length
-        self._preload = preload
-        self._on_spawn = on_spawn
-        self._on_gone = on_gone
-        self._min_available_bytes = min_available_bytes
+    def __init__(self, guardian: Guardian, *, token: str, launch: Launch | None, preload: bool) -> None:
+        """``token``: that of the workers. ``launch``: the expected one of this node's first worker; a real launch
+        replaces it. ``preload``: the first workers are forked too."""
+        self._guardian, self._token, self._preload = guardian, token, preload
         self._changed = threading.Condition()
         """Guards the fields below. Notified when ``_wanted`` or ``_closing`` changes."""
-        self._launch: Launch | None = None
+        self._launch = launch
         self._server: ForkProcess | None = None
         self._modules: tuple[str, ...] = FIRST_GUESS
         self._own: dict[str, str] | None = None
@@ -106,11 +94,6 @@ class ForkServer:
             self._interrupt()
         if self._thread.ident is not None:
             self._thread.join(_JOIN_S)
-
-    def expect(self, launch: Launch | None) -> None:
-        """Set the expected launch of the first worker of this node. A real launch replaces it."""
-        with self._changed:
-            self._launch = self._launch or launch
 
     def learn(self, names: Iterable[str]) -> bool:
         """Add what a worker of the running program, here or on another node, has reported (``Modules``). Return
@@ -149,27 +132,12 @@ class ForkServer:
     def ready(self) -> bool:
         """Whether workers can be forked now."""
         server = self._server
-        return server is not None and server.imports is not None and self._knows_program()
-
-    def _knows_program(self) -> bool:
-        """Return whether a fork may be used: whether it is known what the program sets before its imports."""
-        return self._own is not None or self._preload
-
-    @property
-    def pid(self) -> int | None:
-        server = self._server
-        return server.child.pid if server is not None else None
+        return server is not None and server.imports is not None and (self._own is not None or self._preload)
 
     # -- a launch -----------------------------------------------------------------------------------------------------
 
     def fork(
-        self,
-        args: Sequence[str],
-        env: Mapping[str, str],
-        place: WorkerPlace,
-        token: str,
-        stdout: Stream,
-        stderr: Stream,
+        self, args: Sequence[str], env: Mapping[str, str], place: WorkerPlace, stdout: Stream, stderr: Stream
     ) -> tuple[Child, WorkerPipe] | None:
         """Fork this worker. None: the caller must start it cold. Later servers are started for the same command and
         environment."""
@@ -179,15 +147,21 @@ class ForkServer:
             launch = Launch(args=tuple(args), env=dict(env))
             server = self._await_server(launch, place)
             imports = server.imports if server is not None else None
-            if not self._knows_program():
+            if self._own is None and not self._preload:
                 reason: str | None = "no worker has reported yet what the program sets in its environment"
             elif server is None or imports is None:
                 reason = "the warm workers are not ready yet"
-            else:
-                reason = unfit(server.launch, imports, launch) or server.why_not_waiting()
-                if reason is None:
-                    streams = _descriptor(stdout, 1), _descriptor(stderr, 2)
-                    return self._fork(server, {**env, TOKEN_VARIABLE: token}, streams)
+            elif (reason := unfit(server.launch, imports, launch) or server.why_not_waiting()) is None:
+                pipe = WorkerPipe()
+                descriptors = (*pipe.worker_fds, _descriptor(stdout, 1), _descriptor(stderr, 2))
+                try:
+                    child = server.fork({**env, TOKEN_VARIABLE: self._token}, descriptors)
+                except OSError as error:
+                    pipe.close()
+                    self._log_change("launch", f"a worker starts cold: the fork server did not fork it: {error}")
+                    return None
+                pipe.handed_over()
+                return child, pipe
             if place.generation > 1 or self._preload:  # without preload, the first workers always start cold
                 self._log_change("launch", f"a worker starts cold: {reason}")
         except Exception:
@@ -212,19 +186,6 @@ class ForkServer:
             self._server.abandon()
         self._changed.notify_all()
 
-    def _fork(
-        self, server: ForkProcess, env: Mapping[str, str], streams: tuple[int, int]
-    ) -> tuple[Child, WorkerPipe] | None:
-        pipe = WorkerPipe()
-        try:
-            child = server.fork(env, (*pipe.worker_fds, *streams))
-        except OSError as error:
-            pipe.close()
-            self._log_change("launch", f"a worker starts cold: the fork server did not fork it: {error}")
-            return None
-        pipe.handed_over()
-        return child, pipe
-
     # -- the thread ---------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
@@ -233,7 +194,7 @@ class ForkServer:
                 with self._changed:
                     self._changed.wait_for(lambda: self._wanted or self._closing, _CHECK_S)
                 if self._server is not None and self._server.is_gone:
-                    self._drop(self._server)
+                    self._drop()
                     self._want(not self._closing)
                 while self._wanted and not self._closing:
                     self._prepare()
@@ -241,8 +202,7 @@ class ForkServer:
             log.exception("the fork server failed; workers start cold from now on")
         self._closing = True
         self._want(False)
-        if self._server is not None:
-            self._drop(self._server)
+        self._drop()
 
     def _prepare(self) -> None:
         """Start the server or let it import what it lacks. Another call follows as long as ``_wanted`` is true."""
@@ -254,9 +214,8 @@ class ForkServer:
             reason = unfit(server.launch, server.imports, launch) or (self._conflict(server.imports) or ("", None))[1]
             if reason is not None:
                 log.debug("fork server %s is replaced: %s", server.child.pid, reason)
-                self._drop(server)
-                server = None
-        server = server or self._spawn(launch)
+                self._drop()
+        server = self._server or self._spawn(launch)
         if server is None:
             return
         with self._changed:
@@ -270,21 +229,21 @@ class ForkServer:
         if must_import:
             self._import(server, missing)
         elif server.imports is None:  # a launch has begun before the imports
-            self._drop(server)
+            self._drop()
 
     def _spawn(self, launch: Launch) -> ForkProcess | None:
         reason = self._refusal(launch)
         if reason is not None:
-            self._give_up_for_now(reason)
+            self._give_up(reason, for_good=False)
             return None
         self._tries_left -= 1
         try:
-            server = start_server(launch, token_length=self._token_length)
+            server = start_server(launch, token_length=len(self._token))
         except OSError as error:
-            self._stop(f"cannot start a process: {error}")
+            self._give_up(f"cannot start a process: {error}", for_good=True)
             return None
         self._server = server
-        self._on_spawn(server.child.pid)
+        self._guardian.register(server.child.pid)
         return server
 
     def _import(self, server: ForkProcess, names: list[str]) -> None:
@@ -292,25 +251,23 @@ class ForkServer:
         try:
             answer = server.import_modules(names)
         except OSError:  # it has died, or a launch has interrupted it
-            self._drop(server)
+            self._drop()
             return
         launch = self._launch
         assert launch is not None
         if isinstance(answer, UnfitImport):
-            self._drop(server)
             self._skip(answer.name, answer.reason)
         elif answer.pid != server.child.pid:
-            self._drop(server)
-            self._stop("the interpreter is started through another process")
+            self._give_up("the interpreter is started through another process", for_good=True)
         elif (conflict := self._conflict(answer)) is not None:
-            self._drop(server)
             self._skip(*conflict)
         elif (reason := unfit(server.launch, answer, launch)) is not None:
-            self._drop(server)
-            self._give_up_for_now(reason)  # a new server would have the same problem
+            self._give_up(reason, for_good=False)  # a new server would have the same problem
         else:
             server.imports = answer
             log.debug("fork server %s is ready, %s modules", server.child.pid, answer.modules)
+            return
+        self._drop()
 
     def _refusal(self, launch: Launch) -> str | None:
         """Return why no server may be started for this launch. None: it may."""
@@ -323,7 +280,7 @@ class ForkServer:
         if self._is_excluded("torch"):
             return self._excluded["torch"]
         available = host_room(held=0, fraction=1.0).available
-        if available < self._min_available_bytes:
+        if available < MIN_AVAILABLE_BYTES:
             return f"only {available // 1024**2} MiB of memory are available"
         return None
 
@@ -354,28 +311,25 @@ class ForkServer:
                 self._modules, self._keeps_first_guess = FIRST_GUESS, True
             self._tries_left = _TRIES
         else:
-            self._stop(reason)
+            self._give_up(reason, for_good=True)
 
     def _want(self, wanted: bool) -> None:
         with self._changed:
             self._wanted = wanted
             self._changed.notify_all()
 
-    def _give_up_for_now(self, reason: str) -> None:
-        self._log_change("spawn", f"no warm workers for now: {reason}")
+    def _give_up(self, reason: str, *, for_good: bool) -> None:
+        self._log_change("spawn", f"no warm workers{'' if for_good else ' for now'}: {reason}")
+        self._is_hopeless = for_good
         self._want(False)
 
-    def _stop(self, reason: str) -> None:
-        self._log_change("stop", f"no warm workers: {reason}")
-        self._is_hopeless = True
-        self._want(False)
-
-    def _drop(self, server: ForkProcess) -> None:
-        """End a server."""
+    def _drop(self) -> None:
+        """End the server, if there is one."""
         with self._changed:
-            self._server = None
-        server.kill()
-        self._on_gone(server.child.pid)
+            server, self._server = self._server, None
+        if server is not None:
+            server.kill()
+            self._guardian.unregister(server.child.pid)
 
     def _log_change(self, topic: str, text: str, level: int = logging.INFO) -> None:
         """Log a text unless it is the last one logged about this topic."""

@@ -17,16 +17,14 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import struct
 from pathlib import Path
 
 from lmres.link.environment import LINK_VARIABLE, ONPATH, PTH_VARIABLE
 from lmres.link.files import EXIT_NOTE_BYTES, read_exit_note
 from lmres.link.messages import Crashed
-from lmres.rendezvous.workers.proctree import Process, carries, read_process, still_alive
+from lmres.rendezvous.workers.proctree import Process, carries, still_alive, with_descendants
 from lmres.system import linux
 
-_CREDENTIALS = struct.Struct("3i")
 _SIGNALLED = 128
 """A shell's exit code for a command that a signal has killed is this plus the signal's number."""
 
@@ -50,28 +48,13 @@ class Entrance:
         """The variables by which a process finds lmres and this socket."""
         return {LINK_VARIABLE: self.name, PTH_VARIABLE: ONPATH}
 
-    def accept(self) -> tuple[socket.socket, int] | None:
-        """Return a new connection and the pid at its other end. None: there is none, or it is of another user."""
-        try:
-            connection, _ = self.socket.accept()
-        except (BlockingIOError, ConnectionError):
-            return None
-        pid, uid, _ = _CREDENTIALS.unpack(
-            connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        )
-        if uid != os.geteuid():
-            connection.close()
-            return None
-        connection.setblocking(False)
-        return connection, pid
-
 
 class AttachedProcess:
     """An attached process that is no child of the agent. It notes its own exit code (``bootstrap.last_words``)."""
 
     def __init__(self, process: Process) -> None:
         self.pid = process.pid
-        self.process = process
+        self._process = process
         self.has_trained = False
         self.is_in_doubt = False
         """Whether another process has asked before this one trained. Then this one may be a helper."""
@@ -85,7 +68,7 @@ class AttachedProcess:
 
     @property
     def has_ended(self) -> bool:
-        return not still_alive(self.process)
+        return not still_alive(self._process)
 
     @property
     def exit_code(self) -> int | None:
@@ -158,22 +141,16 @@ def _arguments(pid: int) -> list[str]:
 def output_readers(pid: int, members: list[Process]) -> set[int]:
     """Return the members through which the output of a process flows, such as ``tee``, without its descendants."""
     readers: set[int] = set()
-    writers = [pid]
+    writers, own = [pid], with_descendants({pid}, {process.pid: process for process in members})
     while writers:
         writer = writers.pop()
         pipes = {name for number, name, _ in _pipes(writer) if number in ("1", "2")}
         for process in members:
-            is_new = process.pid != pid and process.pid not in readers and not _descends(process, pid)
+            is_new = process.pid not in own and process.pid not in readers
             if pipes and is_new and any(reads and name in pipes for _, name, reads in _pipes(process.pid)):
                 readers.add(process.pid)
                 writers.append(process.pid)
     return readers
-
-
-def _descends(process: Process | None, ancestor: int) -> bool:
-    while process is not None and process.parent != ancestor:
-        process = read_process(process.parent)
-    return process is not None
 
 
 def _pipes(pid: int) -> list[tuple[str, str, bool]]:

@@ -3,13 +3,14 @@
 import threading
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner import corruption
-from tests.contract.agent_kit import context
+from tests.contract.agent_kit import ME, context
 
 OUTCOME: Any = SimpleNamespace(plan=None, look=None, slot=0)
 PLAN = SimpleNamespace(generation=3, origin=3, from_generation=2)
@@ -22,14 +23,14 @@ class Bench:
         self.events: list[dict[str, Any]] = []
         self.pokes = 0
         view = SimpleNamespace(newest_plan=lambda: PLAN, plans_after=lambda generation: (), member=lambda node_id: None)
-        agent = SimpleNamespace(own=view, me=None, cache=SimpleNamespace(leases=None))
+        agent = SimpleNamespace(own=view, me=ME, cache=SimpleNamespace(leases=None))
         worker_group = SimpleNamespace(
-            generation=3, faults=SimpleNamespace(add_charge=lambda charge, at_ms: self.evidence.append(charge))
+            generation=3, faults=SimpleNamespace(add=lambda cause, at_ms, charge: self.evidence.append(charge))
         )
         events = SimpleNamespace(
             emit=lambda event, generation, **fields: self.events.append({"event": event, **fields})
         )
-        shared = context(agent=agent, events=events, attach=False, poke=self.poke)
+        shared = context(agent=agent, events=events, guardian=Mock(), attach=False, poke=self.poke)
         self.detectors = Detectors(shared, worker_group)  # type: ignore[arg-type]
 
     def poke(self) -> None:

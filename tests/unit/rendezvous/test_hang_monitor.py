@@ -92,7 +92,7 @@ class FakeWorkerGroup:
     def faults(self) -> Any:
         return self
 
-    def add_charge(self, charge: Any, at_ms: int, *, generation: int) -> None:
+    def add(self, cause: Any, at_ms: int, *, generation: int, charge: Any) -> None:
         self.evidence.append((charge.cause, charge.reaction))
 
 
@@ -141,7 +141,8 @@ class Scene:
 
     def watch(self, generation: int, *, slot: int = 0, ranks: int = 2) -> HangMonitor:
         worker_group = cast(WorkerGroup, self.worker_group)
-        return HangMonitor(self.context, worker_group, generation, slot=slot, ranks=ranks, history=self.history)
+        plan = plan_of(generation, {f"n{rank}": "i" for rank in range(ranks)})
+        return HangMonitor(self.context, worker_group, plan, slot, self.history)
 
     def _poke(self) -> None:
         self.pokes += 1

@@ -2,18 +2,22 @@
 
 import sys
 
-from lmres.rendezvous.agent.usable_agents import UsableAgents
+from lmres.rendezvous.agent.node import usable_agents
 from lmres.store.tcp.engine import StoreEngine
 from tests.unit.rendezvous.kit import INTERVAL, Node, let
 
 
+def usable(view):
+    return view.derived("usable", lambda: usable_agents(view))
+
+
 def lines_of_a_round(hosts: int) -> int:
-    engine, usable, lines = StoreEngine(), UsableAgents(), list[str]()
+    engine, lines = StoreEngine(), list[str]()
     nodes = [Node(engine, f"n{number:03}", min_nodes=hosts, max_nodes=hosts) for number in range(hosts)]
     let(*nodes, ms=4 * INTERVAL, step_ms=INTERVAL)
     last = nodes[-1]
     assert last.outcome.formed is not None and last.agent.cache.decider_index() is None
-    assert usable.changed(last.agent.view) is not None
+    assert usable(last.agent.view)
     let(*nodes[:-1], ms=INTERVAL, step_ms=INTERVAL)
     before = sys.gettrace()
 
@@ -24,7 +28,7 @@ def lines_of_a_round(hosts: int) -> int:
     sys.settrace(trace)
     try:
         last.round(after_ms=INTERVAL)
-        usable.changed(last.agent.view)
+        usable(last.agent.view)
     finally:
         sys.settrace(before)
     return len(lines)

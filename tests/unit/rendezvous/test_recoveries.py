@@ -47,7 +47,7 @@ class Agent:
         worker = SimpleNamespace(
             training_pid=1, reported=SimpleNamespace(seeks=False), progress=SimpleNamespace(look=lambda _: self.page)
         )
-        self.worker_group.monitor = SimpleNamespace(workers=lambda _: [worker])
+        self.worker_group.current = [worker]
         self.reports.follow(self.plans[-1])
         return self.say()
 

@@ -18,42 +18,40 @@ handler in C runs in the worker. Rules:
 from __future__ import annotations
 
 import logging
+import signal
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
-from lmres.rendezvous.agent.context import AgentContext, now_ms
-from lmres.rendezvous.agent.detectors.frozen import FrozenWorkers
+from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.detectors.stragglers import SlowRanks
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
-from lmres.rendezvous.agent.rank_lines import of_rank
+from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Epoch
 from lmres.rendezvous.protocol.rounds import Outcome
-from lmres.rendezvous.workers.stacks import MAX_WAIT_S, read_stacks
+from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers.proctree import read_process, send_signal
+from lmres.rendezvous.workers.stacks import MAX_WAIT_S
 from lmres.scout.consensus import ranks
-from lmres.scout.hangs.report import (
-    MAX_RECENT,
-    MAX_STACK_LINES,
-    GroupObservation,
-    HangReport,
-    RankPace,
-    WorkerObservation,
-)
+from lmres.scout.hangs.report import MAX_RECENT, MAX_STACK_LINES, HangReport, RankPace
 from lmres.scout.hangs.timeout import History, timeout_ms
+from lmres.scout.hangs.wait_graph import STATES, seconds
+from lmres.system.silence import Silence
 from lmres.system.stacks import OURS, innermost
 
 log = logging.getLogger("lmres")
 
-ADAPTER = "scout"
-PARTS = ("hang", "straggler")
 AUTO_TURN_S = 0.5
 """Time between two checks with the automatic timeout. It is at least a minute, so more checks would only cost processor
 time."""
 TURN_S = 0.25
 LEAST_TURN_S = 0.02
+FROZEN_TURN_MS = 300
+"""A little more than half of the longest time between two checks."""
 ANSWER_MS = 500
 """Requests that arrive within this time after a report are answered by that report."""
 STACKS_S = 1.0
@@ -66,6 +64,15 @@ LEAST_REPORT_BYTES = 32 << 10
 MAX_ALARM_BYTES = 4 << 20
 """The limit for the reports of all nodes together. Every agent reads all of them, so in a large run each one must be
 shorter. ``LEAST_REPORT_BYTES`` is enough for the process groups of eight workers."""
+_CUTS = (  # ever shorter reports: operations of a group, lines of a stack, with the groups' ranks, with the groups
+    (MAX_RECENT, MAX_STACK_LINES, True, True),
+    (8, 20, True, True),
+    (8, 20, False, True),
+    (4, 8, False, True),
+    (1, 3, False, True),
+    (1, 3, False, False),
+    (1, 0, False, False),
+)
 
 
 class HangMonitor:
@@ -73,40 +80,25 @@ class HangMonitor:
     ``follow`` and ``close``, and read the public attributes."""
 
     def __init__(
-        self,
-        context: AgentContext,
-        worker_group: WorkerGroup,
-        generation: int,
-        *,
-        slot: int,
-        ranks: int,
-        history: History,
-        restores: bool = False,
-        hands_off: bool = False,
+        self, context: AgentContext, worker_group: WorkerGroup, plan: Plan, slot: int, history: History
     ) -> None:
-        """``ranks``: number of ranks on all nodes. ``history``: of the program's pauses, kept for the next
-        generation. ``restores``: the workers begin with a captured state. ``hands_off``: as in ``Fallback``."""
-        self.generation = generation
-        self.alarm = HangAlarm(context, generation, history, nodes=max(1, ranks // context.local_world_size))
+        """``history``: of the program's pauses, kept for the next generation."""
+        self._context, self._worker_group, self._plan, self._history = context, worker_group, plan, history
+        self.generation = plan.generation
+        self.alarm = HangAlarm(context, plan.generation, history, nodes=len(plan.active))
         self.paces: tuple[RankPace, ...] = ()
         """Paces of the ranks on this node, since their start."""
-        self._context, self._worker_group, self._history = context, worker_group, history
-        self._restores, self._hands_off = restores, hands_off
-        judges = slot == 0 and not context.is_replica
-        self._slow_ranks = SlowRanks(context, worker_group, generation, ranks) if judges else None
-        self._frozen = FrozenWorkers(context, worker_group) if context.is_replica else None
+        self._slow_ranks = SlowRanks(context, worker_group, plan) if slot == 0 and not context.is_replica else None
+        self._is_in_epoch = True
+        self._frozen: dict[int, Silence] = {}
         self._seen: dict[int, WatchedWorker] = {}
         self._reported_off: set[tuple[int, str]] = set()
-        self._learned = False
+        self._learned = self._over = False
         self._wake = threading.Event()
-        self._over = False
-        self._thread = threading.Thread(target=self._run, name="lmres-scout", daemon=True)
+        self._thread = threading.Thread()
 
     def start(self) -> None:
-        try:
-            self._thread.start()
-        except RuntimeError as error:  # no more threads
-            self.fail(error)
+        self._thread = start_thread("lmres-scout", self._run, self._fail)
 
     def look(self, generation: int) -> None:
         """Request a report on the workers of this generation, because another agent has asked for it."""
@@ -116,9 +108,8 @@ class HangMonitor:
 
     def follow(self, outcome: Outcome) -> None:
         """Take from the records what this thread needs. Called by the control thread after each round."""
-        if self._frozen is not None:
-            epoch = self._context.agent.view.get(Epoch)
-            self._frozen.follow(is_in_epoch=epoch is not None and outcome.group in epoch.slots)
+        epoch = self._context.agent.view.get(Epoch) if self._context.is_replica else None
+        self._is_in_epoch = epoch is not None and outcome.group in epoch.slots
         plan = outcome.plan
         if self._slow_ranks is not None and plan is not None and plan.generation == self.generation:
             self._slow_ranks.offer(plan, self.paces)
@@ -129,29 +120,20 @@ class HangMonitor:
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
-    def fail(self, error: BaseException) -> None:
-        log.warning(
-            "hangs and stragglers are no longer detected in this generation: %r; training continues",
-            error,
-            exc_info=error,
-        )
-        self._emit("protection_off", parts=list(PARTS), reason=f"the watch has failed: {error!r}"[:500])
+    def _fail(self, error: BaseException) -> None:
+        if not self._over:
+            text = "hangs and stragglers are no longer detected in this generation: %r; training continues"
+            log.warning(text, error, exc_info=error)
+            self._emit("protection_off", reason=f"the watch has failed: {error!r}"[:500])
 
     def _run(self) -> None:
-        try:
-            self._emit("protection_armed", parts=list(PARTS), reason="watching")
-            while not self._over:
-                self.turn(now_ms())
-                self._wake.wait(self._turn_s())
-                self._wake.clear()
-            self._learn_at_end()
-        except BaseException as error:
-            if not self._over:
-                self.fail(error)
-
-    def _turn_s(self) -> float:
+        self._emit("protection_armed", reason="watching")
         setting = self._context.policy.detection.hang_timeout_s
-        return AUTO_TURN_S if setting == "auto" else max(LEAST_TURN_S, min(TURN_S, setting / 10))
+        while not self._over:
+            self.turn(now_ms())
+            self._wake.wait(AUTO_TURN_S if setting == "auto" else max(LEAST_TURN_S, min(TURN_S, setting / 10)))
+            self._wake.clear()
+        self._learn_at_end()
 
     def turn(self, at_ms: int) -> None:
         """Check all workers of this node once."""
@@ -160,16 +142,19 @@ class HangMonitor:
             self._learn_at_end()
         if worker_group.generation != self.generation:
             return
+        is_replica = self._context.is_replica
+        restores = self._plan.recovery_step > 0 or (is_replica and self._plan.from_generation > 0)
         for worker in worker_group.monitor.workers(self.generation):
-            seen = self._seen.setdefault(
-                worker.pid,
-                WatchedWorker(
-                    worker, at_ms, self._history, restores=self._restores, is_replica=self._context.is_replica
-                ),
-            )
-            self._look_at(
-                seen, at_ms, excused=worker_group.stopping or worker.reported.failed or worker.reported.holding
-            )
+            new = WatchedWorker(worker, at_ms, self._history, restores=restores, is_replica=is_replica)
+            seen = self._seen.setdefault(worker.pid, new)
+            seen.look(at_ms, excused=worker_group.stopping or worker.reported.failed or worker.reported.holding)
+            seen.set_timeout(self._context.policy.detection.hang_timeout_s)
+            if not seen.excused:
+                worker.note_overdue(seen.overdue)
+                if is_replica:
+                    self._end_if_frozen(worker, at_ms)
+                self._say_where(seen)
+                self._report_unwatched(seen, at_ms)
         if worker_group.stopping:
             return
         self.paces = tuple(p for s in self._seen.values() if not s.ended and (p := s.pace) is not None)
@@ -184,29 +169,55 @@ class HangMonitor:
             for seen in self._seen.values():
                 seen.learn_from_alarm()
 
-    def _look_at(self, seen: WatchedWorker, at_ms: int, *, excused: bool) -> None:
-        seen.look(at_ms, excused=excused)
-        seen.set_timeout(self._context.policy.detection.hang_timeout_s)
-        if not excused:
-            seen.worker.note_overdue(seen.overdue)
-            if self._frozen is not None:
-                self._frozen.look(seen.worker, at_ms, is_asked=self.alarm.asked.is_set())
-            self._say_where(seen)
-        self._report_unwatched(seen, at_ms)
+    def _end_if_frozen(self, worker: WorkerProcess, at_ms: int) -> None:
+        """Kill a worker of a replica that is stopped (SIGSTOP, a debugger) for ``heartbeat.timeout_s``.
+
+        The other replicas continue without it then, so it can never take part again. It gets no grace period: a
+        checkpoint of its state could replace a newer one. A replica that is still in the epoch is spared, because it
+        may have the only training state. The other ranks of its replica may end a moment before the time is over
+        here. Their exit explains nothing, so the plan asks for a report. Half of the time is enough then.
+        """
+        process, place = read_process(worker.training_pid), worker.place
+        if process is None or process.state not in "Tt":
+            self._frozen.pop(worker.pid, None)
+            return
+        limit_ms = self._context.policy.heartbeat.timeout_s * 1000
+        new = Silence(limit_ms=limit_ms, turn_ms=FROZEN_TURN_MS, looked_ms=at_ms)
+        silence = self._frozen.setdefault(worker.pid, new)
+        is_over = silence.is_over(at_ms) or (self.alarm.asked.is_set() and 2 * silence.silent_ms >= limit_ms)
+        if self._is_in_epoch or not is_over:
+            return
+        detail = f"its process {STATES[process.state]}, without progress for {seconds(silence.silent_ms)}"
+        cause = replace(
+            self._context.cause("hang", detail),
+            rank=place.rank,
+            local_rank=place.local_rank,
+            pid=process.pid,
+            step=worker.progress.step if worker.reported.attached else None,
+            detect_ms=silence.silent_ms,
+        )
+        worker.reported.note_fault()
+        self._worker_group.faults.add(cause, at_ms - silence.silent_ms, generation=place.generation)
+        send_signal(process, signal.SIGKILL)
 
     def _say_where(self, seen: WatchedWorker) -> None:
         """Say where a start waits, after a minute and then ever more rarely. Its limit may be hours."""
-        channel, rank = seen.worker.reported.stacks, seen.worker.place.rank
-        if seen.steps or not seen.watched or channel is None or seen.quiet.quiet_ms < seen.next_word_ms:
+        rank = seen.worker.place.rank
+        if (
+            seen.steps
+            or not seen.watched
+            or seen.worker.reported.stacks is None
+            or seen.quiet.quiet_ms < seen.next_word_ms
+        ):
             return
         seen.postpone_word()
-        frames = [each for each in read_stacks(seen.worker.training_pid, *channel) if not OURS.search(each)]
+        frames = [each for each in seen.stack(MAX_WAIT_S) if not OURS.search(each)]
         where = ", called from ".join(frames[::-1][:SHOWN_FRAMES]) or "a place that is not known"
         text = "rank %d has shown no progress for %d s before its first step, and is at %s"
         log.info(text, rank, seen.quiet.quiet_ms // 1000, where, extra=of_rank(self.generation, rank))
 
     def _report_unwatched(self, seen: WatchedWorker, at_ms: int) -> None:
-        if seen.ended or seen.excused:
+        if seen.ended:
             return
         reported = seen.worker.reported
         if seen.problem and reported.attached:
@@ -214,24 +225,21 @@ class HangMonitor:
         elif reported.unwatched:
             self._report_off_once(seen, "watch", f"its progress can not be recorded: {reported.unwatched}")
         elif reported.attached and reported.unwatched is None and at_ms - seen.began_ms > UNARMED_MS:
-            why = "it runs without protection" if self._hands_off else "the program has not imported torch"
+            hands_off = self._plan.fallback.hands_off
+            why = "it runs without protection" if hands_off else "the program has not imported torch"
             self._report_off_once(seen, "torch", f"{why}, so its progress is unknown")
         elif seen.in_exit_handlers and seen.quiet.quiet_ms >= seen.timeout_ms:
             self._report_off_once(seen, "exit", "its program has ended; the run waits for its threads or exit handlers")
 
     def _report_off_once(self, seen: WatchedWorker, what: str, reason: str) -> None:
-        key = (seen.worker.pid, what)
-        if key in self._reported_off:
-            return
-        self._reported_off.add(key)
-        rank = seen.worker.place.rank
-        log.warning(
-            "rank %s is not watched for hangs: %s", rank, reason, extra=of_rank(seen.worker.place.generation, rank)
-        )
-        self._emit("protection_off", parts=list(PARTS), reason=reason, rank=rank)
+        if (seen.worker.pid, what) not in self._reported_off:
+            self._reported_off.add((seen.worker.pid, what))
+            rank = seen.worker.place.rank
+            log.warning("rank %s is not watched for hangs: %s", rank, reason, extra=of_rank(self.generation, rank))
+            self._emit("protection_off", reason=reason, rank=rank)
 
     def _emit(self, event: str, **fields: object) -> None:
-        self._context.events.emit(event, self.generation, adapter=ADAPTER, **fields)
+        self._context.events.emit(event, self.generation, adapter="scout", parts=["hang", "straggler"], **fields)
 
 
 class HangAlarm:
@@ -266,7 +274,8 @@ class HangAlarm:
 
     def _publish(self, seen: Mapping[int, WatchedWorker], at_ms: int, *, alarm: bool) -> None:
         if self._stacks is None:
-            self._stacks = _take_stacks(seen)
+            end_s = time.monotonic() + STACKS_S
+            self._stacks = {pid: each.stack(end_s - time.monotonic()) for pid, each in seen.items()}
         base_ms = timeout_ms(self._context.policy.detection.hang_timeout_s, self._history)
         overdue = [s.timeout_ms for s in seen.values() if s.overdue]
         me = self._context.me
@@ -288,45 +297,19 @@ class HangAlarm:
         self._context.poke()
 
 
-def _take_stacks(workers: Mapping[int, WatchedWorker]) -> dict[int, tuple[str, ...]]:
-    """Return the stacks of all workers that can write them, by pid, within ``STACKS_S``."""
-    end = time.monotonic() + STACKS_S
-    stacks = {}
-    for pid, seen in workers.items():
-        channel, left_s = seen.worker.reported.stacks, end - time.monotonic()
-        if channel is not None and not seen.ended and left_s > 0:
-            stacks[pid] = read_stacks(pid, *channel, min(left_s, MAX_WAIT_S))
-    return stacks
-
-
 def _fitting(hang_report: HangReport, most_bytes: int = MAX_REPORT_BYTES) -> HangReport:
     """Shorten a report that is too large for a record.
 
     The oldest operations and the outermost frames are removed first, then the ranks of groups, the groups, the stacks.
     """
-    for cut in _cuts(hang_report):
+
+    for marks, lines, has_ranks, has_groups in _CUTS:
+        workers = []
+        for worker in hang_report.workers:
+            groups = [replace(g, recent=g.recent[-marks:], ranks=g.ranks if has_ranks else ()) for g in worker.groups]
+            stack = tuple(line[:300] for line in innermost(worker.stack, lines)) if lines else ()
+            workers.append(replace(worker, groups=tuple(groups) if has_groups else (), stack=stack))
+        cut = replace(hang_report, workers=tuple(workers))
         if len(encode(cut)) <= most_bytes:
             break
     return cut
-
-
-def _cuts(hang_report: HangReport) -> Iterator[HangReport]:
-    """Yield the report in ever shorter versions."""
-
-    def cut(marks: int, lines: int, *, ranks: bool = True, groups: bool = True) -> HangReport:
-        def of_group(g: GroupObservation) -> GroupObservation:
-            return replace(g, recent=g.recent[-marks:], ranks=g.ranks if ranks else ())
-
-        def of_worker(w: WorkerObservation) -> WorkerObservation:
-            stack = tuple(line[:300] for line in innermost(w.stack, lines)) if lines else ()
-            return replace(w, groups=tuple(map(of_group, w.groups)) if groups else (), stack=stack)
-
-        return replace(hang_report, workers=tuple(map(of_worker, hang_report.workers)))
-
-    yield cut(MAX_RECENT, MAX_STACK_LINES)
-    yield cut(8, 20)
-    yield cut(8, 20, ranks=False)
-    yield cut(4, 8, ranks=False)
-    yield cut(1, 3, ranks=False)
-    yield cut(1, 3, groups=False)
-    yield cut(1, 0, groups=False)

@@ -6,11 +6,12 @@ the watch itself fails, this is reported once, the last verdict stays, and the n
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
 
-from lmres.rendezvous.agent.context import AgentContext, now_ms
+from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.records import HostHealth
 from lmres.scout.health import rdma
@@ -49,7 +50,7 @@ class HealthMonitor:
         self._checks: Checks | None = None
         self._first_round = threading.Event()
         self._closing = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._thread = threading.Thread()
 
     @property
     def record(self) -> HostHealth | None:
@@ -73,59 +74,48 @@ class HealthMonitor:
 
     def start(self) -> None:
         """Start the checks. Returns after the first round, or after ``FIRST_S``; the host then counts as fit."""
-        self._begin()
+        self._thread = start_thread("lmres-health", self._run, self._fail)
         self._first_round.wait(FIRST_S)
 
     def follow(self, generation: int) -> None:
         """Start a failed watch again, once in each new generation."""
         if generation > self._generation:
             self._generation = generation
-            if self._thread is None or not self._thread.is_alive():
-                self._begin()
+            if not self._thread.is_alive():
+                self._thread = start_thread("lmres-health", self._run, self._fail)
 
     def close(self) -> None:
         self._closing.set()
         if self._checks is not None:
             self._checks.stop()
-        if self._thread is not None:
+        if self._thread.is_alive():
             self._thread.join(CLOSE_S)
-
-    def _begin(self) -> None:
-        thread = threading.Thread(target=self._run, name="lmres-health", daemon=True)
-        try:
-            thread.start()
-            self._thread = thread
-        except RuntimeError as error:  # the system allows no more threads
-            self._fail(error)
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        try:
-            self._checks = checks = Checks(self._settings, self.host)
-            try:
-                self._watch(checks)
-            finally:
-                checks.close()
-        except Exception as error:
-            self._fail(error)
+        self._checks = Checks(self._settings, self.host)
+        judge, interval_s, is_first, due_s = Judge(), self._settings.interval_s, True, 0.0
+        with contextlib.closing(self._checks) as checks:
+            while not self._closing.wait(due_s - time.monotonic()):
+                due_s = time.monotonic() + interval_s
+                readings = checks.read(FIRST_S if is_first else interval_s)
+                if self._closing.is_set():
+                    return
+                if is_first:
+                    self._report_armed(readings)
+                self._judge(judge, readings, is_first=is_first)
+                is_first = False
+                self._first_round.set()
 
-    def _watch(self, checks: Checks) -> None:
-        judge, interval_s = Judge(), self._settings.interval_s
-        due_s = time.monotonic() + interval_s
-        readings = checks.read(FIRST_S) if not self._closing.is_set() else []
-        if self._closing.is_set():
-            return
-        self._report_armed(readings)
-        self._judge(judge, readings, is_first=True)
-        self._first_round.set()
-        while not self._closing.wait(due_s - time.monotonic()):
-            due_s = time.monotonic() + interval_s
-            readings = checks.read(interval_s)
-            if not self._closing.is_set():
-                self._judge(judge, readings)
+    def _report_armed(self, readings: list[Reading]) -> None:
+        checks = sorted(r.check for r in readings if r.status != "skipped")
+        without = "; ".join(f"without {r.check} ({r.found})" for r in readings if r.status == "skipped")
+        reason = f"every {self._settings.interval_s:g} s{without and f', {without}'}"
+        self._emit("protection_armed", adapter="health", parts=checks, reason=reason)
+        log.debug("health of this host: checking %s %s", ", ".join(checks), reason)
 
-    def _judge(self, judge: Judge, readings: list[Reading], *, is_first: bool = False) -> None:
+    def _judge(self, judge: Judge, readings: list[Reading], *, is_first: bool) -> None:
         """Judge readings. Checks skipped at first were reported already, except for the site's command."""
         verdict, messages = judge.take(readings, now_ms())
         for message in messages:
@@ -141,13 +131,6 @@ class HealthMonitor:
             log.warning("this host is unfit for training: %s", verdict.reason)
         self._context.poke()
 
-    def _report_armed(self, readings: list[Reading]) -> None:
-        checks = sorted(r.check for r in readings if r.status != "skipped")
-        without = [f"without {r.check} ({r.found})" for r in readings if r.status == "skipped"]
-        reason = ", ".join([f"every {self._settings.interval_s:g} s", *(["; ".join(without)] if without else [])])
-        self._emit("protection_armed", adapter="health", parts=checks, reason=reason)
-        log.debug("health of this host: checking %s %s", ", ".join(checks), reason)
-
     def _report(self, message: HealthMessage) -> None:
         if message.kind == "warning":
             log.warning("health of this host: %s", message.text)
@@ -159,7 +142,7 @@ class HealthMonitor:
         event = "protection_off" if is_off else "protection_armed"
         self._emit(event, adapter="health", parts=[message.check], reason=message.text)
 
-    def _fail(self, error: Exception) -> None:
+    def _fail(self, error: BaseException) -> None:
         log.warning("the health of this host is no longer checked: the watch failed", exc_info=error)
         self._emit("protection_off", adapter="health", parts=["health"], reason=repr(error))
         self._first_round.set()

@@ -75,6 +75,12 @@ class PairChecks:
             self.close(0)
             return
         self._serve_others()
+        own = self._own
+        is_open = (
+            own is not None and own.record.ring and not own.record.is_done
+        )  # the ring of a plan ends with that plan
+        if own is not None and is_open and len(view.live_among(own.partners)) < len(own.partners):
+            self._drop_own()  # a node that was asked is gone
         if outcome.slot is not None and plan.generation not in (self._cleared, self._failed_in):
             self._before_start(plan)
         elif outcome.slot is not None:
@@ -108,7 +114,7 @@ class PairChecks:
 
     def _as_standby(self, *, is_standby: bool) -> None:
         own = self._own
-        if own is not None and (own.record.node_id == OF_PLAN or self._has_lost_partner(own)):
+        if own is not None and own.record.node_id == OF_PLAN:
             self._drop_own()
         elif own is not None and own.record.is_done:
             self._conclude(own)
@@ -129,12 +135,12 @@ class PairChecks:
             self._holding = generation, now_ms() + (CHECK_MS - NEWCOMER_MS if plan.checks_hosts else NEWCOMER_MS)
             if plan.checks_hosts or (self._own is not None and self._own.record.node_id == OF_PLAN):
                 self._drop_own()
-        if self._own is not None and self._has_lost_partner(self._own):
-            self._drop_own()
         if now_ms() >= self._holding[1]:
             self._clear(generation)
         elif self._own is not None and self._own.record.is_done:
-            is_needed = self._is_trusted and not self._own.record.product and not self._can_be_spared()
+            may_shrink = self._context.is_replica or self._context.policy.recovery.on_no_standby == "shrink"
+            can_be_spared = may_shrink or candidates(self._agent.own)
+            is_needed = self._is_trusted and not self._own.record.product and not can_be_spared
             fault = self._conclude(self._own) or ""
             if fault and not is_needed:
                 self._report(fault, generation)
@@ -154,21 +160,13 @@ class PairChecks:
         state = tuple(member.life for member in epoch.members), self._workers.step
         if state != self._stalled[0] or own is not None:
             self._stalled = state, epoch.number
-        if own is not None and self._has_lost_partner(own):
-            self._drop_own()
-        elif own is not None and own.record.is_done and (fault := self._conclude(own)):
+        if own is not None and own.record.is_done and (fault := self._conclude(own)):
             self._report(fault, generation)
         elif epoch.number >= self._stalled[1] + RECONNECTS and self._workers.alive:
             if self._health.port_fault and candidates(self._agent.own):  # no step comes after which it could leave
                 self._report(self._health.port_fault, generation)
             else:
                 self._ask_for_partners()
-
-    def _can_be_spared(self) -> bool:
-        context = self._context
-        return (
-            context.is_replica or context.policy.recovery.on_no_standby == "shrink" or bool(candidates(self._agent.own))
-        )
 
     def _report(self, fault: str, generation: int) -> None:
         self._failed_in = generation
@@ -198,11 +196,6 @@ class PairChecks:
         if self._own is not None:
             self._own.cancel()
         self._own = None
-
-    def _has_lost_partner(self, own: RingCheck) -> bool:
-        """Return whether a node that was asked is gone. The ring of a plan ends with that plan."""
-        is_open = bool(own.record.ring) and not own.record.is_done
-        return is_open and len(self._agent.view.live_among(own.partners)) < len(own.partners)
 
     def _ask_for_partners(self) -> None:
         """Only deciders read such a request. Nodes with a slot come first, since their links are known to work."""

@@ -13,6 +13,7 @@ import threading
 from collections import deque
 from statistics import median_low
 
+from lmres.rendezvous.agent.context import start_thread
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.peer_loss import neighbours
 from lmres.rendezvous.protocol.records import Member
@@ -39,10 +40,9 @@ class RoundTrips:
         self._over = threading.Event()
 
     def start(self) -> None:
-        try:
-            threading.Thread(target=self._run, name="lmres-round-trips", daemon=True).start()
-        except RuntimeError as error:  # no more threads
-            log.warning("slow links are not detected: %r", error)
+        start_thread(
+            "lmres-round-trips", self._run, lambda error: log.warning("slow links are not detected: %r", error)
+        )
 
     def follow(self, me: Member, members: tuple[Member, ...]) -> None:
         if members is not self._members:

@@ -32,9 +32,9 @@ TURN_MS = 250
 class SlowRanks:
     """Judges the ranks of one generation. The control thread offers their paces, and ``HangMonitor``'s judges them."""
 
-    def __init__(self, context: AgentContext, worker_group: WorkerGroup, generation: int, ranks: int) -> None:
-        self._context, self._worker_group, self._generation = context, worker_group, generation
-        straggler = context.policy.detection.straggler
+    def __init__(self, context: AgentContext, worker_group: WorkerGroup, plan: Plan) -> None:
+        self._context, self._worker_group, self._generation = context, worker_group, plan.generation
+        straggler, ranks = context.policy.detection.straggler, len(plan.active) * context.local_world_size
         self._judge = StragglerJudge(ranks=ranks, slowdown=straggler.slowdown, windows=straggler.windows)
         self._offered: tuple[dict[str, tuple[RankPace, ...]], Measured] | None = None
         self._in_place_of_slow: frozenset[str] | None = None
@@ -122,9 +122,8 @@ def report_straggler(
         rank=slow.rank,
     )
     reaction = context.policy.detection.straggler.action if helps else "report"
-    worker_group.faults.add_charge(
-        Charge(cause=cause, reaction=reaction, attributed=True), at_ms, generation=generation
-    )
+    charge = Charge(cause=cause, reaction=reaction, attributed=True)
+    worker_group.faults.add(cause, at_ms, generation=generation, charge=charge)
 
 
 def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:

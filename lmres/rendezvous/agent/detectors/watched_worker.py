@@ -33,8 +33,6 @@ class WatchedWorker:
     def _begin(self, at_ms: int) -> None:
         """Start to watch the process that trains now. Below a wrapper, a helper may have come before it."""
         self._pid = self.worker.training_pid
-        self._stack: tuple[int, tuple[str, ...]] | None = None
-        """The stack of a process below a wrapper, and the ``_count`` at which it was read."""
         self.began_ms = at_ms
         self.quiet = Quiet()
         self.view: PageView | None = None
@@ -192,21 +190,17 @@ class WatchedWorker:
             quiet_ms=self.quiet.quiet_ms,
             state=self.state,
             groups=view.groups if view is not None and not blind else (),
-            stack=stack or self._wrapped_stack(),
+            stack=stack,
             blind=blind[:200],
             timeout_ms=self.timeout_ms,
             on_way_back=self.is_resuming,
             device=view.device if view is not None and not blind else None,
         )
 
-    def _wrapped_stack(self) -> tuple[str, ...]:
-        """Return the stack of the attached process if it is not the worker itself. It is read once in a pause."""
-        channel, attached = self.worker.reported.stacks, self.worker.attached
-        if channel is None or attached is None or self.view is None or attached.has_ended:
-            return ()
-        if self._stack is None or self._stack[0] != _count(self.view):
-            self._stack = _count(self.view), read_stacks(attached.pid, *channel)
-        return self._stack[1]
+    def stack(self, timeout_s: float) -> tuple[str, ...]:
+        """Return the stack of the process that trains; empty if it can not write it in this time."""
+        channel = self.worker.reported.stacks
+        return read_stacks(self._pid, *channel, timeout_s) if channel and not self.ended and timeout_s > 0 else ()
 
 
 def _on_device(rank: int, words: tuple[int, ...], partners: tuple[int, ...] = ()) -> RankPace:

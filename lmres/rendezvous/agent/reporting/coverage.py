@@ -120,7 +120,7 @@ class Coverage:
                 exposure.end(self._no_vault)
             me, known = self._context.me.node_id, self._context.agent.view.by_node(Unprotected, plan.generation)
             is_explained = any(record.reason for node_id, record in known.items() if node_id != me)
-            own = [worker.place.rank for worker in worker_group.monitor.workers(plan.generation)]
+            own = [worker.place.rank for worker in worker_group.current]
             step = worker_group.step if self._has_stepped else None
             self._report(exposure.look(now_ms, step, keeping, own, is_explained=is_explained))
             self._publish()
@@ -141,7 +141,7 @@ class Coverage:
         needs_torch = is_watched and self._context.policy.detection.enabled and (is_over or age_ms > UNARMED_MS)
         return [
             worker.place.rank
-            for worker in worker_group.monitor.workers(worker_group.generation)
+            for worker in worker_group.current
             if (not worker.reported.attached and (is_over or age_ms > ATTACH_MS))
             or (needs_torch and worker.reported.unwatched is None)  # the watch reports as soon as torch is imported
         ]

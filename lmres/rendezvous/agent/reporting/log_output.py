@@ -4,7 +4,8 @@ Nobody may read them for a long time: a pipe to a collector that has died, a pau
 not answer. So a thread writes each stream. This holds for all that Python prints in the agent: our log, torch's log and
 the lines of ``--tee``. Lines that find no room in the queue, or that can not be written, are dropped and counted.
 
-The descriptors stay as they are, because the workers inherit them.
+The descriptors stay as they are, because the workers inherit them. What several ranks say alike is logged for the first
+of them only, unless the level is ``debug``.
 """
 
 from __future__ import annotations
@@ -14,15 +15,16 @@ import contextlib
 import io
 import logging
 import os
+import re
 import select
 import stat
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TextIO
 
-from lmres.rendezvous.agent.rank_lines import OneRankForAll
 from lmres.system.words import counted
 
 if TYPE_CHECKING:
@@ -37,6 +39,8 @@ log = logging.getLogger("lmres")
 
 OnDropped = Callable[[str, int], None]
 """Gets the name of a stream and a number of dropped lines. It must return at once."""
+ALIKE_S = 30.0
+"""For so long, a line about one rank stands for the other ranks too."""
 
 
 class QueuedOutput(io.RawIOBase):
@@ -84,14 +88,22 @@ class QueuedOutput(io.RawIOBase):
             log.warning("dropped %s of this agent's %s, because nothing read it", counted(lines, "line"), self.name)
             self.on_dropped(self.name, lines)
 
-    def wait_until_written(self) -> None:
+    def finish(self, stream: TextIO) -> None:
+        """Wait until all that was given to the stream is written."""
+        if not stream.closed:
+            stream.flush()
         with self._changed:
             while self._queued_bytes and os.getpid() == self._pid and self._changed.wait(STALLED_S):
                 pass
 
     def _run(self) -> None:
         while True:
-            text = self._take()
+            with self._changed:
+                self._changed.wait_for(lambda: self._queue)
+                text = self._queue.popleft()
+                # As many lines as a pipe takes in one piece, so that no worker writes between them.
+                while self._queue and len(text) + len(self._queue[0]) <= select.PIPE_BUF:
+                    text += self._queue.popleft()
             if text.startswith(_PREFIX.encode()):
                 self._write_all(_to_new_line(self._descriptor))
             rest = self._write_all(text)
@@ -101,15 +113,6 @@ class QueuedOutput(io.RawIOBase):
                 self._dropped += rest.count(b"\n")
                 self._queued_bytes -= len(text)
                 self._changed.notify_all()
-
-    def _take(self) -> bytes:
-        """Wait for text. Return as many lines as a pipe takes in one piece, so that no worker writes between them."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._queue)
-            text = self._queue.popleft()
-            while self._queue and len(text) + len(self._queue[0]) <= select.PIPE_BUF:
-                text += self._queue.popleft()
-        return text
 
     def _write_all(self, rest: bytes) -> bytes:
         """Write, however long it takes. Return what could not be written."""
@@ -135,6 +138,33 @@ def _to_new_line(descriptor: int) -> bytes:
                 file.seek(-1, os.SEEK_END)
                 return b"" if file.read(1) == b"\n" else b"\n"
     return b""
+
+
+def of_rank(generation: int, rank: int) -> dict[str, tuple[int, int]]:
+    """Return the ``extra`` of a log line that each rank may cause."""
+    return {"worker": (generation, rank)}
+
+
+class OneRankForAll(logging.Filter):
+    """Drops a line that differs only in numbers from a recent one about another rank of the same generation."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._lock = threading.RLock()
+        self._first: dict[tuple[int, str], tuple[int, float]] = {}  # the rank, and when it last said so
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        worker = getattr(record, "worker", None)
+        if worker is None or log.isEnabledFor(logging.DEBUG):
+            return True
+        (generation, rank), now_s = worker, time.monotonic()
+        key = generation, re.sub(r"\b[a-f]*\d[\da-f]*", "", record.getMessage())
+        with self._lock:
+            self._first = {each: first for each, first in self._first.items() if now_s - first[1] < ALIKE_S}
+            if key in self._first and self._first[key][0] != rank:
+                return False
+            self._first[key] = rank, now_s
+        return True
 
 
 _outputs: list[QueuedOutput] = []
@@ -174,11 +204,5 @@ def _queue(stream: TextIO | None, name: str) -> None:
     stream.flush()
     # The object stays the same, because torch's log handlers already refer to it.
     io.TextIOWrapper.__init__(stream, output, stream.encoding, stream.errors, "\n", line_buffering=True)
-    atexit.register(_finish, stream, output)
+    atexit.register(output.finish, stream)
     _outputs.append(output)
-
-
-def _finish(stream: TextIO, output: QueuedOutput) -> None:
-    if not stream.closed:
-        stream.flush()
-    output.wait_until_written()

@@ -1,7 +1,8 @@
-"""Word the line that says how the run is protected, and decide when it is due.
+"""Say how the run is protected, and before any failure what could not be restored after one.
 
-It comes with the first safe step that this node has captured. It comes again if the number of copies changes or the
-last standby is gone, but only once a later step is safe: copies and standbys also vanish while a run fails or ends.
+The line about the protection comes with the first safe step that this node has captured. It comes again if the number
+of copies changes or the last standby is gone, but only once a later step is safe: copies and standbys also vanish while
+a run fails or ends.
 """
 
 from __future__ import annotations
@@ -10,13 +11,20 @@ import logging
 
 from lmres.gemini.protocol.limits import size_text
 from lmres.gemini.protocol.pace import MAX_LOSS_S
+from lmres.link.messages import CannotSeek, LinkMessage
 from lmres.policy.schema import Policy
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.protocol.levels import MAX_REASON
 from lmres.rendezvous.protocol.plan import plain_text
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import VaultSummary
+from lmres.rendezvous.protocol.records import Unsought, VaultSummary
 from lmres.system.words import counted
 
 log = logging.getLogger("lmres")
+MAX_LOGGED = 10
+"""A sentence that keeps changing must not fill the log."""
+_CONTINUES = "after a failure the run continues at the level state"
+_ENDS = "after a failure the run ends, because workers.resume is exact"
 
 
 def warn_if_off(policy: Policy | None) -> None:
@@ -83,3 +91,31 @@ class ProtectionLine:
         else:
             lost = f"{MAX_LOSS_S + (keeping.safe_after_s or 0):.0f} s"
         return f"a failure costs a restart, the current step and up to about {lost} more"
+
+
+class UnsoughtReporter:
+    """Reports a loop or an object that can not be restored. Each worker sends its sentence at its first capture, and
+    again when it changes; the node reports one. The monitor calls it, and the control thread reads ``record``."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._generation = 0
+        self._reasons: dict[int, str] = {}  # by rank, in the order of arrival
+        self._logged: set[str] = set()
+        self.record: Unsought | None = None
+        """For the store."""
+
+    def worker_note(self, generation: int, rank: int, message: LinkMessage) -> None:
+        if not isinstance(message, CannotSeek) or generation < self._generation:
+            return
+        if generation > self._generation:
+            self._generation, self._reasons, self.record = generation, {}, None
+        self._reasons[rank] = plain_text(message.reason[:MAX_REASON])
+        reason = next(filter(None, self._reasons.values()), "")
+        warning = reason and f"{_ENDS if Checkpointing.of(self._context.policy).exact else _CONTINUES}: {reason}"
+        if warning != (self.record.warning if self.record is not None else ""):
+            self.record = Unsought(generation=generation, node_id=self._context.me.node_id, warning=warning)
+            self._context.poke()
+        if warning and warning not in self._logged and len(self._logged) < MAX_LOGGED:
+            self._logged.add(warning)
+            log.warning("%s", warning)

@@ -20,6 +20,7 @@ from lmres.rendezvous.phases import Marks, combined
 from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continuation, ResumeMessage, depth, lowest
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Recovered, Stepped
+from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.failures import CLASSES, traits_of
 from lmres.system.words import counted
 
@@ -151,8 +152,8 @@ class Recoveries:
             if worker_group.generation != marks.generation or started_ms is None:
                 return
             marks.started_ms = started_ms
-            is_early = marks.restored_ms is None and not attempt.stepped
-            if is_early and not self._is_in_loop and _are_in_loop(worker_group):
+            is_early = marks.restored_ms is None and not attempt.stepped and not self._is_in_loop
+            if is_early and worker_group.current and all(map(_is_in_loop, worker_group.current)):
                 self._is_in_loop, marks.set_up_ms = True, now_ms()
             self._is_blind = attempt.plan.from_generation > 0 and (not attempt.made or worker_group.step is None)
             is_late = self._is_blind and now_ms() - started_ms > FIRST_STEP_MS and not worker_group.has_failure
@@ -205,11 +206,10 @@ class Recoveries:
             log.info("%s %.2f s%s (generation %d)", what, phases["total_s"], how, generation)
 
 
-def _are_in_loop(worker_group: WorkerGroup) -> bool:
-    """Return whether all workers have ended their imports and their set-up. Only watched workers mark that."""
-    workers = worker_group.monitor.workers(worker_group.generation)
-    pages = [(w.reported.seeks, w.progress.look(w.training_pid)) for w in workers]
-    return bool(pages) and all(seeks or (page is not None and page.in_loop) for seeks, page in pages)
+def _is_in_loop(worker: WorkerProcess) -> bool:
+    """Return whether a worker has ended its imports and its set-up. Only a watched worker marks that."""
+    page = worker.progress.look(worker.training_pid)
+    return worker.reported.seeks or (page is not None and page.in_loop)
 
 
 def _with_level(record: Recovered, now: Continuation) -> Recovered:

@@ -1,8 +1,7 @@
 """Write an agent's events and log lines.
 
 The control thread calls it after each round, the monitor of the workers with each of their reports. Nothing is decided
-here. ``recoveries.py`` reports how each recovery went, ``coverage.py`` when training goes on without protection, and
-``unsought.py`` what the workers could not restore after a failure.
+here. ``recoveries.py`` reports how each recovery went, and ``coverage.py`` when training goes on without protection.
 
 The log says whether the run is protected (``protection.py``), what happened, and what a person must do. A healthy start
 has at most four lines, and a recovery five, however many workers there are. All else is at ``debug``.
@@ -16,19 +15,20 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from lmres.gemini.protocol.pace import MAX_LOSS_S
 from lmres.link import messages
-from lmres.link.messages import Participation
 from lmres.rendezvous.agent.context import AgentContext, now_ms
-from lmres.rendezvous.agent.rank_lines import of_rank
 from lmres.rendezvous.agent.reporting.coverage import Coverage
+from lmres.rendezvous.agent.reporting.log_output import of_rank
+from lmres.rendezvous.agent.reporting.protection import UnsoughtReporter
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
 from lmres.rendezvous.agent.reporting.skipped_files import SkippedFiles
-from lmres.rendezvous.agent.reporting.unsought import UnsoughtReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
-from lmres.rendezvous.protocol.records import VaultSummary
+from lmres.rendezvous.protocol.records import Declined, Member, RollbackDeclined, VaultSummary
 from lmres.rendezvous.protocol.rounds import End, EventNote, Outcome
+from lmres.rendezvous.protocol.view import Stored
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.scout.consensus import ranks
 from lmres.scout.failures import traits_of
@@ -37,6 +37,15 @@ log = logging.getLogger("lmres")
 
 LONG_WAIT_MS = 30_000
 """A start says what it waits for after this long, and what has changed after twice the time so far."""
+NOT_KEPT = (
+    "step %d is not written to files although checkpoint.durable.keep_every names it: it could not be captured on all"
+    " ranks"
+)
+OVERDUE = (
+    "a fault would cost more than %g s of work: rank %d has made %d steps (%.1f s) without a capture, because no memory"
+    " was free for it. The copies are too slow, or the state outgrows its memory. Training goes on; 'lmres status'"
+    " shows the lag, and this warning is not repeated"
+)
 _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
 
 
@@ -48,7 +57,7 @@ class AgentReporter:
         self._agent = context.agent
         self._first_rank = 0
         self._events = context.events
-        self._recoveries = Recoveries(context)
+        self.recoveries = Recoveries(context)
         self._coverage = Coverage(context)
         self._unsought = UnsoughtReporter(context)
         self._skipped = SkippedFiles()
@@ -59,22 +68,19 @@ class AgentReporter:
         self._faults: dict[tuple[int | None, str], tuple[int, str]] = {}
         """By replica and class, the generation and the words of the last fault in the log."""
         self._standing = ""
-        self._end_reported = False
-        self._started_reported = 0
-        self._warm_reported = 0
+        self._started_reported = self._warm_reported = 0
+        self._said: set[object] = set()
+        """What is reported only once."""
 
     @property
     def facts(self) -> tuple[object, ...]:
         """Records for the store."""
-        more = (self._recoveries.stepped, self._coverage.record, self._unsought.record)
-        return (*self._recoveries.records, *filter(None, more))
+        more = (self.recoveries.stepped, self._coverage.record, self._unsought.record)
+        return (*self.recoveries.records, *filter(None, more))
 
-    @property
-    def participation(self) -> Participation | None:
-        return self._recoveries.participation
-
-    def report(self, outcome: Outcome, worker_group: WorkerGroup, keeping: VaultSummary | None) -> None:
-        """Report what a round has changed. ``keeping``: the last status of the vault."""
+    def report(self, outcome: Outcome, worker_group: WorkerGroup, keeping: VaultSummary | None, *, warm: int) -> None:
+        """Report what a round has changed. ``keeping``: the last status of the vault. ``warm``: the warm workers."""
+        self._report_declined()
         if self._context.is_replica and (config := self._agent.view.config) is not None:
             replica = {} if outcome.slot is None else {"replica": outcome.group}
             self._events.add_to_each(run_token=config.token, **replica)
@@ -83,34 +89,41 @@ class AgentReporter:
             self._report_note(note)
         self._has_seen_plan |= any(note.event == "plan_committed" for note in outcome.notes)
         self._report_standing(outcome)
-        self._report_started(outcome, worker_group)
-        self._recoveries.look(worker_group)
         plan = outcome.plan
+        if plan is not None and outcome.slot is not None:
+            self._report_started(plan, outcome.slot, worker_group)
+        self.recoveries.look(worker_group)
         if plan is not None and plan.action != "stop" and self._followed < plan.generation:
             self._followed = plan.generation
-            self._recoveries.follow(plan)
-            self._recoveries.look(worker_group)
+            self.recoveries.follow(plan)
+            self.recoveries.look(worker_group)
             self._coverage.follow(plan, keeping)
             self._skipped.follow(plan)
         elif plan is not None and plan.action == "stop":
             self._skipped.follow(plan)
         self._coverage.look(worker_group, keeping, now_ms())
-        if outcome.end is not None:
+        if outcome.end is not None and outcome.end.run_over and self._is_new("end"):
             self._report_end(outcome.end)
+        if plan is not None and self._warm_reported != plan.generation and warm >= self._context.local_world_size:
+            started = worker_group.generation == plan.generation and worker_group.started_ms is not None
+            if started or outcome.standing == "standby":  # otherwise this start is about to use them
+                self._warm_reported = plan.generation
+                self._events.emit("warm_workers_ready", plan.generation, workers=warm)
 
-    def report_warm(self, outcome: Outcome, worker_group: WorkerGroup, ready: int) -> None:
-        """Report once in a generation that all warm workers are ready, so that the next start is fast."""
-        plan = outcome.plan
-        if plan is None or self._warm_reported == plan.generation or ready < self._context.local_world_size:
-            return
-        started = worker_group.generation == plan.generation and worker_group.started_ms is not None
-        if started or outcome.standing == "standby":  # otherwise this start is about to use them
-            self._warm_reported = plan.generation
-            self._events.emit("warm_workers_ready", plan.generation, workers=ready)
+    def _is_new(self, what: object) -> bool:
+        is_new = what not in self._said
+        self._said.add(what)
+        return is_new
 
-    def formed(self, generation: int) -> None:
-        """Note the time at which the main thread got the group of this generation."""
-        self._recoveries.formed(generation)
+    def _report_declined(self) -> None:
+        """Report each rehearsal and each rollback that does not take place, unless it was before this agent's time."""
+        view = self._agent.view
+        found: list[tuple[Stored, Declined | RollbackDeclined]] = [*view.under(Declined), *view.under(RollbackDeclined)]
+        for stored, record in found:
+            if self._is_new(record) and stored.revision > view.revision_of(Member, self._agent.me.node_id):
+                event = "rehearsal_declined" if isinstance(record, Declined) else "rollback_declined"
+                log.warning("no %s, training continues: %s", event.removesuffix("_declined"), plain_text(record.reason))
+                self._events.emit(event, view.generation, reason=record.reason)
 
     def _report_note(self, note: EventNote) -> None:
         fields = dict(note.fields)
@@ -118,7 +131,7 @@ class AgentReporter:
         self._events.emit(note.event, generation, **fields)
         if note.event == "fault_detected":
             for suspect in (*fields["suspects"], {"node_id": ""}):
-                self._recoveries.noticed(generation, suspect["node_id"], fields["failure_class"], fields.get("replica"))
+                self.recoveries.noticed(generation, suspect["node_id"], fields["failure_class"], fields.get("replica"))
             self._log_fault(generation, fields)
         elif note.event == "agent_refused":
             log.warning("node %s on host %s can not join: %s", fields["refused"], fields["host"], fields["reason"])
@@ -170,33 +183,23 @@ class AgentReporter:
             self._shown = shown
             log.log(logging.WARNING if outcome.alert else logging.INFO if is_long else logging.DEBUG, "%s", shown)
 
-    def _report_started(self, outcome: Outcome, worker_group: WorkerGroup) -> None:
-        plan, slot = outcome.plan, outcome.slot
-        if (
-            worker_group.started_ms is None
-            or plan is None
-            or slot is None
-            or plan.generation != worker_group.generation
-        ):
+    def _report_started(self, plan: Plan, slot: int, worker_group: WorkerGroup) -> None:
+        if worker_group.started_ms is None or not self._started_reported < plan.generation == worker_group.generation:
             return
-        if self._started_reported < worker_group.generation:
-            self._started_reported = worker_group.generation
-            size, pids = self._context.local_world_size, worker_group.pids()
-            self._events.emit(
-                "generation_started",
-                worker_group.generation,
-                slot=plan.first_slot + slot,
-                world_size=self._context.world_nodes(plan) * size,
-                ranks=[self._first_rank + slot * size + local_rank for local_rank in sorted(pids)],
-                pids=[pids[local_rank] for local_rank in sorted(pids)],
-                resume_step=plan.recovery_step,
-            )
+        self._started_reported, size = plan.generation, self._context.local_world_size
+        workers = sorted(worker_group.current, key=lambda worker: worker.place.local_rank)
+        self._events.emit(
+            "generation_started",
+            plan.generation,
+            slot=plan.first_slot + slot,
+            world_size=self._context.world_nodes(plan) * size,
+            ranks=[self._first_rank + slot * size + worker.place.local_rank for worker in workers],
+            pids=[worker.training_pid for worker in workers],
+            resume_step=plan.recovery_step,
+        )
 
     def _report_end(self, end: End) -> None:
-        if self._end_reported or not end.run_over:
-            return
-        self._recoveries.settle()
-        self._end_reported = True
+        self.recoveries.settle()
         outcome = "succeeded" if end.exit_code == 0 else "failed"
         view, stopped = self._agent.view, was_stopped(self._agent.view, end.exit_code)
         self._events.emit("run_finished", view.generation, outcome=outcome, reason=end.reason, stopped=stopped)
@@ -207,9 +210,10 @@ class AgentReporter:
     def worker_note(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
         """Report what a worker has sent. Runs in the thread of the monitor."""
         generation, rank, emit = worker.place.generation, worker.place.rank, self._events.emit
-        for part in (self._recoveries, self._coverage, self._unsought):
+        for part in (self.recoveries, self._coverage, self._unsought):
             part.worker_note(generation, rank, message)
         is_current = generation == self._agent.generation  # older workers lose their vault when they are stopped
+        extra = of_rank(generation, rank)
         match message:
             case messages.Attached():
                 parts = ["first_cause", "progress"]
@@ -220,31 +224,22 @@ class AgentReporter:
                 emit("checkpoint_restored", generation, **asdict(message), rank=rank)
             case messages.ProtectionStatus(armed=True, adapter=adapter, reason=reason):
                 emit("protection_armed", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
-            case messages.ProtectionStatus() if is_current:
-                self._report_off(worker, message, [*message.parts], "its results are not compared")
-            case messages.ProtectionLost() if is_current:
-                self._report_off(worker, message, ["checkpoint"], "its training state is not protected")
+            case messages.ProtectionStatus(adapter=adapter, reason=reason) if is_current:
+                emit("protection_off", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
+                log.warning("rank %s: its results are not compared: %s", rank, reason, extra=extra)
+            case messages.ProtectionLost(adapter=adapter, reason=reason) if is_current:
+                emit("protection_off", generation, adapter=adapter, parts=["checkpoint"], reason=reason, rank=rank)
+                log.warning("rank %s: its training state is not protected: %s", rank, reason, extra=extra)
             case messages.FirstStep():
                 emit("training_resumed", generation, rank=rank, step=message.step)
                 self._skipped.stepped()
             case messages.LogLine():
                 level = _LOG_LEVELS.get(message.level, logging.ERROR)
-                log.log(level, "rank %d: %s", rank, plain_text(message.text), extra=of_rank(generation, rank))
-
-    def _report_off(
-        self,
-        worker: WorkerProcess,
-        message: messages.ProtectionStatus | messages.ProtectionLost,
-        parts: list[str],
-        what: str,
-    ) -> None:
-        generation, rank, reason = worker.place.generation, worker.place.rank, message.reason
-        self._events.emit("protection_off", generation, adapter=message.adapter, parts=parts, reason=reason, rank=rank)
-        log.warning("rank %s: %s: %s", rank, what, reason, extra=of_rank(generation, rank))
+                log.log(level, "rank %d: %s", rank, plain_text(message.text), extra=extra)
 
     def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Report an event of the vault. Runs in the thread of the vault."""
-        generation = self._agent.generation
+        generation, emit = self._agent.generation, self._events.emit
         self._coverage.vault_event(kind, fields)
         self._skipped.vault_event(kind, fields)
         if kind in ("problem", "gone", "refused"):
@@ -254,20 +249,20 @@ class AgentReporter:
             self._events.emit("protection_off", generation, adapter="vault", parts=["checkpoint"], reason=reason)
         elif kind in ("back", "files_back"):
             log.info("vault: %s", fields["reason"])
-            self._events.emit(
-                "protection_armed", generation, adapter="vault", parts=["checkpoint"], reason=fields["reason"]
-            )
+            emit("protection_armed", generation, adapter="vault", parts=["checkpoint"], reason=fields["reason"])
         elif kind == "not_removed":  # the state is protected all the same
             log.warning("vault: %s", fields["reason"])
         elif kind == "copies":
             reason = f": {fields['reason']}" if fields.get("reason") else ""
             log.debug("vault: the state has %s of %s copies%s", fields.get("held"), fields.get("wanted"), reason)
         elif kind == "verified":
-            values = {name: fields.get(name) for name in ("step", "origin", "checks")}
-            self._events.emit("checkpoint_verified", generation, **values)
+            emit("checkpoint_verified", generation, **{name: fields.get(name) for name in ("step", "origin", "checks")})
         elif kind == "saved":
-            values = {name: fields.get(name) for name in ("step", "origin", "problem")}
-            self._events.emit("checkpoint_saved", generation, **values)
+            emit("checkpoint_saved", generation, **{name: fields.get(name) for name in ("step", "origin", "problem")})
+        elif kind == "not_kept":
+            log.warning(NOT_KEPT, fields["step"])
+        elif kind == "overdue" and self._is_new(kind):
+            log.warning(OVERDUE, MAX_LOSS_S, fields["rank"], fields["steps"], fields["work_s"])
         elif kind == "covered":
             self._covered_note(fields, generation)
         elif kind == "no_room":
