@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from lmres.cli.text import clock_text, table
 from lmres.observer.history import StepHistory
-from lmres.rendezvous.protocol.trail import Point
+from lmres.rendezvous.protocol.records import Point
 
 COLUMNS = 60
 ROWS = 4

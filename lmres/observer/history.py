@@ -14,7 +14,7 @@ from lmres.observer.incidents import PENDING, Incident, incidents_of_run, remove
 from lmres.observer.run import RunSnapshot
 from lmres.rendezvous.protocol.levels import steps_made
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.trail import Point
+from lmres.rendezvous.protocol.records import Point
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
 

@@ -12,11 +12,22 @@ from lmres.policy.schema import Policy, Recovery
 from lmres.rendezvous.protocol.groups import group_views, have_all, training
 from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner.decide import decide
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Finish, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
 from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run, was_asked
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Done, Epoch, Gone, Lease, Member, Ready, Recovered, RunConfig, Stepped
+from lmres.rendezvous.protocol.records import (
+    Done,
+    Epoch,
+    Finished,
+    Gone,
+    Lease,
+    Member,
+    Ready,
+    Recovered,
+    RunConfig,
+    Stepped,
+)
 from lmres.rendezvous.protocol.view import View
 
 State = Literal["forming", "running", "recovering", "waiting_for_standby", "succeeded", "stopped", "failed"]
@@ -129,8 +140,8 @@ def run_state(view: View) -> RunState:
         return _ended(view, plan.exit_code, plan.reason)
     decision = next_decisions(view)[None]
     match decision:
-        case Finish():
-            return _ended(view, decision.record.exit_code, decision.record.reason)
+        case Finished():
+            return _ended(view, decision.exit_code, decision.reason)
         case Commit():
             return RunState(name="forming" if plan is None else "recovering", reason=decision.plan.reason)
         case Wait():

@@ -15,7 +15,7 @@ from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.joining import end_of_run
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.decide import decide
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Finish, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.preemption import unsaved
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import (
@@ -25,6 +25,7 @@ from lmres.rendezvous.protocol.records import (
     Finished,
     Formed,
     Gone,
+    Growth,
     GrowthDeclined,
     Hold,
     HostHealth,
@@ -416,7 +417,7 @@ class Story:
     def waits(self, **observed: Any) -> Wait:
         decision = self.decides(**observed)
         assert isinstance(decision, Wait), decision
-        if (record := decision.declined or decision.growth) is not None:
+        if (record := decision.record) is not None:
             self.put(self.keys.of_record(record), record)
         return decision
 
@@ -463,16 +464,15 @@ def told(decision: Decision) -> list[str]:
         case Wait():
             lines = [f"=> wait{' for a standby' if decision.for_standby else ''}: {decision.reason}"]
             lines += [f"   pauses at step: {decision.pause_at}"] if decision.pause_at else []
-            if decision.growth is not None:
+            if isinstance(decision.record, Growth):
                 return [
                     *lines,
-                    f"   asks to grow: {' '.join(f'{n.slot}={n.incarnation}' for n in decision.growth.nodes)}",
+                    f"   asks to grow: {' '.join(f'{n.slot}={n.incarnation}' for n in decision.record.nodes)}",
                 ]
-            if isinstance(decision.declined, GrowthDeclined):
-                return [*lines, f"   no growth: {decision.declined.reason}"]
-            return lines + ([f"   no rehearsal: {decision.declined.reason}"] if decision.declined else [])
-        case Finish():
-            record = decision.record
+            if isinstance(decision.record, GrowthDeclined):
+                return [*lines, f"   no growth: {decision.record.reason}"]
+            return lines + ([f"   no rehearsal: {decision.record.reason}"] if decision.record else [])
+        case Finished() as record:
             return [f"=> finish: {record.outcome} with {record.exit_code}: {record.reason}"]
         case Commit():
             return _plan_told(decision)

@@ -19,7 +19,7 @@ class Watch:
         self.keys = Keys(run="watch")
         self.view = View(keys=self.keys)
         self.leases = LeaseTable(interval_ms=INTERVAL, timeout_ms=TIMEOUT)
-        self.peer_losses = PeerLossTracker(interval_ms=INTERVAL)
+        self.peer_losses = PeerLossTracker()
         self.now_ms = self.revision = self._number = 0
         self._beats: dict[str, tuple[str, StoreEntry]] = {}
         self._incarnations: dict[str, int] = {}

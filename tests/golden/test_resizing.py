@@ -91,7 +91,7 @@ def test_group_does_not_grow_against_the_rules(golden: Golden) -> None:
     assert story.waits(**_seen(d=600)).is_steady
     story.operator("readmit", "d").waits(**_seen(d=600), silent=frozenset("d"))
     assert story.succeeds("a").waits(**_seen(d=600)).is_steady
-    assert _shrunk(grow=False).joins("d").waits(**_seen(d=600)).growth is None
+    assert _shrunk(grow=False).joins("d").waits(**_seen(d=600)).record is None
 
 
 def test_growth_is_declined_and_tried_later(golden: Golden) -> None:

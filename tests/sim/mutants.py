@@ -154,8 +154,7 @@ def _name_always_free(self: Joining, inputs: Any) -> Any:
 def _finish_early(view: Any, policy: Any, observed: Any, checkpointing: Any, **more: Any) -> Any:
     head = view.newest_plan()
     if head is not None and head.action != "stop" and view.finished is None and view.by_node(Done, head.generation):
-        record = Finished(outcome="succeeded", exit_code=0, reason="one has ended well", generation=head.generation)
-        return deciding.Finish(record=record)
+        return Finished(outcome="succeeded", exit_code=0, reason="one has ended well", generation=head.generation)
     return _decide(view, policy, observed, checkpointing, **more)
 
 
@@ -236,8 +235,8 @@ def _left_without_lease(
     return 0 if len(notes) >= peer_loss.needed_witnesses(view) else None
 
 
-def _notes_outlive_heartbeats(view: View, leases: LeaseTable, node_id: str) -> dict[int, str]:
-    return {revision: noted.by for revision, noted in view.peer_losses().get(node_id, ())}
+def _notes_outlive_heartbeats(view: View, leases: LeaseTable, node_id: str) -> Any:
+    return view.peer_losses().get(node_id, {})
 
 
 # -- workers that stand still, and doubts -----------------------------------------------------------------------------
@@ -330,8 +329,8 @@ MUTANTS: dict[str, Patch] = {
     "lease_is_not_asked": _replaced(peer_loss.PeerLossTracker, "_left_ms", _left_without_lease),
     "witnesses_are_not_heard": _replaced(peer_loss.PeerLossTracker, "find", lambda *_: None),
     "notes_outlive_heartbeats": _replaced(peer_loss, "_standing", _notes_outlive_heartbeats),
-    "holdings_not_waited_for": _replaced(decisions, "unreported", lambda view, head, but: ()),
-    "holdings_of_any_generation": _replaced(resuming, "_is_fresh", lambda member, revision, held, **_: True),
+    "holdings_not_waited_for": _replaced(decisions, "unreported", lambda view, but: ()),
+    "holdings_of_any_generation": _replaced(resuming, "_is_fresh", lambda *_: True),
     "newest_state_passed_over": _replaced(resuming, "choose", _choose_the_last_but_one),
     "banned_state_taken": _replaced(resuming, "choose", _choose_banned),
     "state_of_some_ranks": _replaced(resuming, "choose", _choose_half),

@@ -47,7 +47,7 @@ def test_every_way_is_reached() -> None:
 
 
 def _newest_state(rules: Any, head: Any, active: Any, why: str) -> Any:
-    return rules.wait_for_holdings(head) or rules.resume(head, active)
+    return rules.wait_for_holdings() or rules.resume(head, active)
 
 
 SUFFICIENT = (1, 15, 16)

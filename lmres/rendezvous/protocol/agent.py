@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
@@ -23,7 +24,7 @@ from lmres.rendezvous.protocol.groups import all_start_again, cleared, group_of,
 from lmres.rendezvous.protocol.joining import Joining
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
-from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.planner.replicas import Decisions
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
@@ -73,6 +74,7 @@ from lmres.store.api import Txn, TxnResult
 
 READY_POLL_MS = 100
 """The reports of others do not wake an agent that is no decider."""
+_VAULT = attrgetter("incarnation", "address", "port", "group")
 
 
 @dataclass(slots=True)
@@ -105,7 +107,7 @@ class Agent:
             cache=self.cache, config=config, new_incarnation=new_incarnation, process_is_dead=process_is_dead
         )
         self.decider = Decider(settings, self.cache)
-        self.peer_losses = PeerLossTracker(interval_ms=config.heartbeat_interval_ms)
+        self.peer_losses = PeerLossTracker()
         self.preemption = PreemptionState(cache=self.cache, ends_store=settings.ends_store)
         self.removal = RecordRemoval(cache=self.cache)
         self.event_deriver = EventDeriver(watched=settings.watched)
@@ -157,8 +159,7 @@ class Agent:
     # -- the round ----------------------------------------------------------------------------------------------------
 
     def round(self, inputs: Inputs) -> Generator[Txn, TxnResult, Outcome]:
-        """Run one round. The driver may abandon it between any two requests; the next round starts from what was
-        confirmed."""
+        """Run one round. The driver may abandon it between any two requests."""
         self._round, self.decider.commit_in_ms = _Round(), None
         self.decider.timing(None).begin(inputs.now_ms)
         if inputs.leave is not None:
@@ -262,26 +263,23 @@ class Agent:
         for what the new workers have captured. While a generation runs, an agent that joins reports only the address of
         its vault, so that other nodes can store copies there. An agent whose vault was restarted does the same.
         """
-        generation, held = self.own.generation, inputs.holdings
+        generation, held, started = self.own.generation, inputs.holdings, inputs.workers_generation
         if not self.settings.checkpointing.enabled:
             return
         if held is None or held.group != self.group:
-            yield from self._take_back_holdings(inputs, generation)
+            known = self.view.get(Holdings, self.me.node_id)
+            # Withdraw a report of this generation that was made before its workers started here.
+            if known and known.incarnation == self.me.incarnation and known.generation == generation == started > 0:
+                yield from self.cache.publish(replace(known, generation=0, copies=()))
             return
         record = self.cache.signed(held)
         if held.port:
-            at = VaultAddress(
-                node_id=record.node_id,
-                incarnation=record.incarnation,
-                address=held.address,
-                port=held.port,
-                group=held.group,
-            )
-            yield from self.cache.publish(at)
+            at = VaultAddress(node_id="", incarnation="", address=held.address, port=held.port, group=held.group)
+            yield from self.cache.publish(self.cache.signed(at))
         if held.generation != generation:
-            where = replace(record, generation=0, copies=())
-            if held.port and not self._is_known_to_be(where):
-                yield from self.cache.publish(where)
+            known = self.view.get(Holdings, self.me.node_id)
+            if held.port and (known is None or _VAULT(known) != _VAULT(record)):
+                yield from self.cache.publish(replace(record, generation=0, copies=()))
             return
         formed = self.own.revision_of(Formed, generation)
         if self.view.holds(record) and self.view.revision_of(Holdings, self.me.node_id) > formed:
@@ -290,20 +288,6 @@ class Agent:
             return
         unformed = self.cache.view.unchanged(self.keys.of_record(_formed(self.group, generation)))
         yield from self.cache.write(self.cache.put(record), compares=(unformed,))
-
-    def _is_known_to_be(self, where: Holdings) -> bool:
-        """Return whether the store already has this address of the node's vault."""
-        known = self.view.get(Holdings, self.me.node_id)
-        places = None if known is None else (known.incarnation, known.address, known.port, known.group)
-        return places == (where.incarnation, where.address, where.port, where.group)
-
-    def _take_back_holdings(self, inputs: Inputs, generation: int) -> Requests:
-        """Withdraw a report of this generation that was made before its workers started here."""
-        known = self.view.get(Holdings, self.me.node_id)
-        if known is None or known.incarnation != self.me.incarnation or known.generation != generation:
-            return
-        if generation and inputs.workers_generation == generation:
-            yield from self.cache.publish(replace(known, generation=0, copies=()))
 
     def _declare_lost(self, inputs: Inputs) -> Requests:
         leases, now_ms = self.cache.leases, inputs.now_ms
@@ -332,7 +316,7 @@ class Agent:
         if plan is None or slot is None:
             return
         generation = plan.generation
-        is_held = plan.outage is not None and self.decider.timing(plan.group).is_pausing(inputs.now_ms)
+        is_held = self.decider.timing(plan.group).is_pausing(plan, inputs.now_ms)
         is_held = is_held or (inputs.checked is not None and not inputs.checked.allows(plan))
         if inputs.waiting and not is_held and not inputs.workers_alive and inputs.workers_generation < generation:
             if plan.group is not None and not (yield from self._clear_epoch(plan)):
@@ -357,9 +341,7 @@ class Agent:
         view, plan = self.view, self.view.get(Plan, newest.generation)
         parts = plan.parts if plan is not None else ()
         views = [group_view(view, part.group) for part in parts]
-        groups = [
-            own.group for own in views if own.generation == newest.generation and not own.formed(newest.generation)
-        ]
+        groups = [own.group for own in views if own.generation == newest.generation and not own.formed(own.generation)]
         epoch, changes = view.get(Epoch), list[object]()
         if epoch is not None and (without := cleared(epoch, groups)) is not None:
             changes.append(without)
@@ -386,7 +368,12 @@ class Agent:
         for timing in decider.timings():
             timing.mark_plan(now_ms)
         if self.cache.decider_index() is None:
-            self._obey(now_ms)
+            decider.obey(now_ms)
+            call, part = self._own_call(), self.own.newest_plan()
+            state = f"generation {call.generation} is running" if part and not call.freeze else "waiting for a plan"
+            self.reason = self._quarantine() or state
+            is_asked = part is not None and self._slot() is not None and must_inspect(self.own, part, self.me, call)
+            self._answer_call(inspect=is_asked, is_lister=False)
             return
         decisions = decider.decide(now_ms)
         of_run = decisions[None]
@@ -409,15 +396,6 @@ class Agent:
             case Commit(plan=plan):
                 self.reason = f"deciding: {plan.reason}"
 
-    def _obey(self, now_ms: int) -> None:
-        """Order what the deciders ask for."""
-        self.decider.obey(now_ms)
-        call, part = self._own_call(), self.own.newest_plan()
-        state = f"generation {call.generation} is running" if part and not call.freeze else "waiting for a plan"
-        self.reason = self._quarantine() or state
-        is_asked = part is not None and self._slot() is not None and must_inspect(self.own, part, self.me, call)
-        self._answer_call(inspect=is_asked, is_lister=False)
-
     def _own_call(self) -> Call:
         """Return what is asked of this node's group. A node without a slot turns to the group that takes it."""
         if self.settings.quorum is None:
@@ -426,16 +404,11 @@ class Agent:
         takers = [call.group for call in parts if self.me.node_id in call.takes]
         self._kept_group = takers[0] if takers and self._kept_group not in takers else self.group
         wanted = (self.group, self.own.generation)
-        nothing = Call(node_id="", incarnation="", generation=wanted[1])
-        return next((call for call in parts if (call.group, call.generation) == wanted), nothing)
+        return next((call for call in parts if (call.group, call.generation) == wanted), Call(generation=wanted[1]))
 
     def _answer_call(self, *, inspect: bool, is_lister: bool) -> None:
-        """Turn the call into orders for this host.
-
-        Args:
-            inspect: this node owes a report on its workers.
-            is_lister: its vault must read the files of all ranks, even in a large run.
-        """
+        """Turn the call into orders for this host. ``inspect``: it owes a report on its workers. ``is_lister``: its
+        vault must read the files of all ranks, even in a large run."""
         call, own, quorum, orders = self.decider.call, self._own_call(), self.settings.quorum, self._round.orders
         generation, lists_all = own.generation, is_lister or not self.settings.config.is_large
         if quorum is not None:  # each replica has files of its own
@@ -452,37 +425,31 @@ class Agent:
 
     # -- following ----------------------------------------------------------------------------------------------------
 
-    def _finish(self, code: int, reason: str, *, cause: Cause | None = None) -> None:
-        if self.end is None:
-            self.end = End(exit_code=int(code), reason=reason, cause=cause)
+    def _finish(self, code: ExitCode, reason: str) -> None:
+        self.end = self.end or End(exit_code=int(code), reason=reason)
 
     def _follow(self, inputs: Inputs) -> None:
         """End this agent if the newest records require it."""
-        me, quarantine, dismissed = self.me.node_id, self._quarantine(), None
-        if self._slot() is None:
-            dismissed = next((p for p in self._unseen_plans(inputs) if me in p.dismissed), None)
-        self.end = self.end or self.preemption.follow(inputs, self._slot(), self.decider.call, self.own.newest_plan())
+        me, quarantine, slot = self.me.node_id, self._quarantine(), self._slot()
+        self.end = self.end or self.preemption.follow(inputs, slot, self.decider.call, self.own.newest_plan())
         self.reason = self.preemption.reason or self.reason
-        if self.end is not None or self.view.is_over:
+        if self.end is not None or self.view.is_over or slot is not None:
             return
-        if dismissed is not None:
-            self._end_alone(
-                dismissed.exit_code or ExitCode.TRAINING_FAILED, dismissed.dismissed[me], cause=dismissed.cause
-            )
+        if plan := next((p for p in self._unseen_plans(inputs) if me in p.dismissed), None):
+            code = plan.exit_code or int(ExitCode.TRAINING_FAILED)
+            end = End(exit_code=code, reason=plan.dismissed[me], cause=plan.cause)
         elif quarantine and self.settings.recovery.quarantined == "exit":
-            self._end_alone(ExitCode.QUARANTINED, f"this node was quarantined: {quarantine}")
-
-    def _end_alone(self, code: int, reason: str, *, cause: Cause | None = None) -> None:
-        """End this agent while the run continues. If the store would end too, the run must save its state first.
-        In ``mode: quorum`` the agent stays instead, because the other replicas train."""
+            end = End(exit_code=int(ExitCode.QUARANTINED), reason=f"this node was quarantined: {quarantine}")
+        else:
+            return
+        # If the store would end too, the run must save its state first. Replicas train on instead, so the agent stays.
         if not self.settings.ends_store:
-            self._finish(code, reason, cause=cause)
+            self.end = end
         elif self.settings.quorum is None:
-            self.preemption.dismissal = self.preemption.dismissal or reason
+            self.preemption.dismissal = self.preemption.dismissal or end.reason
 
     def _unseen_plans(self, inputs: Inputs) -> tuple[Plan, ...]:
-        """Return the plans since the local workers started, because a round may have missed one. A new process has
-        none."""
+        """Return the plans since the local workers started, if any have. A round may have missed one."""
         return self.view.plans_after(inputs.workers_generation) if inputs.workers_generation else ()
 
     def _quarantine(self) -> str | None:
@@ -508,6 +475,9 @@ class Agent:
         plan, slot = self.own.newest_plan(), self._slot()
         charges = [p.generation for p in self._unseen_plans(inputs) if self.me.node_id in p.charged]
         self._charged_in = max([self._charged_in, *charges])
+        orders = [*self._round.orders, *([self.preemption.save] if self.preemption.save is not None else [])]
+        if self.end is not None:  # an agent that ends only lets paused workers continue
+            orders = [replace(order, step=None) for order in orders if isinstance(order, Pause)]
         return Outcome(
             standing=self._standing(),
             waiting_for=self.end.reason if self.end is not None else self.reason,
@@ -519,15 +489,9 @@ class Agent:
             charged=slot is not None and self._charged_in > inputs.workers_generation,
             alert=self._round.alert,
             end=self.end,
-            orders=(*self._orders_now(), *self._orders_for_workers(inputs)),
+            orders=(*orders, *self._orders_for_workers(inputs)),
             notes=self.event_deriver.take(),
         )
-
-    def _orders_now(self) -> tuple[Order, ...]:
-        """Return the orders of this round. An agent that ends only lets paused workers continue."""
-        if self.end is None:
-            return (*self._round.orders, *([self.preemption.save] if self.preemption.save is not None else []))
-        return tuple(replace(order, step=None) for order in self._round.orders if isinstance(order, Pause))
 
     def _orders_for_workers(self, inputs: Inputs) -> tuple[Order, ...]:
         if self.end is not None and self.end.run_over and self.end.exit_code == 0:
@@ -538,9 +502,8 @@ class Agent:
         if is_behind or self.end is not None or is_replaced:
             part = self.own.newest_plan()  # other replicas wait as long as a hung one lives
             holds_up = part is not None and part.group is not None and traits_of(part.failure_class).workers == "stuck"
-            return (
-                StopWorkers(generation=inputs.workers_generation, at_once=is_replaced or (holds_up and not self.end)),
-            )
+            at_once = is_replaced or (holds_up and not self.end)
+            return (StopWorkers(generation=inputs.workers_generation, at_once=at_once),)
         return ()
 
     def _standing(self) -> Standing:
@@ -553,8 +516,7 @@ class Agent:
         return "quarantined" if self._quarantine() else "standby"
 
     def _next_ms(self, now_ms: int) -> int:
-        """Return the time until the next heartbeat, the next possible expiry of a lease, or the end of a wait,
-        whichever is first."""
+        """Return the time until the next heartbeat, expiry of a lease or end of a wait, whichever is first."""
         leases, members = self.cache.leases, self.cache.watched()
         due = (
             self.settings.config.heartbeat_interval_ms,

@@ -13,7 +13,7 @@ import base64
 import json
 import math
 import zlib
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -48,22 +48,17 @@ def packed(record: object) -> str:
     return json.dumps(body, separators=(",", ":"))
 
 
-def _unpacked(text: str) -> str:
-    """Raises ValueError or zlib.error."""
-    unpacker = zlib.decompressobj()
-    data = unpacker.decompress(base64.b64decode(text, validate=True), _MAX_UNPACKED)
-    if not unpacker.eof:
-        raise ValueError("the packed text is incomplete or too long")
-    return data.decode()
-
-
 def decode(cls: type[T], text: str) -> T:
     """Return the record. Raises RecordError if the text is not a complete record of this class."""
     wanted = f"expected a {tag_of(cls)} record"
     try:
         body = _JSON.decode(text)
         if isinstance(body, dict) and isinstance(body.get(_PACKED_KEY), str):
-            body = _JSON.decode(_unpacked(body[_PACKED_KEY]))
+            unpacker = zlib.decompressobj()
+            data = unpacker.decompress(base64.b64decode(body[_PACKED_KEY], validate=True), _MAX_UNPACKED)
+            if not unpacker.eof:
+                raise ValueError("the packed text is incomplete or too long")
+            body = _JSON.decode(data.decode())
     except (ValueError, RecursionError, zlib.error) as error:
         raise RecordError(f"{wanted}, found text that is not JSON: {text[:80]!r}") from error
     if not isinstance(body, dict) or body.get(TYPE_KEY) != tag_of(cls):
@@ -95,12 +90,8 @@ def _drop_unset(plain: dict[str, Any], names: tuple[str, ...]) -> None:
 def _finite(text: str) -> float:
     number = float(text)
     if not math.isfinite(number):
-        _refuse(text)
+        raise ValueError(f"{text[:20]} is not a finite number")
     return number
 
 
-def _refuse(text: str) -> NoReturn:
-    raise ValueError(f"{text[:20]} is not a finite number")
-
-
-_JSON = json.JSONDecoder(parse_float=_finite, parse_constant=_refuse)
+_JSON = json.JSONDecoder(parse_float=_finite, parse_constant=_finite)

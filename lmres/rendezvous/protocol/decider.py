@@ -7,14 +7,14 @@ has just died delays nothing. A call counts only in its generation, and only whi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
 from lmres.rendezvous.protocol.groups import asked_to_leave
 from lmres.rendezvous.protocol.pausing import target
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Finish, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.hang_reports import wanted_since
 from lmres.rendezvous.protocol.planner.preemption import Notices, Phase, told_to_leave
 from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run
@@ -37,7 +37,7 @@ class Decider:
     """
 
     def __init__(self, settings: AgentSettings, cache: StoreCache) -> None:
-        self.call = Call(node_id="", incarnation="", generation=0)
+        self.call = Call(generation=0)
         self.commit_in_ms: int | None = None
         self.gave_up = ""
         self._settings = settings
@@ -62,7 +62,8 @@ class Decider:
     def obey(self, now_ms: int) -> None:
         """Take over what the deciders ask for."""
         view, plan = self._cache.view, self._cache.view.newest_plan()
-        self.call = view.derived("call", lambda: merged_call(view, self._cache.deciders()))
+        calls = (standing_call(view, node_id) for node_id in self._cache.deciders())
+        self.call = view.derived("call", lambda: _merged(list(calls), view.generation))
         self.timing(None).note_pause(now_ms, wanted=self.call.pause)
         if plan is not None and (view.stop_request() or view.derived("leaving", lambda: told_to_leave(view, plan))):
             self._notices.phase(view, plan, now_ms)  # the grace runs already if the deciders go first
@@ -90,7 +91,7 @@ class Decider:
         """Return what the decisions need from the hosts, also if another agent commits the plan."""
         view, plan, me, of_run = self._cache.view, self._cache.view.newest_plan(), self._cache.me, decisions[None]
         wait = of_run if isinstance(of_run, Wait) else Wait(reason="")
-        is_paused = plan is not None and not isinstance(of_run, Finish) and of_run.pause
+        is_paused = plan is not None and not isinstance(of_run, Finished) and of_run.pause
         for timing in self.timings() if plan is not None else ():
             timing.note_pause(now_ms, wanted=is_paused, beyond=wait.beyond)
         calls = {group: self._call_for_group(group, decision, now_ms) for group, decision in decisions.items()}
@@ -112,8 +113,6 @@ class Decider:
         view, plan = timing.view, timing.view.newest_plan()
         needs_vaults = wait.freeze or (isinstance(decision, Commit) and decision.plan.action != "stop")
         return Call(
-            node_id="",
-            incarnation="",
             generation=view.generation,
             freeze=needs_vaults and self._settings.checkpointing.enabled,
             look_since=wanted_since(view, plan) if plan is not None and timing.awaited_reports else 0,
@@ -122,13 +121,8 @@ class Decider:
         )
 
     def carry_out(self, decisions: Decisions, now_ms: int, clock_s: float | None) -> Requests:
-        """Write what the decisions say, and publish the call if any agent needs it.
-
-        Args:
-            decisions: the result of ``decide`` in this round.
-            now_ms: the agent's monotonic clock.
-            clock_s: the host's Unix time, which a plan keeps for display.
-        """
+        """Write what this round's decisions say, and publish the call if any agent needs it. ``clock_s``: the host's
+        Unix time, which a plan keeps for display."""
         cache, version = self._cache, self._cache.view.version
         for group, decision in decisions.items():
             if cache.view.version is not version:
@@ -136,28 +130,22 @@ class Decider:
             next_plan = (cache.keys.of(Plan, cache.view.generation + 1),)
             match decision:
                 case Wait():
-                    yield from self._wait(self.timing(group), decision, next_plan, now_ms)
+                    if decision.record is not None:
+                        yield from cache.compare_and_set(decision.record, unless_changed=next_plan)
+                    if decision.leave is not None and (epoch := cache.view.get(Epoch)) is not None:
+                        asked = asked_to_leave(epoch, decision.leave.group)
+                        yield from cache.compare_and_set(asked, decision.leave, unless_changed=next_plan)
+                    if decision.reason and self.timing(group).note_wait(decision, now_ms) and group is None:
+                        self.gave_up = f"no group within join_timeout: {decision.reason}"
                 case Commit() if self._schedule_commit(self.timing(group), decision, now_ms):
                     yield from self._commit(decision, clock_s)
-                case Finish():
-                    yield from cache.compare_and_set(decision.record, unless_changed=next_plan)
+                case Finished():
+                    yield from cache.compare_and_set(decision, unless_changed=next_plan)
         view = cache.view
         has_followers = len(view.live_members()) > len(cache.deciders())
         is_current = self.call.generation == view.generation and not view.is_over
         if has_followers and is_current and self.call != standing_call(view, cache.me.node_id):
             yield from cache.publish(self.call)
-
-    def _wait(self, timing: Timing, wait: Wait, next_plan: tuple[str], now_ms: int) -> Requests:
-        cache = self._cache
-        if wait.abandoned:
-            timing.note_abandoned(wait.abandoned, now_ms)
-        if (record := wait.declined or wait.growth or wait.delivery) is not None:
-            yield from cache.compare_and_set(record, unless_changed=next_plan)
-        if wait.leave is not None and (epoch := cache.view.get(Epoch)) is not None:
-            asked = asked_to_leave(epoch, wait.leave.group)
-            yield from cache.compare_and_set(asked, wait.leave, unless_changed=next_plan)
-        if wait.reason and timing.note_wait(wait, now_ms) and timing.group is None:
-            self.gave_up = f"no group within join_timeout: {wait.reason}"
 
     def _schedule_commit(self, timing: Timing, decision: Commit, now_ms: int) -> bool:
         """Schedule a round for the time at which the plan may be committed. Return whether that time has come."""
@@ -184,18 +172,11 @@ def standing_call(view: View, node_id: str) -> Call:
     return Call(node_id=node_id, incarnation=incarnation, generation=view.generation)
 
 
-def merged_call(view: View, deciders: Iterable[str]) -> Call:
-    """Return all that these deciders ask for."""
-    return _merged([standing_call(view, node_id) for node_id in deciders], view.generation)
-
-
 def _merged(calls: Sequence[Call], generation: int, group: int | None = None) -> Call:
     parts: dict[tuple[int, int | None], list[Call]] = {}
     for part in (part for call in calls for part in call.parts):
         parts.setdefault((part.generation, part.group), []).append(part)
     return Call(
-        node_id="",
-        incarnation="",
         generation=generation,
         group=group,
         parts=tuple(_merged(found, *key) for key, found in parts.items()),

@@ -7,26 +7,15 @@ from dataclasses import dataclass, field, replace
 
 from lmres.rendezvous.protocol.codec import to_plain
 from lmres.rendezvous.protocol.groups import group_view, group_views
+from lmres.rendezvous.protocol.levels import MAX_REASON
 from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
-from lmres.rendezvous.protocol.planner.hang_reports import (
-    ABORTED,
-    alarmed,
-    is_wanted,
-    localized,
-    reported_workers,
-    timed_out,
-    uninspected,
-    witness,
-)
+from lmres.rendezvous.protocol.planner import hang_reports
 from lmres.rendezvous.protocol.records import Done, Epoch, GrowthDeclined
 from lmres.rendezvous.protocol.rounds import EventNote
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import traits_of
 from lmres.scout.hangs.localize import Localized
 from lmres.scout.hangs.report import HangReport
-
-MAX_REASON = 2000
-"""Characters of a text that another host wrote."""
 
 
 def fault_note(
@@ -113,19 +102,12 @@ def plan_note(plan: Plan) -> EventNote:
     )
 
 
-def _awaits_reports(view: View, plan: Plan) -> bool:
-    done = frozenset(view.by_node(Done, plan.generation))
-    return not view.plans_after(plan.generation) and bool(uninspected(view, plan, done))
-
-
 @dataclass(slots=True)
 class EventDeriver:
     """Reports each new fact in the records once, and each plan after the faults that led to it.
 
     An agent that joins late reports the earlier plans that are kept, but not their faults: its events have the present
-    time.
-
-    ``watched``: agents can report what their workers are doing.
+    time. ``watched``: agents can report what their workers are doing.
     """
 
     watched: bool
@@ -151,7 +133,11 @@ class EventDeriver:
         if self._version is view.version:
             return
         self._version = view.version
-        self._read_refused(view)
+        for refused in view.refused():
+            texts = {"refused": refused.node_id, "host": refused.host, "reason": refused.reason}
+            fields = {name: plain_text(text[:MAX_REASON]) for name, text in texts.items()}
+            note = EventNote(event="agent_refused", fields={"generation": view.generation, **fields})
+            self._once(view, f"refused {refused.node_id} {refused.reason}", note)
         newest = view.newest_plan()
         if newest is None:
             return
@@ -162,28 +148,41 @@ class EventDeriver:
             self._notes.append(plan_note(plan))
             self._told_generation = plan.generation
         self._read_epoch(view)
-        self._read_declined(view, newest)
+        for _, declined in view.under(GrowthDeclined, newest.generation):
+            reason = plain_text(declined.reason[:MAX_REASON])
+            note = EventNote(event="growth_declined", fields={"generation": newest.generation, "reason": reason})
+            self._once(view, f"no growth {newest.generation} {declined.number}", note)
         for own in group_views(view) if has_reports else ():
             if self._group_versions.get(own.group) is not own.version and (in_force := own.newest_plan()) is not None:
                 self._group_versions[own.group] = own.version
                 self._read_present(own, in_force)
 
     def _read_causes(self, view: View, plan: Plan, *, has_reports: bool) -> None:
+        cause, before = plan.cause, plan.from_generation
         if has_reports:
-            self._read_faults(view, plan.from_generation)
-            self._read_gone(view, plan)
-        elif plan.cause is not None:
-            note = fault_note(plan.cause, "primary", "", plan.from_generation, attributed=plan.verdict == "attributed")
+            self._read_faults(view, before)
+        if cause is None:
+            return
+        if not has_reports:
+            note = fault_note(cause, "primary", "", before, attributed=plan.verdict == "attributed")
             self._once(view, f"cause {plan.generation}", note)
+            return
+        is_gone = cause.rank is None and cause.incarnation and not traits_of(cause.failure_class).has_evidence
+        if is_gone and all(e.cause != cause for e in view.evidence(before)):  # evidence is reported by itself
+            self._once(view, f"gone {cause.incarnation}", fault_note(cause, "primary", "", before))
 
     def _read_present(self, view: View, plan: Plan) -> None:
         self._read_faults(view, plan.generation)
-        self._read_unfit(view, plan)
+        if plan.action == "stop":
+            return
+        for node in plan.active:
+            if (reason := view.unfit_reason(node.node_id)) is not None:
+                note = fault_note(view.cause(node, "node_unhealthy", reason), "primary", node.node_id, plan.generation)
+                self._once(view, f"unfit {node.incarnation} {reason}", note)
         done = view.by_node(Done, plan.generation)
         for node in plan.active:
             gone = view.gone(node.node_id)
-            left = gone is not None and gone.incarnation == node.incarnation and node.node_id not in done
-            if gone is not None and left and plan.action != "stop":
+            if gone is not None and gone.incarnation == node.incarnation and node.node_id not in done:
                 note = fault_note(view.gone_cause(gone), "primary", gone.by, plan.generation)
                 self._once(view, f"gone {node.incarnation}", note)
 
@@ -198,44 +197,19 @@ class EventDeriver:
         fields = {"quorum_id": epoch.number, "members": sorted(now), "reason": reason or "the members connect again"}
         self._notes.append(EventNote(event="quorum_changed", fields=fields))
 
-    def _read_declined(self, view: View, plan: Plan) -> None:
-        for _, declined in view.under(GrowthDeclined, plan.generation):
-            reason = plain_text(declined.reason[:MAX_REASON])
-            note = EventNote(event="growth_declined", fields={"generation": plan.generation, "reason": reason})
-            self._once(view, f"no growth {plan.generation} {declined.number}", note)
-
-    def _read_refused(self, view: View) -> None:
-        for refused in view.refused():
-            texts = {"refused": refused.node_id, "host": refused.host, "reason": refused.reason}
-            fields = {name: plain_text(text[:MAX_REASON]) for name, text in texts.items()}
-            note = EventNote(event="agent_refused", fields={"generation": view.generation, **fields})
-            self._once(view, f"refused {refused.node_id} {refused.reason}", note)
-
-    def _read_gone(self, view: View, plan: Plan) -> None:
-        """Report the lost or drained node that led to the plan, unless there is evidence of it, which is reported by
-        itself."""
-        cause = plan.cause
-        if cause is None or cause.rank is not None or not cause.incarnation:
-            return
-        if traits_of(cause.failure_class).has_evidence:  # which is reported by itself
-            return
-        if all(e.cause != cause for e in view.evidence(plan.from_generation)):
-            note = fault_note(cause, "primary", "", plan.from_generation)
-            self._once(view, f"gone {cause.incarnation}", note)
-
     def _read_faults(self, view: View, generation: int) -> None:
         """Report the evidence, and what the reports on the workers show.
 
         These count when all agents have sent theirs, or when a plan was made. An abort without a known reason waits for
         them, because NCCL's watchdog aborts healthy ranks.
         """
-        plan = view.get(Plan, generation)
-        if plan is not None and not (self.watched and plan.action != "stop" and is_wanted(view, plan)):
+        plan = view.get(Plan, generation) if self.watched else None
+        if plan is not None and (plan.action == "stop" or not hang_reports.wanted_since(view, plan)):
             plan = None
-        is_early = plan is not None and _awaits_reports(view, plan)
-        timeout = timed_out(view, plan) if plan is not None and not is_early else None
+        is_early = plan is not None and not view.plans_after(generation) and hang_reports.uninspected(view, plan)
+        timeout = hang_reports.timed_out(view, plan) if plan is not None and not is_early else None
         for e in view.evidence(generation):
-            if is_early and e.weight == "ambiguous" and e.cause.exit_status in ABORTED:
+            if is_early and e.weight == "ambiguous" and e.cause.exit_status in hang_reports.ABORTED:
                 continue
             key = f"evidence {generation} {e.reporter} {e.cause.pid} {e.cause.node_id} {e.at_ms}"
             attributed = e.attributed and (timeout is None or e.reaction != "recover")
@@ -245,27 +219,18 @@ class EventDeriver:
 
     def _read_hang_reports(self, view: View, plan: Plan, timeout: Localized | None) -> None:
         """Report the result of an alarm, or why ranks failed: for a desync, or for the ``timeout`` of their backend."""
-        found = localized(view, plan)
+        found = hang_reports.localized(view, plan)
         is_desync = found.failure_class == "collective_desync" and not found.excused
         if timeout is not None and not is_desync:
             found = timeout
-        elif found.excused or (alarmed(view, plan) is None and not is_desync):
+        elif found.excused or (hang_reports.alarmed(view, plan) is None and not is_desync):
             return
-        blamed, seen = witness(view, plan, found), reported_workers(view, plan).values()
+        blamed, seen = hang_reports.witness(view, plan, found), hang_reports.reported_workers(view, plan).values()
         note = fault_note(blamed.cause, "primary", "", plan.generation, attributed=blamed.attributed, seen=seen)
         self._once(view, f"seen {plan.generation}", note)
-
-    def _read_unfit(self, view: View, plan: Plan) -> None:
-        for node in plan.active:
-            reason = view.unfit_reason(node.node_id)
-            if reason is not None and plan.action != "stop":
-                note = fault_note(view.cause(node, "node_unhealthy", reason), "primary", node.node_id, plan.generation)
-                self._once(view, f"unfit {node.incarnation} {reason}", note)
 
     def _once(self, view: View, key: str, note: EventNote) -> None:
         key = key if view.group is None else f"{view.group} {key}"
         if key not in self._told and note.fields["generation"] >= self._joined.get(view.group, 0):
             self._told.add(key)
-            self._notes.append(
-                note if view.group is None else replace(note, fields={**note.fields, "replica": view.group})
-            )
+            self.add(note if view.group is None else replace(note, fields={**note.fields, "replica": view.group}))

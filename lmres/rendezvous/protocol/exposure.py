@@ -91,9 +91,8 @@ class Exposure:
             self._safe, self._since, self._overdue_ms, self._problem = safe, None, 0, ""
             if self.reason and safe > self._off_step:
                 self.reason = ""
-                return ProtectionChange(
-                    is_protected=True, step=safe, reason=f"the state of step {safe} can be restored"
-                )
+                reason = f"the state of step {safe} can be restored"
+                return ProtectionChange(is_protected=True, step=safe, reason=reason)
         if step is None or step <= self._step:
             return None
         took_ms, self._step, self._stepped_ms = now_ms - self._stepped_ms, step, now_ms
@@ -102,26 +101,18 @@ class Exposure:
         if self.reason or step - since <= MISSED_INTERVALS * interval:
             return None
         self._overdue_ms += min(took_ms, STEP_MS)
-        if self._overdue_ms < self._patience_ms + _copying_ms(keeping) or is_explained:
+        # A large state adds time: by the memory in the vault, or as measured if the link is slower.
+        copying_s = max(round_limit_s(keeping.memory_bytes), round_limit_s(0, keeping.safe_after_s)) if keeping else 0
+        if self._overdue_ms < self._patience_ms + 1000 * copying_s or is_explained:
             return None
         self._patience_ms = min(2 * self._patience_ms, MAX_PATIENCE_MS)  # captures that are only slow are named rarely
         kept = "no step can be restored" if safe is None else f"the newest step that can be restored is {safe}"
         problem = self._problem or (keeping.problem if keeping is not None else "")
-        cause = self._cause([rank for rank in own if self._captured.get(rank, -1) <= since + interval], problem)
-        return self.end(f"training is at step {step}, but {kept}: {cause}")
-
-    @staticmethod
-    def _cause(idle: list[int], problem: str) -> str:
-        """``idle``: the ranks that have completed no capture lately."""
-        if idle:
+        if idle := [rank for rank in own if self._captured.get(rank, -1) <= since + interval]:
+            found = f"no capture is completed on {ranks(idle)}"
             guess = "captures may be discarded, for example because the program changes tensors while they are copied"
-            return f"no capture is completed on {ranks(idle)} ({problem or f'the cause is not known; {guess}'})"
-        guess = "another node may not capture, copies may not arrive, or replicas may differ"
-        return f"captures do not become complete on all nodes ({problem or f'the cause is not known; {guess}'})"
-
-
-def _copying_ms(keeping: VaultSummary | None) -> float:
-    """Return the time that a large state adds: by the memory in the vault, or as measured if the link is slower."""
-    if keeping is None:
-        return 0.0
-    return 1000 * max(round_limit_s(keeping.memory_bytes), round_limit_s(0, keeping.safe_after_s))
+        else:
+            found = "captures do not become complete on all nodes"
+            guess = "another node may not capture, copies may not arrive, or replicas may differ"
+        problem = problem or f"the cause is not known; {guess}"
+        return self.end(f"training is at step {step}, but {kept}: {found} ({problem})")

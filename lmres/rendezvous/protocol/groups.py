@@ -159,12 +159,9 @@ def training(view: View) -> tuple[int, ...]:
 
 def all_start_again(view: View) -> bool:
     """Return whether there are several groups, the workers of each are lost, and each has the nodes to start again."""
-
-    def starts_again(own: View) -> bool:
-        return is_complete(own) and (own.has_failed() or own.formed(own.generation) is None)
-
     views = group_views(view)
-    return len(views) > 1 and all(map(starts_again, views))
+    are_lost = all(own.has_failed() or own.formed(own.generation) is None for own in views)
+    return len(views) > 1 and are_lost and all(map(is_complete, views))
 
 
 # -- what agents change in the epoch ----------------------------------------------------------------------------------

@@ -98,8 +98,7 @@ class Joining:
         self.end = End(exit_code=int(code), reason=reason)
 
     def _clear_unless_held(self, inputs: Inputs, refusal: End) -> Requests:
-        """Delete the records of a run that this agent can not join, if none of its agents is alive. Otherwise refuse
-        this agent."""
+        """Delete the records of a run that this agent can not join. If an agent of it is alive, refuse this one."""
         self.cache.wants_all_leases = True
         if not self.cache.has_all_leases:
             self.reason = f"{refusal.reason}; waiting to see whether its nodes are alive"
@@ -156,8 +155,7 @@ class Joining:
         return counter > self._first_counter.setdefault(member.incarnation, counter)
 
     def _expire_if_dead(self, member: Member, inputs: Inputs) -> Asked:
-        """Declare a member lost if its process has certainly ended or its lease has expired. Return whether that was
-        done."""
+        """Declare a member lost if its process has certainly ended or its lease has expired. Return whether it was."""
         cache = self.cache
         if self.process_is_dead(member):
             return (yield from cache.give_up(member, "its process has ended"))
@@ -173,13 +171,10 @@ class Joining:
             cache.registered = cache.view.is_live(cache.me.node_id, cache.me.incarnation)
 
     def _register(self, inputs: Inputs) -> Requests:
-        """Write the registration, the first heartbeat and, for the first agent, the configuration in one
-        transaction."""
-        cache, keys = self.cache, self.cache.keys
-        me = cache.me
-        known, gone = cache.view.member(me.node_id), cache.view.gone(me.node_id)
-        refused = known is not None and known.incarnation == me.incarnation and gone is not None
-        if refused or me.incarnation == self._used:
+        """Write the registration, the first heartbeat and, for the first agent, the configuration together."""
+        cache, keys, me = self.cache, self.cache.keys, self.cache.me
+        gone = cache.view.gone(me.node_id)
+        if me.incarnation == self._used or (gone is not None and gone.incarnation == me.incarnation):
             cache.me = me = replace(me, incarnation=self.new_incarnation())
         fence = RegistrationFence(node_id=me.node_id, incarnation=me.incarnation)
         puts = [cache.put(me), cache.put(fence), cache.beat(inputs)]
@@ -188,8 +183,7 @@ class Joining:
         self.tried, cache.wants_all_leases = True, False
         unchanged = (cache.view.unchanged(keys.of(Member, me.node_id)), cache.view.unchanged(keys.of(RunConfig)))
         yield from cache.write(*puts, compares=unchanged)
-        registered = cache.view.member(me.node_id)
-        if registered is not None and registered.incarnation == me.incarnation and cache.view.gone(me.node_id) is None:
+        if cache.view.is_live(me.node_id, me.incarnation):
             cache.registered = True
             self.run, self._used = self._run_of_records(), me.incarnation
             self._first_counter.clear()
@@ -205,8 +199,7 @@ class Joining:
             return
         view, me = self.cache.view, self.cache.me
         plan = view.newest_plan()
-        usable = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
-        ahead = list(takewhile(lambda member: member.node_id != me.node_id, usable))
+        ahead = list(takewhile(lambda member: member.node_id != me.node_id, view.usable()))
         limit = self.config.max_nodes
         active = plan is not None and plan.slot_of(me.node_id, me.incarnation) is not None
         watched = {m.node_id for m in self.cache.watched()}
@@ -241,9 +234,6 @@ def end_of_run(view: View) -> End:
     )
 
 
-# -- why an agent is refused -------------------------------------------------------------------------------------------
-
-
 def config_difference(mine: RunConfig, theirs: RunConfig | None) -> str:
     """Return a text that names each different field with both values, or "" if the agents agree.
 
@@ -265,20 +255,15 @@ def config_difference(mine: RunConfig, theirs: RunConfig | None) -> str:
         for name, label in names.items()
         if getattr(mine, name) != getattr(theirs, name)
     ]
-    if mine.policy != theirs.policy:
-        found += _policy_difference(mine.policy, theirs.policy, sides)
+    if (mine.policy is None) != (theirs.policy is None):
+        has = ("no", "a") if mine.policy is None else ("a", "no")
+        found.append(f"{sides[0]} {has[0]} policy file, {sides[1]} {has[1]} policy file")
+    elif mine.policy is not None and theirs.policy is not None and mine.policy != theirs.policy:
+        lines = diff_policies(json.loads(mine.policy), json.loads(theirs.policy), sides)
+        found += [f"policy {line}" for line in lines] or ["policy text differs"]
     if not found:
         return ""
     return (
         f"node {mine.written_by!r} has other settings than the run that {theirs.written_by!r} began: "
         f"{'; '.join(found)}. Start every agent with the same options and the same policy file"
     )
-
-
-def _policy_difference(mine: str | None, theirs: str | None, sides: tuple[str, str]) -> list[str]:
-    """Return a line for each different field of two policies, given as JSON text."""
-    if mine is None or theirs is None:
-        has = ["no" if policy is None else "a" for policy in (mine, theirs)]
-        return [f"{sides[0]} {has[0]} policy file, {sides[1]} {has[1]} policy file"]
-    lines = diff_policies(json.loads(mine), json.loads(theirs), sides)
-    return [f"policy {line}" for line in lines] or ["policy text differs"]

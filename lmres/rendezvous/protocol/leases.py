@@ -13,8 +13,11 @@ from dataclasses import dataclass, field
 
 from lmres.errors import RecordError
 from lmres.rendezvous.protocol.codec import decode
-from lmres.rendezvous.protocol.records import Lease, VaultSummary
+from lmres.rendezvous.protocol.records import Lease, Point, VaultSummary
 from lmres.store.api import StoreEntry
+
+MAX_POINTS = 40
+"""The length of the trail in a lease."""
 
 
 @dataclass(slots=True)
@@ -36,8 +39,7 @@ _NOTHING = SeenLease()
 
 @dataclass(slots=True)
 class LeaseTable:
-    """``interval_ms``: how often this agent reads. ``timeout_ms``: a lease expires after this time without a
-    change."""
+    """``interval_ms``: how often this agent reads. ``timeout_ms``: a lease expires if it is unchanged so long."""
 
     interval_ms: int
     timeout_ms: int
@@ -56,12 +58,11 @@ class LeaseTable:
             try:
                 lease = decode(Lease, entry.value)
             except RecordError:
-                lease = None
-            if lease is None and seen is not None:
-                seen.revision = entry.mod_revision  # a damaged lease is no heartbeat, but compares need its revision
-                continue
-            self._seen[node_id] = found = SeenLease(revision=entry.mod_revision, moved_ms=now_ms, heard_ms=now_ms)
-            found.lease = lease or found.lease
+                if seen is not None:
+                    seen.revision = entry.mod_revision  # a damaged lease is no heartbeat, but compares need this
+                    continue
+                lease = _NOTHING.lease
+            self._seen[node_id] = SeenLease(lease=lease, revision=entry.mod_revision, moved_ms=now_ms, heard_ms=now_ms)
 
     def expect(self, node_ids: Iterable[str], now_ms: int) -> None:
         """Start the timeout now for members that have no lease yet."""
@@ -124,3 +125,22 @@ class LeaseTable:
         """Return the time until the first of these leases expires, or the timeout if none is known."""
         left = [self.timeout_ms - self.quiet_ms(n, now_ms) for n in node_ids if n in self._seen]
         return max(0, min(left, default=self.timeout_ms))
+
+
+def extended(trail: tuple[Point, ...], time: float, step: int | None) -> tuple[Point, ...]:
+    """Return the trail with this step, if it is a new one. So a chart that is opened late can show the whole run.
+
+    A full trail loses the point that makes the smallest triangle with its neighbours (the rule of Visvalingam and
+    Whyatt). So both ends stay, and so do the largest pauses, changes of speed and steps back.
+    """
+    if not step or (trail and trail[-1][1] == step):
+        return trail
+    points = [*trail, (time, step)]
+
+    def area(at: int) -> float:
+        (t0, s0), (t1, s1), (t2, s2) = points[at - 1 : at + 2]
+        return abs((t1 - t0) * (s2 - s0) - (t2 - t0) * (s1 - s0))
+
+    if len(points) > MAX_POINTS:
+        del points[min(range(1, len(points) - 1), key=area)]
+    return tuple(points)

@@ -42,6 +42,7 @@ RESTORED = tuple(name for name, level in LEVELS.items() if level.is_restored)
 VERIFIED = ("weights", "batches", "none")
 """What the workers have compared with the run before the failure. The strongest evidence comes first."""
 MAX_REASON = 2000
+"""Characters of a text that another process wrote."""
 ResumeMessage = FirstStep | LevelReached | ProofEnded | ProgramBegan
 NOT_REPORTED = "the workers have not reported where they went on"
 

@@ -43,30 +43,25 @@ def allowed_ms(generation_ms: int, steps: int, kept: Iterable[VaultSummary] = ()
     """
     round_s = max((round_limit_s(each.state_bytes, each.safe_after_s) for each in kept), default=0.0)
     step_ms = generation_ms // steps if steps > 0 else 0
-    return (
-        min(max(PAUSE_MS, PAUSE_STEPS * step_ms), MAX_PAUSE_MS)
-        + beyond * step_ms
-        + round(STATE_ROUNDS * round_s * 1000)
-    )
+    stopping_ms = min(max(PAUSE_MS, PAUSE_STEPS * step_ms), MAX_PAUSE_MS)
+    return stopping_ms + beyond * step_ms + round(STATE_ROUNDS * round_s * 1000)
 
 
 def target(view: View, plan: Plan) -> int:
-    """Return the step at whose boundary all workers pause, or the next boundary until all agents have published
-    their limit."""
-    reports = [_report_of(view, plan, n) for n in _training(view, plan)]
+    """Return the step at whose boundary all workers pause. It is the next boundary until all limits are published."""
+    reports = _reports(view, plan).values()
     reaches = [p.reach for p in reports if p is not None]
     return max(reaches) if reaches and len(reaches) == len(reports) else NEXT_BOUNDARY
 
 
 def is_possible(view: View, plan: Plan) -> bool:
     """Return whether the group has workers and no agent has reported that its workers can not pause."""
-    return view.formed(plan.generation) is not None and not problem(view, plan)
+    return bool(plan.parts or view.formed(plan.generation)) and not problem(view, plan)
 
 
 def problem(view: View, plan: Plan) -> str:
     """Return why the workers of some node can not pause, or ""."""
-    reports = (_report_of(view, plan, n) for n in _training(view, plan))
-    return next((p.problem for p in reports if p is not None and p.problem), "")
+    return next((p.problem for p in _reports(view, plan).values() if p is not None and p.problem), "")
 
 
 def reach(view: View, plan: Plan) -> int:
@@ -77,32 +72,20 @@ def reach(view: View, plan: Plan) -> int:
 def moving(view: View, plan: Plan) -> tuple[str, ...]:
     """Return the active nodes whose workers are not all paused at the target yet."""
     step = target(view, plan)
-    names = []
-    for node_id in _training(view, plan):
-        report = _report_of(view, plan, node_id)
-        if report is None or report.step != step:
-            names.append(node_id)
-    return tuple(names)
+    return tuple(node_id for node_id, report in _reports(view, plan).items() if report is None or report.step != step)
 
 
-def _training(view: View, plan: Plan) -> tuple[str, ...]:
-    """Return the live nodes whose workers have not finished. Of replicas only those that train count."""
+def _reports(view: View, plan: Plan) -> dict[str, Paused | None]:
+    """Return the report of each live node whose workers have not finished. Of replicas only those that train count."""
     if plan.parts:
         groups = set(training(view))
-        return tuple(n.node_id for n in plan.active if group_of(view, n.node_id) in groups)
-    done = view.by_node(Done, plan.generation)
-    return tuple(
-        n.node_id
-        for n in plan.active
-        if view.is_live(n.node_id, n.incarnation)
-        and not (n.node_id in done and done[n.node_id].incarnation == n.incarnation)
-    )
-
-
-def _report_of(view: View, plan: Plan, node_id: str) -> Paused | None:
-    group = group_of(view, node_id)
-    generation = plan.generation if group is None else plan.generations[group]
-    report, member = view.get(Paused, generation, node_id), view.member(node_id)
-    if report is None or member is None or report.incarnation != member.incarnation:
-        return None
-    return report if report.reach or report.problem else None
+        nodes = [n.node_id for n in plan.active if group_of(view, n.node_id) in groups]
+    else:
+        live = (n.node_id for n in plan.active if view.is_live(n.node_id, n.incarnation))
+        nodes = [node_id for node_id in live if view.current(Done, plan.generation, node_id) is None]
+    found = {}
+    for node_id in nodes:
+        group = group_of(view, node_id)
+        report = view.current(Paused, plan.generation if group is None else plan.generations[group], node_id)
+        found[node_id] = report if report is not None and (report.reach or report.problem) else None
+    return found

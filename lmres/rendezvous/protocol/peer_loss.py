@@ -14,7 +14,7 @@ keeps a connection to the next two members of a ring, and the two members before
 2. *Two witnesses are needed*, because one may have lost its own network. If only one other agent lives, it is enough.
 3. *A heartbeat always wins.* A report counts only if the agent's lease has not changed after it. The revisions of the
    store give the order, so no clocks are compared. The lease must then stay unchanged for one more interval, and be
-   late (``needed_quiet_ms``).
+   late: by one missed heartbeat, or by two if there is only one witness.
 4. *An outage of the store is not silence.* It delays all heartbeats, and they may arrive late for a while after it. An
    agent that has sent none since the decider could read again is left to its lease, unless its port refuses the
    witnesses. With etcd both often come together: the lost host had the leader of its members.
@@ -31,7 +31,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from lmres.rendezvous.protocol.leases import LeaseTable
-from lmres.rendezvous.protocol.records import Member
+from lmres.rendezvous.protocol.records import Member, PeerLoss
 from lmres.rendezvous.protocol.view import View
 
 NEIGHBOURS = 2
@@ -61,18 +61,11 @@ class PeerAnswer(Enum):
 
 def speaks_of_death(how: Break, answer: PeerAnswer) -> bool:
     """Return whether a witness may report this break."""
-    match answer:
-        case PeerAnswer.THERE:
-            return False
-        case PeerAnswer.REFUSED:
-            return True
-        case PeerAnswer.NONE:
-            return how is Break.CLOSED
+    return how is Break.CLOSED if answer is PeerAnswer.NONE else answer is PeerAnswer.REFUSED
 
 
 def neighbours(members: Sequence[Member], me: Member) -> tuple[Member, ...]:
-    """Return the members to which this one connects: the next ones in the ring that listen. Empty if it is not a
-    member."""
+    """Return the next members in the ring that listen, to which this one connects. Empty if it is no member."""
     if not any(m.incarnation == me.incarnation for m in members):
         return ()
     ring = sorted((m for m in members if m.pulse_port), key=lambda m: m.incarnation)
@@ -96,18 +89,12 @@ class LostMember:
 
 @dataclass(slots=True)
 class PeerLossTracker:
-    """A decider's memory of the witnesses' reports. ``interval_ms``: the time between two heartbeats.
+    """A decider's memory of when it first saw each valid report of a witness, by the revision of the report."""
 
-    ``_since``: when each valid report, named by its revision, was first seen.
-    """
-
-    interval_ms: int
     _since: dict[int, int] = field(default_factory=dict)
 
     def observe(self, view: View, leases: LeaseTable, now_ms: int) -> None:
         """Remember when each report was first seen, without the time in which this agent could not read the store."""
-        if not self._since and not view.peer_losses():
-            return
         attended_ms = leases.attended_ms(now_ms)
         standing = [revision for subject in view.peer_losses() for revision in _standing(view, leases, subject)]
         self._since = {revision: self._since.get(revision, attended_ms) for revision in standing}
@@ -117,7 +104,7 @@ class PeerLossTracker:
         left = self._left_ms(view, leases, member, now_ms)
         if left is None or left > 0:
             return None
-        witnesses = tuple(_standing(view, leases, member.node_id).values())
+        witnesses = tuple(report.by for report in _standing(view, leases, member.node_id).values())
         return LostMember(witnesses=witnesses, quiet_ms=leases.quiet_ms(member.node_id, now_ms))
 
     def next_ms(self, view: View, leases: LeaseTable, members: Sequence[Member], now_ms: int) -> int | None:
@@ -129,15 +116,14 @@ class PeerLossTracker:
 
     def _left_ms(self, view: View, leases: LeaseTable, member: Member, now_ms: int) -> int | None:
         notes, needed = _standing(view, leases, member.node_id), needed_witnesses(view)
-        refused = sum(
-            noted.refused for revision, noted in view.peer_losses().get(member.node_id, ()) if revision in notes
-        )
+        refused = sum(report.refused for report in notes.values())
         if len(notes) < needed or not (refused >= needed or leases.heard_since_gap(member.node_id)):
             return None
         attended_ms = leases.attended_ms(now_ms)
         waited_ms = attended_ms - min(self._since.get(revision, attended_ms) for revision in notes)
-        quiet_ms = leases.quiet_ms(member.node_id, now_ms)
-        return max(self.interval_ms - waited_ms, needed_quiet_ms(needed, self.interval_ms) - quiet_ms, 0)
+        # Half an interval is added, because heartbeats arrive late by the time of a request.
+        late_ms = (2 if needed < WITNESSES else 1) * leases.interval_ms + leases.interval_ms // 2
+        return max(leases.interval_ms - waited_ms, late_ms - leases.quiet_ms(member.node_id, now_ms), 0)
 
 
 def needed_witnesses(view: View) -> int:
@@ -145,16 +131,7 @@ def needed_witnesses(view: View) -> int:
     return WITNESSES if len(view.live_members()) > 2 else 1
 
 
-def needed_quiet_ms(witnesses: int, interval_ms: int) -> int:
-    """Return how long the lease must be unchanged: one missed heartbeat, or two if there is only one witness.
-
-    Half an interval is added, because heartbeats arrive late by the time of a request.
-    """
-    return (2 if witnesses < WITNESSES else 1) * interval_ms + interval_ms // 2
-
-
-def _standing(view: View, leases: LeaseTable, node_id: str) -> dict[int, str]:
-    """Return the live witnesses whose report is newer than the member's last heartbeat, by the revision of the
-    report."""
+def _standing(view: View, leases: LeaseTable, node_id: str) -> dict[int, PeerLoss]:
+    """Return the reports of live witnesses that are newer than the member's last heartbeat, by their revision."""
     beat = leases.seen(node_id).revision
-    return {revision: noted.by for revision, noted in view.peer_losses().get(node_id, ()) if revision > beat}
+    return {revision: report for revision, report in view.peer_losses().get(node_id, {}).items() if revision > beat}

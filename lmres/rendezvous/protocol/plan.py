@@ -110,8 +110,7 @@ class Quarantined:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strike:
-    """A process fault that counts against a node. ``at_run_ms``: the time that the run had spent in generations by
-    then."""
+    """A process fault that counts against a node. ``at_run_ms``: the run's time in generations until then."""
 
     node_id: str
     at_run_ms: int
@@ -211,23 +210,23 @@ class Plan:
     )
     OPTIONAL = ("parts", "generations", "group", "starts", *OPTIONAL_IN_PARTS)
 
-    plan_id: str
     generation: int
     from_generation: int
     action: Action
-    failure_class: Recorded
     active: tuple[ActiveNode, ...]
-    standby: tuple[str, ...]
-    quarantined: tuple[Quarantined, ...]
     reason: str
+    plan_id: str = ""
+    failure_class: Recorded = "none"
+    standby: tuple[str, ...] = ()
+    quarantined: tuple[Quarantined, ...] = ()
     recovery_step: int = 0
     recovery_origin: int = 0
-    recovery_source: dict[str, str]
+    recovery_source: dict[str, str] = field(default_factory=dict)
     trust: str = "none"
     verdict: Literal["attributed", "inconclusive"] = "attributed"
     cause: Cause | None = None
     charged: tuple[str, ...] = ()
-    dismissed: dict[str, str]
+    dismissed: dict[str, str] = field(default_factory=dict)
     strikes: tuple[Strike, ...] = ()
     streak: Streak = Streak()
     run_ms: int = 0
@@ -286,10 +285,7 @@ class Plan:
         return self.recovery_step > 0 and any(restored <= (doubt.step, doubt.origin) for doubt in self.doubts)
 
     def slot_of(self, node_id: str, incarnation: str) -> int | None:
-        for node in self.active:
-            if node.node_id == node_id and node.incarnation == incarnation:
-                return node.slot
-        return None
+        return next((n.slot for n in self.active if n.node_id == node_id and n.incarnation == incarnation), None)
 
     def active_map(self) -> dict[str, str]:
         return {str(n.slot): n.node_id for n in self.active if n.node_id}

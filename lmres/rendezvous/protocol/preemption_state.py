@@ -14,8 +14,8 @@ from lmres.gemini.protocol.inventory import writers_by_rank
 from lmres.gemini.protocol.limits import write_limit_s
 from lmres.rendezvous.protocol.joining import end_of_run
 from lmres.rendezvous.protocol.plan import Plan, some_names
-from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, last_orders, store_request, unsaved
-from lmres.rendezvous.protocol.records import Call, Paused, PreemptionNotice
+from lmres.rendezvous.protocol.planner.preemption import UNHURRIED_MS, last_orders, unsaved
+from lmres.rendezvous.protocol.records import Call, Paused, PreemptionNotice, StopRequest
 from lmres.rendezvous.protocol.rounds import End, Inputs, Requests, SaveStep
 from lmres.rendezvous.protocol.store_cache import StoreCache
 
@@ -39,17 +39,18 @@ class PreemptionState:
 
         The notice comes before any evidence: the workers may have got the signal too, and then their end is no failure.
         """
-        cache, me, notice, saved = self.cache, self.cache.me, inputs.notice, inputs.saved
+        cache, me, notice, saved = self.cache, self.cache.me.node_id, inputs.notice, inputs.saved
         if notice is not None and (slot is not None or self.ends_store):
-            yield from cache.publish(
-                PreemptionNotice(
-                    node_id=me.node_id, incarnation=me.incarnation, reason=notice.reason, within_ms=notice.within_ms
-                )
-            )
-        if self.ends_store and (notice is not None or self.dismissal):
-            yield from self._ask_to_stop(inputs)
+            record = PreemptionNotice(node_id="", incarnation="", reason=notice.reason, within_ms=notice.within_ms)
+            yield from cache.publish(cache.signed(record))
+        if self.ends_store and (notice is not None or self.dismissal) and not cache.view.is_over:
+            why, within_ms = (notice.reason, notice.within_ms) if notice is not None else (self.dismissal, UNHURRIED_MS)
+            reason = f"the store ends with its host ({me}: {why})"
+            wanted, known = StopRequest(reason=reason, store_host=me, within_ms=within_ms), cache.view.stop_request()
+            if known is None or (known.store_host == me and known != wanted):  # the operator's is never replaced
+                yield from cache.compare_and_set(wanted)
         plan = self._part(plan)
-        if plan is None or saved is None or me.node_id not in plan.writers.values():
+        if plan is None or saved is None or me not in plan.writers.values():
             return
         if (saved.step, saved.origin) == (plan.recovery_step, plan.recovery_origin):
             yield from cache.publish(cache.signed(replace(saved, generation=plan.generation)))
@@ -61,19 +62,8 @@ class PreemptionState:
             return plan
         return next((part for part in finished.files.parts if part.group == plan.group), finished.files)
 
-    def _ask_to_stop(self, inputs: Inputs) -> Requests:
-        """Ask the run to stop before the store ends. The operator's request is never replaced."""
-        cache, me, notice = self.cache, self.cache.me.node_id, inputs.notice
-        why, within_ms = (notice.reason, notice.within_ms) if notice is not None else (self.dismissal, UNHURRIED_MS)
-        wanted, known = store_request(me, why, within_ms), cache.view.stop_request()
-        if not cache.view.is_over and (known is None or (known.store_host == me and known != wanted)):
-            yield from cache.compare_and_set(wanted)
-
     def follow(self, inputs: Inputs, slot: int | None, call: Call, plan: Plan | None) -> End | None:
-        """Return how this agent ends, or None if it must stay.
-
-        ``call`` names the nodes that may leave although the run continues.
-        """
+        """Return how this agent ends, or None if it must stay. ``call`` names the nodes that may leave a run."""
         view, notice = self.cache.view, inputs.notice
         self.save, self.reason = None, ""
         is_late = notice is not None and notice.is_over(inputs.now_ms)
@@ -87,12 +77,10 @@ class PreemptionState:
             return _end(f"{notice.reason}; no time is left to wait for the others")
         if self.cache.me.node_id not in call.going:
             return None
-        self.save = self._own_snapshots(plan, slot, call.target)
-        if self.save is None or _is_done(inputs, self.save):
+        self.save, saved = self._own_snapshots(plan, slot, call.target), inputs.saved
+        if self.save is None or (saved is not None and (saved.step, saved.origin) == (call.target, plan.origin)):
             return _end(f"{notice.reason}; the others wait for a standby")
-        self.reason = (
-            f"{notice.reason}; waiting until the state of step {self.save.step} is in files or on another node"
-        )
+        self.reason = f"{notice.reason}; waiting until the state of step {call.target} is in files or on another node"
         return None
 
     def _after_the_run(self, plan: Plan | None, part: Plan | None, inputs: Inputs, *, is_late: bool) -> End | None:
@@ -129,11 +117,6 @@ class PreemptionState:
             return None
         size = config.local_world_size
         return SaveStep(step=step, origin=plan.origin, ranks=tuple(range(slot * size, (slot + 1) * size)))
-
-
-def _is_done(inputs: Inputs, save: SaveStep) -> bool:
-    saved = inputs.saved
-    return saved is not None and (saved.step, saved.origin) == (save.step, save.origin)
 
 
 def _end(reason: str) -> End:

@@ -20,15 +20,18 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Literal, NamedTuple, TypeVar
 
+from typing_extensions import dataclass_transform
+
 from lmres.gemini.protocol.inventory import Holdings
 from lmres.link.messages import Participation
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
-from lmres.rendezvous.protocol.trail import Point
 from lmres.scout.hangs.report import HangReport, RankPace
 from lmres.scout.health.pairs import PairCheck
 from lmres.store.api import ROOT
 
 T = TypeVar("T")
+Point = tuple[float, int]
+"""A time in Unix seconds, and the step at that time."""
 
 FEW_AGENTS = 32
 """Up to this many agents all decide, and each vault reads the files of all ranks."""
@@ -42,10 +45,7 @@ MAX_SLOT = 1 << 16
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeyPattern:
     """The key of a record class. ``path``: area and name, such as ``rep/ready``. ``parts``: the fields that complete
-    the key.
-
-    ``is_lasting``: the record is still useful after its generation.
-    """
+    the key. ``is_lasting``: the record is still useful after its generation."""
 
     path: str
     parts: tuple[str, ...]
@@ -66,17 +66,23 @@ KINDS: dict[str, type] = {}
 """Record classes by path."""
 
 
-def stored(key: str, *, is_lasting: bool = False) -> Callable[[type[T]], type[T]]:
+def declare(key: str, kind: type, *, is_lasting: bool = False) -> None:
     """Declare the key of a record class, with the names of its fields in braces."""
+    path = key.partition("/{")[0]
+    PLACES[kind] = KeyPattern(path=path, parts=tuple(re.findall(r"\{(\w+)\}", key)), is_lasting=is_lasting)
+    KINDS[path] = kind
 
-    def declare(kind: type[T]) -> type[T]:
-        parts = tuple(re.findall(r"\{(\w+)\}", key))
-        path = key.partition("/{")[0]
-        PLACES[kind] = KeyPattern(path=path, parts=parts, is_lasting=is_lasting)
-        KINDS[path] = kind
+
+@dataclass_transform(frozen_default=True, kw_only_default=True)
+def stored(key: str, *, is_lasting: bool = False) -> Callable[[type[T]], type[T]]:
+    """Make a class a frozen dataclass, and declare its key."""
+
+    def make(body: type[T]) -> type[T]:
+        kind = dataclass(frozen=True, slots=True, kw_only=True)(body)
+        declare(key, kind, is_lasting=is_lasting)
         return kind
 
-    return declare
+    return make
 
 
 @lru_cache(maxsize=32_768)  # a decision asks for several keys of each node, again and again
@@ -132,19 +138,32 @@ class Keys:
         return f"{self.leases}{node_id}"
 
     def of(self, kind: type, *parts: str | int) -> str:
-        """Return the key of a record. If only the first parts are given, return the prefix of all keys that start
-        with them."""
+        """Return the key of a record. With only its first parts, return the prefix of all keys that have them."""
         return self.base + _path(kind, parts)
 
     def of_record(self, record: object) -> str:
         return self.of(type(record), *(getattr(record, part) for part in PLACES[type(record)].parts))
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OfAgent:
+    """A record about one incarnation of a node's agent."""
+
+    node_id: str
+    incarnation: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OfWorkers(OfAgent):
+    """A record about its workers in one generation."""
+
+    generation: int
+
+
 # -- the run ----------------------------------------------------------------------------------------------------------
 
 
 @stored("reg/config")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig:
     """The settings that all agents of the run must share. The first agent writes them; they never change.
 
@@ -170,11 +189,10 @@ class RunConfig:
         return self.max_nodes > FEW_AGENTS
 
 
-stored("ctl/plan/{generation}")(Plan)
+declare("ctl/plan/{generation}", Plan)
 
 
 @stored("ctl/formed/{generation}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Formed:
     """The address where the group meets. Slot 0 writes it when all nodes of the plan are ready; it never changes."""
 
@@ -184,7 +202,6 @@ class Formed:
 
 
 @stored("ctl/group/{generation}/{group}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class GroupFormed(Formed):
     """The same for one group of ``mode: quorum``."""
 
@@ -192,7 +209,6 @@ class GroupFormed(Formed):
 
 
 @stored("ctl/call/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
     """What the decision of a decider asks of the agents that do not decide (``decider.py``).
 
@@ -207,9 +223,9 @@ class Call:
 
     OPTIONAL = ("parts", "group", "takes", "beyond")
 
-    node_id: str
-    incarnation: str
     generation: int
+    node_id: str = ""
+    incarnation: str = ""
     freeze: bool = False
     look_since: int = 0
     pause: bool = False
@@ -223,7 +239,6 @@ class Call:
 
 
 @stored("ctl/finished")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Finished:
     """The result of the run. Written once, by one agent.
 
@@ -240,7 +255,6 @@ class Finished:
 
 
 @stored("ctl/removed")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Removed:
     """The last removal of old records (``removal.py``). ``number`` counts from 1. ``generation``: the newest whose
     details are not kept. ``paths``: the deleted keys below the run's folder; one that ends with "/" is a folder."""
@@ -251,7 +265,6 @@ class Removed:
 
 
 @stored("reg/stop")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class StopRequest:
     """A request to stop the run: the operator's, or that of the node ``store_host``, whose store ends ``within_ms``.
 
@@ -267,7 +280,6 @@ class StopRequest:
 
 
 @stored("reg/own-checkpoint/{use}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class OwnCheckpoint:
     """The program has ``saved`` a file of its own after a step of this job, or its set-up has ``loaded`` one."""
 
@@ -275,7 +287,6 @@ class OwnCheckpoint:
 
 
 @stored("reg/rehearsal")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Rehearsal:
     """The operator's request to restart the workers of ``generation`` without a loss. ``number`` counts from 1."""
 
@@ -288,7 +299,6 @@ class Rehearsal:
 
 
 @stored("reg/declined/{number}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Declined:
     """The rehearsal with this number does not take place, and why."""
 
@@ -297,7 +307,6 @@ class Declined:
 
 
 @stored("reg/rollback")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Rollback:
     """The operator's request to take the workers of ``generation`` back to ``step``. ``number`` counts from 1."""
 
@@ -311,7 +320,6 @@ class Rollback:
 
 
 @stored("reg/no-rollback/{number}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RollbackDeclined:
     """The rollback with this number does not take place, and why."""
 
@@ -323,8 +331,7 @@ class RollbackDeclined:
 
 
 @stored("reg/member/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Member:
+class Member(OfAgent):
     """The registration of an agent, written by the agent itself. A new incarnation replaces it.
 
     ``boot_id``, ``pid`` and ``pid_start`` (clock ticks since boot) identify the process exactly. ``pulse_port``: the
@@ -333,8 +340,6 @@ class Member:
     0 if not known. ``node_rank``, ``host_index``: its number from the user and from the scheduler, if it has one.
     """
 
-    node_id: str
-    incarnation: str
     address: str
     host: str
     boot_id: str
@@ -353,7 +358,6 @@ class Member:
 
 
 @stored("ctl/observers")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class FirstDeciders:
     """The deciding agents until the first plan. The other agents read no registrations but theirs."""
 
@@ -374,7 +378,6 @@ class RosterRow(NamedTuple):
 
 
 @stored("ctl/roster")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Roster:
     """The members of the run at ``revision``, written with the first plan (``roster.py``).
 
@@ -387,15 +390,10 @@ class Roster:
 
 
 @stored("reg/door")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegistrationFence:
-    """The agent that registered last. An agent that deletes the records compares it, so that no new registration is
-    lost."""
+class RegistrationFence(OfAgent):
+    """The agent that registered last. A deletion of records compares it, so that no new registration is lost."""
 
     TAG = "Door"
-
-    node_id: str
-    incarnation: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -445,7 +443,7 @@ class Lease:
     ``step``: the newest step that a worker has completed. ``warm``: the number of warm workers that are ready, None if
     the node keeps none. ``paces``: the speed of the local ranks. ``clock_s``: what the host's clock showed (Unix
     seconds), to find clocks that differ. ``round_trips_us``: to some other nodes, by their ids. ``trail``: the
-    steps over time, while the node has held the first slot.
+    steps over time, while the node has held the first slot. No decision uses it.
     """
 
     OPTIONAL = ("participation", "round_trips_us", "trail", "facts")
@@ -465,8 +463,7 @@ class Lease:
 
 
 @stored("reg/gone/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Gone:
+class Gone(OfAgent):
     """The final record of an incarnation that left or was declared lost. Written by its own agent or by a decider.
 
     ``how``: ``left`` by itself, declared ``lost`` by another agent, or ``refused`` when it joined. ``planned``: it was
@@ -474,8 +471,6 @@ class Gone:
     in its lease. ``witnesses``: the nodes whose closed connections led to the declaration.
     """
 
-    node_id: str
-    incarnation: str
     how: Literal["left", "lost", "refused"]
     reason: str
     by: str
@@ -486,7 +481,6 @@ class Gone:
 
 
 @stored("reg/refused/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Refused:
     """An agent that could not join, and why. It writes this itself, so that the others can say why it is missing."""
 
@@ -496,8 +490,7 @@ class Refused:
 
 
 @stored("reg/parted/{node_id}/{by}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PeerLoss:
+class PeerLoss(OfAgent):
     """A witness (``by``) reports that its connections to this incarnation broke (``peer_loss.py``). ``back``: they
     work again.
 
@@ -507,8 +500,6 @@ class PeerLoss:
 
     TAG = "Parted"
 
-    node_id: str
-    incarnation: str
     by: str
     by_incarnation: str
     number: int
@@ -517,7 +508,6 @@ class PeerLoss:
 
 
 @stored("reg/hold/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Hold:
     """The operator drains or readmits a node; the latest record counts. ``generation``: the newest one at that time."""
 
@@ -528,8 +518,7 @@ class Hold:
 
 
 @stored("reg/leaving/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PreemptionNotice:
+class PreemptionNotice(OfAgent):
     """A signal told this agent to end. ``within_ms``: its time limit, counted from this record.
 
     Only an agent that holds a slot writes it, or one whose store ends with it.
@@ -537,62 +526,48 @@ class PreemptionNotice:
 
     TAG = "Leaving"
 
-    node_id: str
-    incarnation: str
     reason: str
     within_ms: int
 
 
 @stored("reg/health/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HostHealth:
+class HostHealth(OfAgent):
     """Whether the host of this incarnation is healthy enough to train. ``reason``: one line, empty if it is."""
 
-    node_id: str
-    incarnation: str
     fit: bool
     reason: str = ""
 
 
-stored("rep/pair-check/{node_id}/{by}")(PairCheck)
+declare("rep/pair-check/{node_id}/{by}", PairCheck)
 
 
 # -- a generation -----------------------------------------------------------------------------------------------------
 
 
 @stored("rep/ready/{generation}/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Ready:
+class Ready(OfWorkers):
     """The node has stopped its old workers and waits for the new group.
 
     ``restarts_left``: torch's remaining restarts on this agent, None if not known.
     """
 
-    generation: int
-    node_id: str
-    incarnation: str
     address: str
     master_port: int
     restarts_left: int | None
 
 
 @stored("rep/done/{generation}/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Done:
+class Done(OfWorkers):
     """All workers of the node ended with exit code 0, and no signal has made them. ``step``: their last, if known.
     ``has_stopped_itself``: the program has left its loop by a clock, so its training is not over."""
 
     OPTIONAL = ("step", "has_stopped_itself")
 
-    generation: int
-    node_id: str
-    incarnation: str
     step: int | None = None
     has_stopped_itself: bool | None = None
 
 
 @stored("rep/recovered/{generation}/{node_id}", is_lasting=True)
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Recovered:
     """How a recovery went on one node. ``phases``: the duration of each in seconds, None where not known.
 
@@ -618,7 +593,6 @@ class Recovered:
 
 
 @stored("reg/unprotected/{generation}/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Unprotected:
     """Why the workers of a node train without captures that can be restored. Empty: they are protected again."""
 
@@ -628,7 +602,6 @@ class Unprotected:
 
 
 @stored("reg/unsought/{generation}/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Unsought:
     """Which loop or object the workers of a node can not restore, and what a failure then costs. Empty: none now."""
 
@@ -638,8 +611,7 @@ class Unsought:
 
 
 @stored("reg/imports/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProgramImports:
+class ProgramImports(OfAgent):
     """What the program imports, so that fork servers of standbys can import it in advance. Slot 0 writes it.
 
     ``names``: as packed by ``lmres.link.modules``; empty without warm workers. ``packages``: the installed
@@ -648,19 +620,14 @@ class ProgramImports:
 
     OPTIONAL = ("packages",)
 
-    node_id: str
-    incarnation: str
     names: str
     packages: tuple[str, ...] = ()
 
 
 @stored("rep/equipment/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Equipment:
+class Equipment(OfAgent):
     """What should be the same on all hosts, by name: the program's packages, the GPU driver, the active RDMA ports."""
 
-    node_id: str
-    incarnation: str
     parts: dict[str, str]
 
 
@@ -668,7 +635,6 @@ class Equipment:
 
 
 @stored("rep/evidence/{generation}/{reporter}/{number}", is_lasting=True)
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
     """One failure as a witness saw it. ``number`` counts the evidence of this witness.
 
@@ -702,51 +668,38 @@ class Evidence:
 
 
 @stored("reg/output/{generation}/{node_id}", is_lasting=True)
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LastOutput:
+class LastOutput(OfWorkers):
     """The last lines that rank 0 printed in a generation that failed, if torchrun writes them to a file."""
 
-    generation: int
-    node_id: str
-    incarnation: str
     lines: tuple[str, ...]
 
 
-stored("rep/sighting/{generation}/{node_id}")(HangReport)
+declare("rep/sighting/{generation}/{node_id}", HangReport)
 
 
 @stored("rep/paused/{generation}/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Paused:
+class Paused(OfWorkers):
     """Where the workers of a node are paused, or how far they may still run (``pausing.py``).
 
     ``reach``: the step that no worker here passes without a pause, 0 if they run again. ``step``: the boundary at which
     all of them are paused with their states captured, None before that. ``problem``: why they can not pause.
     """
 
-    generation: int
-    node_id: str
-    incarnation: str
     reach: int
     step: int | None = None
     problem: str = ""
 
 
 @stored("rep/signalled/{generation}/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Signalled:
+class Signalled(OfWorkers):
     """A worker of this node holds a signal back until the step is captured (``planner/signals.py``). ``number`` counts
     such signals from 1."""
 
-    generation: int
-    node_id: str
-    incarnation: str
     number: int
     name: str
 
 
 @stored("ctl/delivery")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Delivery:
     """The programs may get the signals that were reported up to this revision."""
 
@@ -754,7 +707,6 @@ class Delivery:
 
 
 @stored("reg/growth/{generation}/{number}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Growth:
     """The workers must pause, so that these standbys get slots (``planner/growth.py``). ``number`` counts from 1."""
 
@@ -767,7 +719,6 @@ class Growth:
 
 
 @stored("reg/no-growth/{generation}/{number}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class GrowthDeclined:
     """The growth with this number does not take place, and why."""
 
@@ -782,38 +733,30 @@ RestartRequest = Rehearsal | Rollback | Growth
 
 # -- states -----------------------------------------------------------------------------------------------------------
 
-stored("rep/holdings/{node_id}")(Holdings)
+declare("rep/holdings/{node_id}", Holdings)
 
 
 @stored("reg/vault/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class VaultAddress:
+class VaultAddress(OfAgent):
     """Where the vault of a node listens, for the agents that do not read all ``Holdings``."""
 
     OPTIONAL = ("group",)
 
-    node_id: str
-    incarnation: str
     address: str
     port: int
     group: int | None = None
 
 
 @stored("reg/saved/{generation}/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Saved:
+class Saved(OfWorkers):
     """Whether this node wrote the states that it had to write to files. ``problem``: why not."""
 
-    generation: int
-    node_id: str
-    incarnation: str
     step: int
     origin: int
     problem: str = ""
 
 
 @stored("reg/banned/{step}/{origin}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Banned:
     """A state that led to a failure or can not be restored. It is never restored again."""
 
@@ -823,7 +766,6 @@ class Banned:
 
 
 @stored("reg/group-banned/{group}/{step}/{origin}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class GroupBanned(Banned):
     """The same for one group of ``mode: quorum``. The others have states of their own with these numbers."""
 
@@ -855,7 +797,6 @@ class EpochMember:
 
 
 @stored("reg/epoch")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Epoch:
     """The living replicas, as their workers have committed them (``lmres.quorum.epoch``). ``finished``: the slots whose
     replicas have completed the training."""
@@ -884,7 +825,6 @@ class Epoch:
 
 
 @stored("reg/begun")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Begun:
     """Whether the training has begun, so that a new worker needs the state of another. Until then all replicas wait for
     each other, to begin the program together. Workers write it."""
@@ -893,18 +833,13 @@ class Begun:
 
 
 @stored("rep/stepped/{generation}/{node_id}")
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stepped:
+class Stepped(OfWorkers):
     """In ``mode: quorum``, all workers of the node have the training state, and have made ``step`` with it."""
 
-    generation: int
-    node_id: str
-    incarnation: str
     step: int
 
 
 @stored("reg/asked/{generation}/{group}")
-@dataclass(frozen=True, slots=True, kw_only=True)
 class LeaveRequest:
     """The workers of this group were asked to leave the training. It is written together with the epoch that asks.
 

@@ -80,9 +80,7 @@ class RecordRemoval:
             created = {entry.key: entry.create_revision for entries in result.reads for entry in entries}
             known = (key for key in view.stored if key.startswith((keys.ctl, keys.reg)))
             deleted = {key for key in known if key not in created or view.stored[key].created not in (0, created[key])}
-            deleted |= {
-                key for key, each in view.stored.items() if _is_old_detail(view, each.record, removed.generation)
-            }
+            deleted |= _old_details(view, removed.generation).keys()
         if self.cache.registered and keys.of(Member, self.cache.me.node_id) in deleted:
             raise Displaced
         # The answer may be newer than the view, whose newest generation must stay complete until it has the next plan.
@@ -115,9 +113,8 @@ class RecordRemoval:
 
     def _old_paths(self, generation: int) -> list[str]:
         """Return the old keys and folders that fit into one transaction. ``generation``: the newest old one."""
-        view, paths = self.cache.view, list[str]()
-        needed = _needed_plans(view)
-        for group in (*_old_generations(view, generation, needed), *_old_nodes(self.cache, generation)):
+        paths: list[str] = []
+        for group in (*_old_generations(self.cache.view, generation), *_old_nodes(self.cache, generation)):
             if len(paths) + len(group) <= MAX_PATHS:
                 paths += group
         return sorted(set(paths))
@@ -139,33 +136,29 @@ def _generation_of(record: object) -> int | None:
     return getattr(record, "generation", None) if record and PLACES[type(record)].is_of_generation else None
 
 
-def _is_old_detail(view: View, record: object, generation: int) -> bool:
-    number = _generation_of(record) or 0
-    return isinstance(record, (*DETAILS, GroupFormed)) and number <= generation and number not in view.in_force
+def _old_details(view: View, generation: int) -> dict[str, str]:
+    """Return the keys of the details up to this generation, each with its folder. Those in force are left out."""
+    found = {}
+    for key, stored in view.stored.items():
+        number = _generation_of(stored.record) or 0
+        if isinstance(stored.record, (*DETAILS, GroupFormed)) and number <= generation and number not in view.in_force:
+            found[key] = view.keys.of(type(stored.record), number)
+    return found
 
 
-def _old_generations(view: View, generation: int, needed: set[int]) -> Iterator[list[str]]:
-    """Yield the keys and folders of old generations. The plan of ``generation`` stays: the next one starts from it."""
-    keys = view.keys
-    old = (stored.record for stored in view.stored.values() if _is_old_detail(view, stored.record, generation))
-    yield from ([folder] for folder in sorted({keys.of(type(record), record.generation) for record in old}))
-    for kind in (Plan, Formed):
-        for _, record in view.under(kind):
-            number = _generation_of(record) or 0
-            if number < generation and not (kind is Plan and number in needed):
-                yield [keys.of_record(record), *([keys.starts(number)] if getattr(record, "parts", ()) else [])]
+def _old_generations(view: View, generation: int) -> Iterator[list[str]]:
+    """Yield the keys and folders of old generations. The plan of ``generation`` stays: the next one starts from it.
 
-
-def _needed_plans(view: View) -> set[int]:
-    """Return the generations whose plans the rules read at any age.
-
-    The first shows whether the job began from files. The one with the most steps shows whether the policy's rehearsal
-    is past. A replica may still run by an old plan.
+    Rules read some plans at any age. The first shows whether the job began from files. The one with the most steps
+    shows whether the policy's rehearsal is past. A replica may still run by an old plan.
     """
-    if not (plans := view.plans_after(0)):
-        return set()
-    furthest = max(reversed(plans), key=lambda plan: max(plan.steps_made, plan.recovery_step))
-    return {1, furthest.generation, *view.in_force}
+    yield from ([folder] for folder in sorted(set(_old_details(view, generation).values())))
+    keys, plans = view.keys, view.plans_after(0)
+    furthest = max(reversed(plans), key=lambda plan: max(plan.steps_made, plan.recovery_step), default=None)
+    for plan in plans:
+        if 1 < plan.generation < generation and plan is not furthest and plan.generation not in view.in_force:
+            yield [keys.of_record(plan), *([keys.starts(plan.generation)] if plan.parts else [])]
+    yield from ([keys.of_record(formed)] for _, formed in view.under(Formed) if formed.generation < generation)
 
 
 def _old_nodes(cache: StoreCache, generation: int) -> Iterator[list[str]]:

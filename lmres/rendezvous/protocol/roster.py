@@ -29,10 +29,8 @@ def roster_of(view: View, plan: Plan) -> Roster:
 
 
 def _row(view: View, member: Member) -> RosterRow:
-    at = view.get(VaultAddress, member.node_id)
-    vault = None
-    if at is not None and at.incarnation == member.incarnation:
-        vault = ("" if at.address == member.address else at.address, at.port, at.group)
+    at = view.current(VaultAddress, member.node_id)
+    vault = None if at is None else ("" if at.address == member.address else at.address, at.port, at.group)
     domain = "" if member.failure_domain == member.node_id else member.failure_domain
     return RosterRow(view.revision_of(Member, member.node_id), member.address, member.pulse_port, domain, vault)
 

@@ -122,9 +122,7 @@ class StoreCache:
         """Return whether the next request must read the whole of ``reg``."""
         if self._members == "all":
             return False
-        lacks_roster = (
-            not self.knows_members and self.view.newest_plan() is not None and usable_roster(self.view) is None
-        )
+        lacks_roster = not self.knows_members and self.view.generation > 0 and usable_roster(self.view) is None
         return lacks_roster or self.wants_all_leases or (self.registered and self.decider_index() is not None)
 
     def _lacks_members(self) -> bool:
@@ -233,8 +231,7 @@ class StoreCache:
         return Put(key=self.keys.of_record(record), value=packed(record))
 
     def signed(self, record: Record) -> Record:
-        """Return a fact of this host with the agent's node id and current incarnation, if the record names its
-        writer."""
+        """Return a fact of this host with the agent's node id and current incarnation, if it names its writer."""
         node_id, incarnation = ("by", "by_incarnation") if isinstance(record, PeerLoss) else ("node_id", "incarnation")
         if not hasattr(record, node_id) or not hasattr(record, incarnation):
             return record
@@ -253,12 +250,8 @@ class StoreCache:
         return (yield from self.write(self.put(record)))
 
     def compare_and_set(self, *records: object, unless_changed: tuple[str, ...] = ()) -> Asked:
-        """Write these records together. Return whether that was done.
-
-        Args:
-            records: they are written only if none of their keys was written since this agent last read it.
-            unless_changed: further keys for which the same must hold.
-        """
+        """Write these records together, unless one of their keys or of ``unless_changed`` was written since this agent
+        read it. Return whether that was done."""
         removed = (self.keys.of(Removed),) if unless_changed else ()  # or they were written and removed
         keys = (*map(self.keys.of_record, records), *unless_changed, *removed)
         return (yield from self.write(*map(self.put, records), compares=tuple(map(self.view.unchanged, keys))))
@@ -287,8 +280,10 @@ class StoreCache:
         )
         if result.revision < known:
             raise StoreReset
-        damaged = self.keys.of(Member, self.me.node_id) in self.view.problems
-        if (damaged or not result.succeeded) and not (yield from self._restore_registration(inputs)):
+        is_registered = result.succeeded
+        if self.keys.of(Member, self.me.node_id) in self.view.problems:  # its text is damaged, so it is written again
+            is_registered = yield from self.write(self.put(self.me), self.beat(inputs))
+        if not is_registered:
             raise Displaced
         self._counter += 1
         self._leases_revision = result.revision if has_all else 0
@@ -322,12 +317,6 @@ class StoreCache:
         self.view, self._reports_read, self._fetched, self._basis = View(keys=self.keys), 0, 0, None
         self._members, self._looked_up, self._leases_revision = "few", None, 0
 
-    def _restore_registration(self, inputs: Inputs) -> Asked:
-        """Write the own registration again if its text is damaged. Return whether that was done."""
-        if self.keys.of(Member, self.me.node_id) not in self.view.problems:
-            return False
-        return (yield from self.write(self.put(self.me), self.beat(inputs)))
-
     def restore_lasting(self) -> Requests:
         """Repair records that never change, if their text was damaged after this agent had read them."""
         for key in sorted(self.view.problems):
@@ -336,7 +325,6 @@ class StoreCache:
                 yield from self.compare_and_set(stored.record)
 
     def beat(self, inputs: Inputs) -> Put:
-        """Return the next heartbeat."""
         lease = replace(inputs.lease, incarnation=self.me.incarnation, counter=self._counter + 1)
         return Put(key=self.keys.lease(self.me.node_id), value=encode(lease))
 
@@ -377,15 +365,10 @@ class StoreCache:
             witnesses=witnesses,
         )
         lease = Compare(key=self.keys.lease(member.node_id), mod_revision=self.leases.seen(member.node_id).revision)
-        won = yield from self.write(
-            self.put(gone),
-            compares=(
-                lease,
-                *(self.view.unchanged(self.keys.of(kind, member.node_id)) for kind in (Member, Gone)),
-                *(self.view.unchanged(self.keys.of(PeerLoss, member.node_id, by)) for by in witnesses),
-                *(self.view.unchanged(self.keys.of(Gone, by)) for by in witnesses),
-            ),
-        )
+        keys = [self.keys.of(kind, member.node_id) for kind in (Member, Gone)]
+        keys += [self.keys.of(PeerLoss, member.node_id, by) for by in witnesses]
+        keys += [self.keys.of(Gone, by) for by in witnesses]
+        won = yield from self.write(self.put(gone), compares=(lease, *map(self.view.unchanged, keys)))
         if won:
             self.leases.forget(member.node_id)
             self._leases_revision = 0
@@ -393,11 +376,8 @@ class StoreCache:
 
     def resign(self, how: Literal["left", "refused"], reason: str, *, planned: bool) -> Requests:
         """Write the ``Gone`` record of this agent's own incarnation."""
-        me = self.me
-        gone = Gone(
-            node_id=me.node_id, incarnation=me.incarnation, how=how, reason=reason, by=me.node_id, planned=planned
-        )
-        yield from self.compare_and_set(gone)
+        gone = Gone(node_id="", incarnation="", how=how, reason=reason, by=self.me.node_id, planned=planned)
+        yield from self.compare_and_set(self.signed(gone))
         self.registered = False
 
     def clear(self) -> Requests:
@@ -409,31 +389,27 @@ class StoreCache:
     # -- deciders -----------------------------------------------------------------------------------------------------
 
     def deciders(self) -> tuple[str, ...]:
-        """Return the node ids of the agents that watch all members and decide: active nodes in slot order, then
-        standbys."""
+        """Return the node ids of the deciders: active nodes in slot order, then standbys."""
         if not self.knows_members:
             return tuple(m.node_id for m in self.view.live_among(self._first_deciders()))
         members, plan = self.view.live_members(), self.view.newest_plan()
         if self._order is None or self._order[0] is not members or self._order[1] is not plan:
             order = self.view.deciding_order()
-            all_decide = len(order) <= FEW_AGENTS and not self._is_gathering()
+            all_decide = len(order) <= FEW_AGENTS and plan is not None
             self._order = members, plan, order if all_decide else order[:DECIDERS]
         return self._order[2]
-
-    def _is_gathering(self) -> bool:
-        return self.view.newest_plan() is None
 
     def name_deciders(self) -> Requests:
         """Keep ``FirstDeciders`` up to date. If none of them lives, this agent names itself. One such write wins, and
         only the winner reads all registrations to find the true deciders."""
-        while self._is_gathering() and self.registered and (self.knows_members or not self.deciders()):
+        while not self.view.generation and self.registered and (self.knows_members or not self.deciders()):
             named = FirstDeciders(node_ids=self.deciders() or (self.me.node_id,))
             if self.view.holds(named) or not (yield from self.compare_and_set(named)):
                 return
 
     def peers(self) -> tuple[Member, ...]:
         """Return the live members that know of each other: all, or the deciders before the first plan."""
-        if not self._is_gathering():
+        if self.view.generation:
             return self.view.live_members()
         return self.view.derived("peers", lambda: self.view.live_among(self.deciders()))
 
@@ -446,11 +422,9 @@ class StoreCache:
         return self.view.derived("watched", self._watched)
 
     def _watched(self) -> tuple[Member, ...]:
-        live = self.view.live_members()
-        if self.decider_index() is None:
-            deciders = set(self.deciders())
-            live = tuple(m for m in live if m.node_id in deciders)
-        return tuple(m for m in live if m.node_id != self.me.node_id)
+        deciders, me = set(self.deciders()), self.me.node_id
+        others = (m for m in self.view.live_members() if m.node_id != me)
+        return tuple(m for m in others if me in deciders or m.node_id in deciders)
 
     def give_up_silent(self, member: Member, now_ms: int) -> Asked:
         """Declare a member lost because its lease has expired."""

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.pausing import allowed_ms
-from lmres.rendezvous.protocol.plan import Outage
+from lmres.rendezvous.protocol.plan import Outage, Plan
 from lmres.rendezvous.protocol.planner import growth, network
 from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Wait
-from lmres.rendezvous.protocol.planner.hang_reports import INSPECT_MS, is_wanted, uninspected
+from lmres.rendezvous.protocol.planner.hang_reports import INSPECT_MS, uninspected, wanted_since
 from lmres.rendezvous.protocol.planner.preemption import Phase
 from lmres.rendezvous.protocol.planner.resume import REPORT_MS, unreported
 from lmres.rendezvous.protocol.planner.vacancies import candidates
-from lmres.rendezvous.protocol.records import Done, Epoch, Ready
+from lmres.rendezvous.protocol.records import Epoch, Ready
 from lmres.rendezvous.protocol.rounds import AgentSettings
 from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import View
@@ -80,7 +80,7 @@ class Timing:
     _seen: _Generation = field(default_factory=lambda: _Generation(number=0, plan_ms=0))
     _started_ms: int | None = None
     _enough_ms: int | None = None
-    """Since when there are enough nodes for the first start."""
+    """Since when there are enough nodes for the first start, whatever their health."""
     _standbys_seen_ms: dict[tuple[str, int], int] = field(default_factory=dict)
     """By incarnation and last declined growth, since when a standby is healthy."""
     _epoch_seen: tuple[object, int, int] = (None, 0, 0)
@@ -113,43 +113,52 @@ class Timing:
         if self._seen.formed_ms is None and self.view.formed(generation) is not None:
             self._seen.formed_ms = now_ms
 
-    def is_pausing(self, now_ms: int) -> bool:
-        """Return whether the newest plan still waits for the network to recover."""
+    def is_pausing(self, plan: Plan, now_ms: int) -> bool:
+        """Return whether the pause still lasts that the newest plan wants before its workers start."""
+        if plan.outage is None:
+            return False
         self.mark_plan(now_ms)
-        plan, waited_ms = self.view.newest_plan(), self.cache.leases.attended_ms(now_ms) - self._seen.plan_ms
-        return plan is not None and plan.outage is not None and waited_ms < plan.outage.pause_ms
+        return self.cache.leases.attended_ms(now_ms) - self._seen.plan_ms < plan.outage.pause_ms
 
     # -- before a decision --------------------------------------------------------------------------------------------
 
     def observed(self, now_ms: int, leaving: Phase) -> ClockFacts:
         """Return the times as the facts of a decision. ``leaving``: as in ``ClockFacts``."""
-        cache, leases, settings, seen = self.cache, self.cache.leases, self.settings, self._seen
-        attended_ms = leases.attended_ms(now_ms)
+        cache, leases, settings, seen, view = self.cache, self.cache.leases, self.settings, self._seen, self.view
+        attended_ms, plan = leases.attended_ms(now_ms), view.newest_plan()
+
+        def has_lasted(since_ms: int | None, limit_ms: int) -> bool:
+            return since_ms is not None and attended_ms - since_ms >= limit_ms
+
+        if plan is None:
+            self._enough_ms = _since(self._enough_ms, len(view.usable()) >= settings.config.min_nodes, attended_ms)
+        half_ms = settings.join_timeout_ms // 2  # so a wait for better nodes never ends an agent
+        is_order_late = has_lasted(self._enough_ms, settings.order_wait_ms) or has_lasted(self._started_ms, half_ms)
+        # A run that has trained waits longer for a state than a new job, because its end would lose what is in memory.
+        state_limit_ms = settings.files_timeout_ms if plan is None else settings.join_timeout_ms
         generation_ms = now_ms - seen.formed_ms if seen.formed_ms is not None else 0
-        waited_ms = attended_ms - seen.no_standby_ms if seen.no_standby_ms is not None else 0
-        watched = cache.watched() if self.group is None else self.view.live_members()
-        self._note_enough_nodes(attended_ms)
+        watched = cache.watched() if self.group is None else view.live_members()
+        unconfirmed = [n.node_id for n in (plan.active if plan else ()) if n.node_id not in (cache.me.node_id, "")]
+        if seen.evidence_ms is not None:
+            unconfirmed = [n for n in unconfirmed if leases.seen(n).heard_ms <= seen.evidence_ms]
+        overdue = (who for who, ms in seen.holdings_ms.items() if has_lasted(ms, REPORT_MS))
         return ClockFacts(
-            unconfirmed=self._unconfirmed(),
+            unconfirmed=frozenset(unconfirmed),
             late=self._late(attended_ms),
             silent=frozenset(m.node_id for m in watched if leases.is_silent(m.node_id, now_ms)),
-            unreadable=frozenset(n for n in self.view.unreadable_members() if leases.may_be_alive(n, now_ms)),
+            unreadable=frozenset(n for n in view.unreadable_members() if leases.may_be_alive(n, now_ms)),
             generation_ms=generation_ms,
-            wait_over=waited_ms >= settings.join_timeout_ms,
+            wait_over=has_lasted(seen.no_standby_ms, settings.join_timeout_ms),
             pause_overdue=self._pause_overdue(attended_ms, generation_ms),
             step=self._newest_step(),
-            abandoned=seen.abandoned[0] if attended_ms - seen.abandoned[1] < ABANDONED_MS else "",
+            abandoned="" if has_lasted(seen.abandoned[1], ABANDONED_MS) else seen.abandoned[0],
             leaving=leaving,
-            inspections_overdue=frozenset(n for n, ms in seen.reports_ms.items() if attended_ms - ms >= INSPECT_MS),
-            holdings_overdue=frozenset(
-                who[0]
-                for who, ms in seen.holdings_ms.items()
-                if attended_ms - ms >= REPORT_MS and cache.view.is_live(*who)
-            ),
-            state_overdue=self._is_state_overdue(attended_ms),
-            files_overdue=seen.files_ms is not None and attended_ms - seen.files_ms >= settings.files_timeout_ms,
-            healthy_overdue=self._is_healthy_overdue(attended_ms),
-            awaits_order=self._awaits_order(attended_ms),
+            inspections_overdue=frozenset(n for n, ms in seen.reports_ms.items() if has_lasted(ms, INSPECT_MS)),
+            holdings_overdue=frozenset(who[0] for who in overdue if cache.view.is_live(*who)),
+            state_overdue=has_lasted(seen.unknown_ms, state_limit_ms),
+            files_overdue=has_lasted(seen.files_ms, settings.files_timeout_ms),
+            healthy_overdue=plan is None and has_lasted(self._enough_ms, min(HEALTHY_MS, half_ms)),
+            awaits_order=self._enough_ms is not None and not is_order_late,
             standby_ms=self._standby_ms(attended_ms),
             reconnects=self._count_reconnects(attended_ms) if self.group is None else None,
         )
@@ -180,53 +189,8 @@ class Timing:
         self._standbys_seen_ms = {key: seen.get(key, attended_ms) for key in keys.values()}
         return {node_id: attended_ms - self._standbys_seen_ms[key] for node_id, key in keys.items()}
 
-    def _is_state_overdue(self, attended_ms: int) -> bool:
-        """Return whether the run has waited too long to learn whether there is a state.
-
-        A run that has trained waits longer than a new job, because its end would lose what is in memory.
-        """
-        settings, is_new = self.settings, self.view.newest_plan() is None
-        limit_ms = settings.files_timeout_ms if is_new else settings.join_timeout_ms
-        return self._seen.unknown_ms is not None and attended_ms - self._seen.unknown_ms >= limit_ms
-
-    def _note_enough_nodes(self, attended_ms: int) -> None:
-        """Remember since when there are enough nodes for the first start, whatever their health."""
-        view = self.view
-        if view.newest_plan() is not None:
-            return
-        there = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
-        if len(there) < self.settings.config.min_nodes:
-            self._enough_ms = None
-        elif self._enough_ms is None:
-            self._enough_ms = attended_ms
-
-    def _is_healthy_overdue(self, attended_ms: int) -> bool:
-        """Return whether enough nodes for a start have been there for a while, whatever their health."""
-        if self.view.newest_plan() is not None or self._enough_ms is None:
-            return False
-        return attended_ms - self._enough_ms >= min(HEALTHY_MS, self.settings.join_timeout_ms // 2)
-
-    def _awaits_order(self, attended_ms: int) -> bool:
-        """Return whether the first start may still wait for more nodes than it needs. That never ends an agent."""
-        if self._enough_ms is None or self._lasted_ms(attended_ms) >= self.settings.join_timeout_ms // 2:
-            return False
-        return attended_ms - self._enough_ms < self.settings.order_wait_ms
-
-    def _lasted_ms(self, attended_ms: int) -> int:
-        """Return how long this agent has taken part."""
-        return attended_ms - (self._started_ms or 0)
-
-    def _unconfirmed(self) -> frozenset[str]:
-        """Return the active nodes that have sent no heartbeat since the evidence arrived."""
-        plan, leases, since_ms = self.view.newest_plan(), self.cache.leases, self._seen.evidence_ms
-        if plan is None:
-            return frozenset()
-        others = [n.node_id for n in plan.active if n.node_id not in (self.cache.me.node_id, "")]
-        return frozenset(n for n in others if since_ms is None or leases.seen(n).heard_ms <= since_ms)
-
     def _late(self, attended_ms: int) -> frozenset[str]:
-        """Return nodes that are alive but do not become ready, for example because their old workers can not be
-        killed."""
+        """Return nodes that are alive but do not become ready, as when their old workers can not be killed."""
         view = self.view
         plan = view.newest_plan()
         if plan is None or plan.action == "stop" or view.formed(plan.generation) is not None:
@@ -253,16 +217,9 @@ class Timing:
 
     # -- after a decision ---------------------------------------------------------------------------------------------
 
-    def note_abandoned(self, what: str, now_ms: int) -> None:
-        """Remember that this replacement was given up, because it would lose too many steps."""
-        self._seen.abandoned = (what, self.cache.leases.attended_ms(now_ms))
-
     def note_pause(self, now_ms: int, *, wanted: bool, beyond: int = 0) -> None:
         self._seen.beyond = max(beyond, self._seen.beyond) if wanted else 0
-        if not wanted:
-            self._seen.pausing_ms = None
-        elif self._seen.pausing_ms is None:
-            self._seen.pausing_ms = self.cache.leases.attended_ms(now_ms)
+        self._seen.pausing_ms = _since(self._seen.pausing_ms, wanted, self.cache.leases.attended_ms(now_ms))
 
     def note_asked(self, asked: Iterable[str], now_ms: int) -> None:
         """Remember since when the decision waits for reports on the workers of the ``asked`` nodes.
@@ -271,9 +228,7 @@ class Timing:
         """
         view, plan, seen = self.view, self.view.newest_plan(), self._seen
         if plan is not None and seen.reports_ms:
-            left = (
-                uninspected(view, plan, frozenset(view.by_node(Done, plan.generation))) if is_wanted(view, plan) else ()
-            )
+            left = uninspected(view, plan) if wanted_since(view, plan) else ()
             seen.reports_ms = {n: seen.reports_ms[n] for n in left if n in seen.reports_ms}
         for node_id in asked:
             seen.reports_ms.setdefault(node_id, self.cache.leases.attended_ms(now_ms))
@@ -284,35 +239,24 @@ class Timing:
         return self._seen.reports_ms.keys()
 
     def note_wait(self, wait: Wait, now_ms: int) -> bool:
-        """Remember since when the decision waits, and for which nodes. Return whether the first start has taken too
-        long."""
+        """Remember since when the decision waits, and for what. Return whether the first start has taken too long."""
         view, seen, attended_ms = self.view, self._seen, self.cache.leases.attended_ms(now_ms)
         seen.proposed_ms = None
-        if not wait.for_standby and not wait.unreported:
-            seen.no_standby_ms = None
-        elif wait.for_standby and seen.no_standby_ms is None:
-            seen.no_standby_ms = attended_ms
-        if not wait.for_state and not wait.unreported:
-            seen.unknown_ms = None
-        elif seen.unknown_ms is None:
-            seen.unknown_ms = attended_ms
-        if wait.is_steady:  # as after a rollback that was declined
-            seen.files_ms = None
-        elif wait.for_state and seen.files_ms is None:
-            seen.files_ms = attended_ms
-        # Without a freeze no node has to report.
-        left, whole = (
-            {*(unreported(view, view.newest_plan(), frozenset()) if wait.freeze else ()), *wait.takes},
-            self.cache.view,
-        )
+        if wait.abandoned:
+            seen.abandoned = (wait.abandoned, attended_ms)
+        if wait.for_standby or not wait.unreported:
+            seen.no_standby_ms = _since(seen.no_standby_ms, wait.for_standby, attended_ms)
+        seen.unknown_ms = _since(seen.unknown_ms, wait.for_state or bool(wait.unreported), attended_ms)
+        if wait.is_steady or wait.for_state:  # it is steady again after a rollback that was declined
+            seen.files_ms = _since(seen.files_ms, not wait.is_steady, attended_ms)
+        left = {*(unreported(view) if wait.freeze else ()), *wait.takes}  # without a freeze no node has to report
         seen.holdings_ms = {who: ms for who, ms in seen.holdings_ms.items() if who[0] in left}
-        for member in whole.live_among(wait.unreported):
+        for member in self.cache.view.live_among(wait.unreported):
             seen.holdings_ms.setdefault((member.node_id, member.incarnation), attended_ms)
-        return view.newest_plan() is None and self._lasted_ms(attended_ms) >= self.settings.join_timeout_ms
+        return view.newest_plan() is None and attended_ms - (self._started_ms or 0) >= self.settings.join_timeout_ms
 
     def left_ms(self, decision: Commit, now_ms: int) -> int:
-        """Return how long this agent waits for more evidence before it commits the plan; 0 or less means that it
-        commits now.
+        """Return how long this agent waits for more evidence before it commits the plan. 0 or less: it commits now.
 
         The time starts with the first proposal for this generation, so that new evidence can not delay a plan for ever.
         After a clear cause it starts with the first evidence, because the wait for the vaults' reports counts too.
@@ -326,3 +270,10 @@ class Timing:
             listen_ms = max(0, listen_ms - max(0, since_ms - seen.evidence_ms))
         index = self.cache.decider_index() or 0
         return listen_ms + STAGGER_MS * min(index, MAX_STAGGER) - (now_ms - since_ms)
+
+
+def _since(since_ms: int | None, lasts: bool, now_ms: int) -> int | None:
+    """Return when a condition began, None if it does not last. ``since_ms``: the previous result."""
+    if not lasts:
+        return None
+    return now_ms if since_ms is None else since_ms

@@ -20,7 +20,7 @@ from lmres.gemini.protocol.messages import Assignment, OldGroup, Prepare, SetAsi
 from lmres.gemini.protocol.placement import PlacedHost, placement
 from lmres.gemini.protocol.restore import copies_of
 from lmres.rendezvous.protocol.groups import group_of, group_view
-from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan
 from lmres.rendezvous.protocol.planner.preemption import sharing_of, writers_of
 from lmres.rendezvous.protocol.records import Member, VaultAddress
 from lmres.rendezvous.protocol.view import View
@@ -46,22 +46,18 @@ class VaultPlan:
 
     @property
     def places(self) -> tuple[VaultPeer, ...]:
-        """Return the addresses of the vaults that this node's vault may need. An address changes when a vault is
-        restarted."""
+        """The addresses of the vaults that this node's vault may need. A restarted vault has a new one."""
         return _peers(self, sorted({*self.standbys, *(n.node_id for n in self.plan.active)}))
 
 
 def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, replicas: int) -> Assignment:
     """Return what this node's vault keeps in the plan's generation."""
-    plan = vault_plan.plan
-    size = len(plan.active)
-    active = [PlacedHost(node_id=n.node_id, domain=vault_plan.domains.get(n.node_id, n.node_id)) for n in plan.active]
-    spare = [
-        PlacedHost(node_id=n, domain=vault_plan.domains.get(n, n))
-        for n in vault_plan.standbys
-        if _peer(vault_plan.holdings.get(n))
-    ]
-    partners = placement(active, replicas, spare).get(node_id, ())
+    plan, size = vault_plan.plan, len(vault_plan.plan.active)
+
+    def placed(nodes: Iterable[ActiveNode | VaultPeer]) -> list[PlacedHost]:
+        return [PlacedHost(node_id=n.node_id, domain=vault_plan.domains.get(n.node_id, n.node_id)) for n in nodes]
+
+    partners = placement(placed(plan.active), replicas, placed(_peers(vault_plan, vault_plan.standbys)))
     coordinator = plan.active[0].node_id
     return Assignment(
         generation=plan.origin,
@@ -69,25 +65,22 @@ def assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, re
         world_size=size * local_world_size,
         topology=topology_text(nodes=size, local_world_size=local_world_size),
         safe=(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None,
-        peers=_peers(vault_plan, partners),
-        coordinator=None if coordinator == node_id else _peer(vault_plan.holdings.get(coordinator)),
+        peers=_peers(vault_plan, partners.get(node_id, ())),
+        coordinator=None if coordinator == node_id else next(iter(_peers(vault_plan, [coordinator])), None),
         members=tuple(n.node_id for n in plan.active),
         is_resized=_old_shape(plan, local_world_size) is not None,
     )
 
 
 def preparation(vault_plan: VaultPlan, *, local_world_size: int, replicas: int = 1) -> Prepare | None:
-    """Return what this vault must prepare before the workers start, None if no step is restored or the node is a
-    standby."""
-    plan = vault_plan.plan
-    if not plan.recovery_step or vault_plan.slot is None:
+    """Return what this vault must prepare before the workers start. None for a standby, or if nothing is restored."""
+    plan, slot = vault_plan.plan, vault_plan.slot
+    if not plan.recovery_step or slot is None:
         return None
-    ranks = _ranks(vault_plan.slot, local_world_size)
+    ranks = _ranks(slot, local_world_size)
     key = (plan.recovery_step, plan.recovery_origin)
     old = _old_shape(plan, local_world_size)
-    nodes = (
-        _holders_for(plan, vault_plan.slot, local_world_size) if vault_plan.is_large else sorted(vault_plan.holdings)
-    )
+    nodes = _holders_for(plan, slot, local_world_size) if vault_plan.is_large else sorted(vault_plan.holdings)
     prepare = Prepare(
         generation=plan.origin,
         step=plan.recovery_step,
@@ -101,7 +94,7 @@ def preparation(vault_plan: VaultPlan, *, local_world_size: int, replicas: int =
     if old is None:
         return prepare
     group = _old_group(vault_plan, old)
-    backups = _backups(plan, vault_plan.slot, local_world_size, old, group.holders) if replicas > 1 else ()
+    backups = _backups(plan, slot, local_world_size, old, group.holders) if replicas > 1 else ()
     manifests = copies_of(vault_plan.holdings.values(), key, (*_donors(ranks, old), *backups))
     return replace(prepare, manifests=manifests, old=group, backups=backups)
 
@@ -124,10 +117,8 @@ def _backups(
     for old_slot, nodes in holders.items() if "durable" not in plan.recovery_source.values() else ():
         for rank in _ranks(old_slot, old.local_world_size) if len(nodes) == 1 else ():
             loading = (heir // local_world_size for heir in range(rank, size * local_world_size, old.world_size))
-            others = [
-                at for at in (*loading, old_slot % size, (old_slot + 1) % size) if plan.active[at].node_id not in nodes
-            ]
-            if others[:1] == [slot]:
+            slots = (*loading, old_slot % size, (old_slot + 1) % size)
+            if [at for at in slots if plan.active[at].node_id not in nodes][:1] == [slot]:
                 found.append(rank)
     return tuple(sorted(set(found) - set(_donors(_ranks(slot, local_world_size), old))))
 
@@ -206,20 +197,15 @@ def _ranks(slot: int | None, local_world_size: int) -> tuple[int, ...]:
 
 
 def _peers(vault_plan: VaultPlan, nodes: Iterable[str]) -> tuple[VaultPeer, ...]:
-    return tuple(p for n in nodes if (p := _peer(vault_plan.holdings.get(n))) is not None)
-
-
-def _peer(holdings: Holdings | None) -> VaultPeer | None:
-    if holdings is None or not holdings.port:
-        return None
-    return VaultPeer(node_id=holdings.node_id, address=holdings.address, port=holdings.port)
+    """Return the vaults of these nodes, as far as their addresses are known."""
+    found = (vault_plan.holdings[n] for n in nodes if n in vault_plan.holdings)
+    return tuple(VaultPeer(node_id=h.node_id, address=h.address, port=h.port) for h in found if h.port)
 
 
 def vault_plan_of(plan: Plan, slot: int | None, view: View) -> VaultPlan:
     """Return the vault's plan. The holdings of a node count only if its current incarnation reported them."""
-    members, found = view.live_members(), view.holdings()
-    reported = {m.node_id: found[m.node_id][1] for m in members if m.node_id in found}
-    holdings = {m.node_id: reported[m.node_id] for m in members if _is_from(reported.get(m.node_id), m)}
+    members, reported = view.live_members(), {(h.node_id, h.incarnation): h for _, h in view.under(Holdings)}
+    holdings = {m.node_id: held for m in members if (held := reported.get((m.node_id, m.incarnation)))}
     for _, at in view.under(VaultAddress):
         if view.is_live(at.node_id, at.incarnation):
             known = holdings.get(at.node_id) or Holdings(node_id=at.node_id, incarnation=at.incarnation, generation=0)
@@ -248,7 +234,3 @@ def nodes_needed(view: View, me: Member) -> tuple[str, ...]:
         slots = {0} | {copy.rank // config.local_world_size for copy in (own.copies if own is not None else ())}
         nodes += [plan.active[slot].node_id for slot in sorted(slots) if slot < len(plan.active)]
     return tuple(dict.fromkeys(filter(None, nodes)))[:_MAX_NEEDED]
-
-
-def _is_from(holdings: Holdings | None, member: Member) -> bool:
-    return holdings is not None and holdings.incarnation == member.incarnation

@@ -28,6 +28,7 @@ from lmres.rendezvous.protocol.records import (
     HostHealth,
     Keys,
     Member,
+    OfAgent,
     PeerLoss,
     PreemptionNotice,
     Refused,
@@ -39,9 +40,10 @@ from lmres.scout.failures import FailureClass
 from lmres.store.api import Compare, StoreEntry
 
 T = TypeVar("T")
+RecordOfAgent = TypeVar("RecordOfAgent", bound=OfAgent)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Stored:
     """A record with the revision of its last change. ``length``: of its newest text.
 
@@ -74,7 +76,6 @@ class View:
     _live: tuple[Member, ...] | None = None
     _live_lives: frozenset[tuple[str, str]] = frozenset()
     """Node id and incarnation of each one in ``_live``."""
-    _peer_losses: dict[str, tuple[tuple[int, PeerLoss], ...]] | None = None
     _derived: dict[Hashable, Any] = field(default_factory=dict)
 
     def derived(self, name: Hashable, compute: Callable[[], T]) -> T:
@@ -95,54 +96,36 @@ class View:
         self.revision = max(self.revision, revision)
 
     def _apply_one(self, entry: StoreEntry) -> None:
-        path = self._path(entry.key)
+        below = entry.key.removeprefix(self.keys.base)
+        path = "/".join(below.split("/", 2)[:2])  # area and name, such as ``ctl/plan``
         moved = path.replace("reg/", "rep/", 1)  # earlier releases kept the reports of a small run in ``reg``
         kind = KINDS.get(path) or KINDS.get(moved)
-        if kind is None:
+        if kind is None or not entry.key.startswith(self.keys.base):
             return
-        key = self.keys.base + entry.key.removeprefix(self.keys.base).replace(path, PLACES[kind].path, 1)
+        key = self.keys.base + below.replace(path, PLACES[kind].path, 1)
         try:
             record: Any = decode(kind, entry.value)
             if not self._belongs(record, key):
                 raise RecordError(f"{tag_of(type(record))} of another key found under {key}")
-            problem = ""
             self.problems.pop(key, None)
         except RecordError as error:
-            before = self.stored.get(key)
-            record, problem = before.record if before is not None else None, str(error)
-            self.problems[key] = problem
-        stored = Stored(
-            record=record,
-            revision=entry.mod_revision,
-            created=entry.create_revision,
-            problem=problem,
-            length=len(entry.value),
-        )
-        self.keep(kind, key, stored)
+            record = self.stored[key].record if key in self.stored else None
+            self.problems[key] = str(error)
+        problem = self.problems.get(key, "")
+        self.keep(kind, key, Stored(record, entry.mod_revision, entry.create_revision, problem, len(entry.value)))
 
     def keep(self, kind: type, key: str, stored: Stored) -> None:
-        """Add a record that has been read."""
         record = stored.record
         self.stored[key] = stored
         self._derived.clear()
         self._sections.setdefault(kind, {})[key] = stored
         if kind in (Member, Gone):
-            self._live = self._peer_losses = None
-        elif kind is PeerLoss:
-            self._peer_losses = None
-        if isinstance(record, Plan) and (
-            self._newest_plan is None or record.generation >= self._newest_plan.generation
-        ):
+            self._live = None
+        if isinstance(record, Plan) and record.generation >= self.generation:
             self._newest_plan = record
 
     def _belongs(self, record: object, key: str) -> bool:
         return self.keys.of_record(record) == key
-
-    def _path(self, key: str) -> str:
-        """Return the area and the name in a key, such as ``ctl/plan``. It is empty for a key of another run."""
-        if not key.startswith(self.keys.base):
-            return ""
-        return "/".join(key.removeprefix(self.keys.base).split("/", 2)[:2])
 
     def drop(self, keys: Iterable[str]) -> None:
         """Forget records that were deleted from the store."""
@@ -152,7 +135,7 @@ class View:
                 section.pop(key, None)
             self.problems.pop(key, None)
         self._derived.clear()
-        self._live = self._peer_losses = None
+        self._live = None
 
     # -- any record ---------------------------------------------------------------------------------------------------
 
@@ -160,6 +143,12 @@ class View:
         """Return the record of this class with these key parts, or None."""
         stored = self.stored.get(self.keys.of(kind, *parts))
         return stored.record if stored is not None and isinstance(stored.record, kind) else None
+
+    def current(self, kind: type[RecordOfAgent], *parts: str | int) -> RecordOfAgent | None:
+        """Return the record with these key parts, or None unless it is about its node's newest incarnation."""
+        record = self.get(kind, *parts)
+        member = self.member(record.node_id) if record is not None else None
+        return record if record and member and record.incarnation == member.incarnation else None
 
     def revision_of(self, kind: type, *parts: str | int) -> int:
         """Return the revision of the record's last change, 0 if there is none."""
@@ -211,7 +200,6 @@ class View:
         return self.get(Finished)
 
     def newest_plan(self) -> Plan | None:
-        """Return the plan of the newest generation, None before the first."""
         return self._newest_plan
 
     @property
@@ -222,9 +210,8 @@ class View:
     @property
     def in_force(self) -> frozenset[int]:
         """Return the generations whose workers may still run: the newest one of each group."""
-        return self.derived(
-            "in force", lambda: frozenset((self._newest_plan and self._newest_plan.generations) or (self.generation,))
-        )
+        of_groups = self._newest_plan.generations if self._newest_plan is not None else ()
+        return self.derived("in force", lambda: frozenset(of_groups or (self.generation,)))
 
     @property
     def removed_generation(self) -> int:
@@ -234,9 +221,8 @@ class View:
 
     def plans_after(self, generation: int) -> tuple[Plan, ...]:
         """Return the plans of newer generations that were not removed, oldest first."""
-        return self.derived(
-            ("plans", generation), lambda: tuple(p for _, p in self.under(Plan) if p.generation > generation)
-        )
+        newer = (plan for _, plan in self.under(Plan) if plan.generation > generation)
+        return self.derived(("plans", generation), lambda: tuple(newer))
 
     def formed(self, generation: int) -> Formed | None:
         return self.get(Formed, generation)
@@ -245,11 +231,7 @@ class View:
         return self.get(Member, node_id)
 
     def gone(self, node_id: str) -> Gone | None:
-        """Return the ``Gone`` record of the node's newest incarnation, or None."""
-        member, gone = self.member(node_id), self.get(Gone, node_id)
-        if gone is None or member is None or gone.incarnation != member.incarnation:
-            return None
-        return gone
+        return self.current(Gone, node_id)
 
     def cause(self, node: ActiveNode | Gone, failure_class: FailureClass, detail: str, **more: Any) -> Cause:
         """Return a failure of this node as a cause. ``more``: further fields of ``Cause``."""
@@ -301,17 +283,17 @@ class View:
         active = dict.fromkeys(n.node_id for n in plan.active if n.node_id in live) if plan is not None else {}
         return (*active, *(n for n in live if n not in active))
 
-    def peer_losses(self) -> dict[str, tuple[tuple[int, PeerLoss], ...]]:
-        """Return the reports of broken connections to each live node, by node id, with their revisions. Only live
-        witnesses count."""
-        if self._peer_losses is None:
-            found: dict[str, list[tuple[int, PeerLoss]]] = {}
-            for stored, p in self.under(PeerLoss):
-                is_valid = not p.back and not stored.problem and p.by != p.node_id
-                if is_valid and self.is_live(p.node_id, p.incarnation) and self.is_live(p.by, p.by_incarnation):
-                    found.setdefault(p.node_id, []).append((stored.revision, p))
-            self._peer_losses = {node_id: tuple(noted) for node_id, noted in found.items()}
-        return self._peer_losses
+    def peer_losses(self) -> dict[str, dict[int, PeerLoss]]:
+        """Return what live witnesses report of broken connections to live nodes, by node id and by revision."""
+        return self.derived("peer losses", self._peer_losses)
+
+    def _peer_losses(self) -> dict[str, dict[int, PeerLoss]]:
+        found: dict[str, dict[int, PeerLoss]] = {}
+        for stored, p in self.under(PeerLoss):
+            is_valid = not p.back and not stored.problem and p.by != p.node_id
+            if is_valid and self.is_live(p.node_id, p.incarnation) and self.is_live(p.by, p.by_incarnation):
+                found.setdefault(p.node_id, {})[stored.revision] = p
+        return found
 
     def refused(self) -> tuple[Refused, ...]:
         """Return the agents that could not join since the newest plan, and have not joined later."""
@@ -329,27 +311,20 @@ class View:
         found = sorted(self.under(Evidence, generation), key=lambda pair: pair[0].created)
         return tuple(e for _, e in found)
 
-    def has_failed(self) -> bool:
-        """Return whether evidence of the newest generation asks for a new plan."""
-        return any(e.reaction == "recover" for e in self.evidence(self.generation))
+    def failures(self, generation: int) -> list[Evidence]:
+        """Return the evidence of a generation that asks for a new plan."""
+        return [e for e in self.evidence(generation) if e.reaction == "recover"]
 
-    def holdings(self) -> dict[str, tuple[int, Holdings]]:
-        """Return the last report of each node's vault, with its revision."""
-        return {h.node_id: (stored.revision, h) for stored, h in self.under(Holdings)}
+    def has_failed(self) -> bool:
+        return bool(self.failures(self.generation))
 
     def leaving(self, node_id: str) -> PreemptionNotice | None:
-        """Return the signal notice of the node's newest incarnation, or None."""
-        notice, member = self.get(PreemptionNotice, node_id), self.member(node_id)
-        if notice is None or member is None or notice.incarnation != member.incarnation:
-            return None
-        return notice
+        return self.current(PreemptionNotice, node_id)
 
     def unfit_reason(self, node_id: str) -> str | None:
         """Return why the host of the node's newest incarnation is unhealthy, or None. Its own agent reports this."""
-        health, member = self.get(HostHealth, node_id), self.member(node_id)
-        if health is None or health.fit or member is None or member.incarnation != health.incarnation:
-            return None
-        return health.reason or "unfit"
+        health = self.current(HostHealth, node_id)
+        return None if health is None or health.fit else health.reason or "unfit"
 
     def banned(self) -> tuple[Banned, ...]:
         return tuple(b for _, b in self.under(Banned))
@@ -375,24 +350,16 @@ class View:
                 return item.reason
         return None
 
+    def usable(self) -> list[Member]:
+        """Return the live members that are neither quarantined nor drained, in order of registration."""
+        return [m for m in self.live_members() if self.quarantine_reason(m.node_id) is None]
+
     def standbys(self) -> tuple[Member, ...]:
-        """Return the live members that may take a slot, in order of registration.
-
-        They are not quarantined, and the newest plan neither uses nor dismisses them.
-        """
+        """Return the usable members that the newest plan neither uses nor dismisses."""
         plan = self.newest_plan()
-        busy = {(s.node_id, s.incarnation) for s in plan.active} if plan is not None else set()
-        return tuple(
-            m
-            for m in self.live_members()
-            if (m.node_id, m.incarnation) not in busy
-            and self.quarantine_reason(m.node_id) is None
-            and not self._is_dismissed(m.node_id)
-        )
-
-    def _is_dismissed(self, node_id: str) -> bool:
-        """Return whether the newest plan dismisses this node. An agent that registered after the plan is a new one."""
-        plan = self.newest_plan()
-        if plan is None or node_id not in plan.dismissed:
-            return False
-        return self.revision_of(Member, node_id) < self.revision_of(Plan, plan.generation)
+        if plan is None:
+            return tuple(self.usable())
+        busy = {(n.node_id, n.incarnation) for n in plan.active}
+        planned = self.revision_of(Plan, plan.generation)  # an agent that has registered since is a new one
+        dismissed = {node_id for node_id in plan.dismissed if self.revision_of(Member, node_id) < planned}
+        return tuple(m for m in self.usable() if (m.node_id, m.incarnation) not in busy and m.node_id not in dismissed)

@@ -10,8 +10,8 @@ from lmres.cli.status import render_status
 from lmres.observer.incidents import incidents_of_run
 from lmres.observer.live import live_view
 from lmres.observer.status import status_of
+from lmres.rendezvous.protocol.leases import MAX_POINTS, extended
 from lmres.rendezvous.protocol.records import Recovered
-from lmres.rendezvous.protocol.trail import MAX_POINTS, extended
 from tests.unit.observer.kit import CRASH, RUN, STEP, Replicas, Run
 
 NOON = time.mktime((2026, 3, 4, 12, 0, 0, 0, 0, -1))

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner.decide import decide
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Finish, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Wait
+from lmres.rendezvous.protocol.records import Finished
 from tests.golden.story import Story, started
 from tests.messages import mentions
 
@@ -35,11 +36,11 @@ def test_a_finished_run_decides_nothing() -> None:
 def test_success_needs_the_incarnations_of_the_plan() -> None:
     story = started()
     story.succeeds("a", "b")
-    assert isinstance(story.decides(), Finish)
+    assert isinstance(story.decides(), Finished)
     other = started()
     other.joins("b")  # the agent was started anew: what the new one says is not about the plan's node
     other.succeeds("a", "b")
-    assert not isinstance(other.decides(), Finish)
+    assert not isinstance(other.decides(), Finished)
 
 
 def test_only_the_first_cause_is_charged() -> None:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import re
 import signal
 from dataclasses import dataclass, replace
+from operator import attrgetter
 
 from lmres.errors import ExitCode
 from lmres.policy.schema import Recovery
@@ -38,7 +39,7 @@ _HOST_LEAD_STEPS = 2
 """The host learns of a kernel's error when it next looks. By then it may be this many steps ahead of the device."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class FaultWitness:
     """One observation of a failure. ``slot``: set if a whole node has gone. ``is_network``: as in ``Localized``.
     The other fields are those of ``Evidence``."""
@@ -64,25 +65,12 @@ def device_source(cause: Cause | None) -> ErrorSource | None:
 
 def witnesses(view: View, newest: Plan, done: frozenset[str]) -> list[FaultWitness]:
     """Return the evidence of this generation and the nodes that have gone, in order of arrival."""
-    found = []
-    for stored, e in view.under(Evidence, newest.generation):
-        if e.reaction == "recover":
-            found.append(
-                FaultWitness(
-                    weight=e.weight,
-                    revision=stored.created,
-                    cause=e.cause,
-                    boot_id=e.boot_id,
-                    at_ms=e.at_ms,
-                    fit=e.fit,
-                    attributed=e.attributed,
-                )
-            )
-    for node in newest.active:
-        if node.node_id not in done:
-            lost = gone_witness(view, node)
-            if lost is not None:
-                found.append(lost)
+    found = [
+        FaultWitness(e.weight, stored.created, e.cause, e.boot_id, e.at_ms, fit=e.fit, attributed=e.attributed)
+        for stored, e in view.under(Evidence, newest.generation)
+        if e.reaction == "recover"
+    ]
+    found += filter(None, (gone_witness(view, node) for node in newest.active if node.node_id not in done))
     return sorted(found, key=lambda w: w.revision)
 
 
@@ -101,24 +89,14 @@ def gone_witness(view: View, node: ActiveNode) -> FaultWitness | None:
 
 
 def late_witnesses(view: View, newest: Plan, late: frozenset[str]) -> list[FaultWitness]:
-    """Return a witness for each node that is alive but did not become ready in time. It counts as unfit until it is
-    ready."""
-    found = []
-    for node in newest.active:
-        if node.node_id in late and view.is_live(node.node_id, node.incarnation):
-            detail = f"was not ready for generation {newest.generation} in time"
-            cause = view.cause(node, "node_unhealthy", detail)
-            found.append(FaultWitness(weight="primary", revision=view.revision, cause=cause, fit=False))
-    return found
+    """Return a witness for each live node that did not become ready in time. It counts as unfit until it is ready."""
+    detail = f"was not ready for generation {newest.generation} in time"
+    nodes = (n for n in newest.active if n.node_id in late and view.is_live(n.node_id, n.incarnation))
+    return [FaultWitness("primary", view.revision, view.cause(n, "node_unhealthy", detail), fit=False) for n in nodes]
 
 
 def first_cause(found: list[FaultWitness]) -> FaultWitness | None:
-    """Return the witness with the most weight, and of these the first to arrive. A worker that was killed after another
-    one on its host had exited is not the cause.
-
-    Between witnesses of one boot of one host, the host's own clock decides, because it is more precise than the
-    arrival.
-    """
+    """Return the first cause. On one boot of one host its own clock decides, which is more precise than the arrival."""
     if not found:
         return None
     if any(device_source(w.cause) in ("hardware", "program") for w in found):  # that explains the unclear errors
@@ -126,16 +104,12 @@ def first_cause(found: list[FaultWitness]) -> FaultWitness | None:
     best = min(found, key=lambda w: (WEIGHT_ORDER[w.weight], w.revision))
     if not best.boot_id:
         return best
-    neighbours = [w for w in found if w.boot_id == best.boot_id]
-    first = min((w for w in neighbours if w.weight == best.weight), key=_by_clock)
+    neighbours, by_clock = [w for w in found if w.boot_id == best.boot_id], attrgetter("at_ms", "revision")
+    first = min((w for w in neighbours if w.weight == best.weight), key=by_clock)
     if first.cause.exit_status == -signal.SIGKILL:
         exited = [w for w in neighbours if (w.cause.exit_status or 0) > 0 and w.weight == "ambiguous"]
-        return min([first, *exited], key=_by_clock)
+        return min([first, *exited], key=by_clock)
     return first
-
-
-def _by_clock(witness: FaultWitness) -> tuple[int, int]:
-    return witness.at_ms, witness.revision
 
 
 def is_clear(first: FaultWitness | None, found: list[FaultWitness]) -> bool:
@@ -237,10 +211,7 @@ def charged_node(first: FaultWitness | None, newest: Plan, missing: frozenset[st
         return None
     if first.cause.after_loop or first.cause.exit_status == 0:
         return None
-    for node in newest.active:
-        if node.node_id == first.cause.node_id and node.node_id not in missing:
-            return node
-    return None
+    return next((n for n in newest.active if n.node_id == first.cause.node_id and n.node_id not in missing), None)
 
 
 def next_strikes(

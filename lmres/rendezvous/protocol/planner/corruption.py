@@ -34,6 +34,8 @@ from lmres.rendezvous.protocol.view import View
 from lmres.scout.consensus import Opinion, judge, ranks
 from lmres.scout.hangs.localize import Suspect
 
+_DOUBT = "; no state is verified by replay, so the newest one is restored: it is unverified and may contain the error"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Charge:
@@ -73,12 +75,15 @@ def charges(
 ) -> tuple[Charge, ...]:
     """Return the evidence that follows from a vault's event.
 
-    ``plan``: of the generation that the event is about. ``replace``: the policy's
-    action is to replace nodes, not only to report.
+    ``plan``: of the generation that the event is about. ``replace``: the policy replaces nodes, and not only reports.
     """
     found = msgspec.convert(event, VaultDifference)
     check, step, trusted = found.check, found.step, found.trusted
     what = _what(check, found.what, found.ranks)
+    right = tuple(sorted(rank for group in found.groups for rank in group if rank not in found.ranks))
+    reaction: Literal["recover", "replace", "report"] = "report"
+    if replace:
+        reaction = "replace" if check in ("again", "cleared") else "recover"
 
     def accuse(rank: int, place: Plan, detail: str) -> Cause:
         slot, local_rank = divmod(rank, local_world_size)
@@ -87,12 +92,11 @@ def charges(
 
     if check == "again":
         detail = (
-            f"had different parameters or optimizer state than {ranks(_right(found))};"
+            f"had different parameters or optimizer state than {ranks(right)};"
             " when the steps were repeated, all ranks agreed with the others"
         )
         # The plan of the generation in which the difference was first seen.
         place = next((p for p in view.plans_after(0) if p.origin == found.then), plan)
-        reaction: Literal["replace", "report"] = "replace" if replace else "report"
         return tuple(
             Charge(cause=accuse(rank, place, detail), reaction=reaction, attributed=True)
             for rank in _one_per_node(found.ranks, place, local_world_size)
@@ -107,39 +111,21 @@ def charges(
             return ()
         detail = f"differed in {what}; the difference is gone since another node has slot {replaced.slot}"
         cause = accuse(replaced.slot * local_world_size, before, detail)
-        return (Charge(cause=cause, reaction="replace" if replace else "report", attributed=True),)
-    opinion = _spoilt(found) or judge(found.groups)
+        return (Charge(cause=cause, reaction=reaction, attributed=True),)
+    is_spoilt = check == "state" and found.ranks and right  # values that are not finite need no majority
+    opinion = Opinion(wrong=found.ranks, right=right) if is_spoilt else judge(found.groups)
     if check == "replay" and not opinion.attributed and replaced is not None:
         opinion = _third(found.groups, replaced.slot, local_world_size) or opinion
-    doubt = _doubt(found)
+    doubt = _DOUBT if check == "replay" and trusted is None else ""
     if not opinion.attributed:
-        detail = _undecided(found.groups, what, step) + doubt
-        two = check == "replay" and replace
-        suspects = tuple(
-            Suspect(node_id=plan.active[rank // local_world_size].node_id, rank=rank)
-            for group in found.groups
-            for rank in group
-            if two and rank // local_world_size < len(plan.active)
-        )
-        return (
-            Charge(
-                cause=_nobody(me, detail, step, suspects),
-                reaction="recover" if replace else "report",
-                evict=two,
-                trusted=trusted,
-            ),
-        )
+        two, nodes = check == "replay" and replace, {n.slot: n.node_id for n in plan.active}
+        differing = (rank for group in found.groups for rank in group if two and rank // local_world_size in nodes)
+        suspects = tuple(Suspect(node_id=nodes[rank // local_world_size], rank=rank) for rank in differing)
+        cause = _nobody(me, _undecided(found.groups, what, step) + doubt, step, suspects)
+        return (Charge(cause=cause, reaction=reaction, evict=two, trusted=trusted),)
     detail = f"differs from {ranks(opinion.right)} in {what}{doubt}"
-    return tuple(
-        Charge(
-            cause=accuse(rank, plan, detail),
-            reaction="recover" if replace else "report",
-            evict=replace,
-            attributed=True,
-            trusted=trusted,
-        )
-        for rank in _one_per_node(opinion.wrong, plan, local_world_size)
-    )
+    causes = (accuse(rank, plan, detail) for rank in _one_per_node(opinion.wrong, plan, local_world_size))
+    return tuple(Charge(cause=c, reaction=reaction, evict=replace, attributed=True, trusted=trusted) for c in causes)
 
 
 def charge_of_replica(found: Difference, me: Member, *, rank: int, local_rank: int, pid: int) -> Charge:
@@ -189,26 +175,10 @@ def _third(groups: Sequence[Sequence[int]], slot: int, local_world_size: int) ->
     return Opinion(wrong=stayed[0], right=new[0]) if len(new) == 1 and len(stayed) == 1 else None
 
 
-def _spoilt(found: VaultDifference) -> Opinion | None:
-    """Return the ranks whose values are not finite while those of their replicas are. This needs no majority."""
-    right = _right(found)
-    return Opinion(wrong=found.ranks, right=right) if found.check == "state" and found.ranks and right else None
-
-
 def _what(check: str, part: str, not_finite: Sequence[int] = ()) -> str:
     if check in ("state", "again"):
         return "parameters that are not finite" if not_finite else "parameters or optimizer state"
     return f"the output of {part.partition('|')[0]} for the same inputs"
-
-
-def _doubt(found: VaultDifference) -> str:
-    if found.check != "replay" or found.trusted is not None:
-        return ""
-    return "; no state is verified by replay, so the newest one is restored: it is unverified and may contain the error"
-
-
-def _right(found: VaultDifference) -> tuple[int, ...]:
-    return tuple(sorted(rank for group in found.groups for rank in group if rank not in found.ranks))
 
 
 def _one_per_node(wrong: tuple[int, ...], plan: Plan, local_world_size: int) -> list[int]:

@@ -4,7 +4,7 @@
 
 - ``Wait``: there is nothing to do, or something is missing (the reason says what);
 - ``Commit``: this plan should be committed; ``settle`` says how long to wait for more evidence first;
-- ``Finish``: every slot has ended with exit code 0.
+- ``Finished``: every slot has ended with exit code 0, or the run can not start.
 
 It checks in this order: Is the run over? Has every slot succeeded? Which slots are vacant (``vacancies.py``)? What was
 the first cause (``blame.py``)? Which state can be restored (``resume.py``)? Does the same failure keep coming back?
@@ -19,7 +19,7 @@ These are the rules for one group of workers. In ``mode: quorum`` they apply to 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import group_shape
@@ -33,24 +33,16 @@ from lmres.rendezvous.protocol.planner import (
     hang_reports,
     network,
     ordering,
+    planning,
     preemption,
     rehearsal,
     restarts,
     rollback,
     signals,
+    vacancies,
 )
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Facts, Finish, Wait
-from lmres.rendezvous.protocol.planner.planning import (
-    Case,
-    Settle,
-    active_nodes,
-    aside_notice,
-    named,
-    recovery_plan,
-    resumed,
-    settle_time,
-    stop_plan,
-)
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Facts, Wait
+from lmres.rendezvous.protocol.planner.planning import Case, Settle, named, resumed
 from lmres.rendezvous.protocol.planner.resume import (
     Checkpointing,
     Resume,
@@ -59,17 +51,7 @@ from lmres.rendezvous.protocol.planner.resume import (
     unknown,
     unreported,
 )
-from lmres.rendezvous.protocol.planner.vacancies import (
-    SlotChanges,
-    Vacancy,
-    assign,
-    candidates,
-    merged,
-    missing,
-    silent_neighbours,
-    struck,
-    without_cleared,
-)
+from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy
 from lmres.rendezvous.protocol.records import Done, Finished, Member, OwnCheckpoint, Rehearsal, Rollback
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
@@ -82,12 +64,7 @@ _MAX_NAMED = 3
 
 
 def decide(
-    view: View,
-    policy: Recovery,
-    observed: ClockFacts,
-    checkpointing: Checkpointing = _OFF,
-    *,
-    watched: bool = False,
+    view: View, policy: Recovery, observed: ClockFacts, checkpointing: Checkpointing = _OFF, *, watched: bool = False
 ) -> Decision:
     """Return the next step for these records. Raises nothing; unreadable records count as absent.
 
@@ -98,17 +75,7 @@ def decide(
         return Wait(reason="the run has no configuration yet")
     if view.finished is not None:
         return Wait(reason="the run is over", freeze=view.finished.files is not None)
-    stop = view.stop_request()
-    if newest is None and stop is not None:
-        return _never_started(*preemption.before_start(stop))
-    rules = RecoveryRules(
-        view=view,
-        config=config,
-        policy=policy,
-        observed=observed,
-        checkpointing=checkpointing,
-        watched=watched,
-    )
+    rules = RecoveryRules(view, config, policy, observed, checkpointing, watched)
     if newest is None:
         return _start(rules)
     if newest.action == "stop":
@@ -116,24 +83,20 @@ def decide(
     unclear = ", ".join(n.node_id for n in newest.active if n.node_id in observed.unreadable)
     if unclear:  # a live agent repairs its registration with its next heartbeat
         return Wait(reason=f"the registration of {unclear} can not be read; waiting to see whether it is alive")
-    spare, others_wait = len(candidates(view)), policy.on_no_standby != "fail"
+    spare, others_wait = len(vacancies.candidates(view)), policy.on_no_standby != "fail"
     shutdown = preemption.shutdown(view, newest, spare=spare, phase=observed.leaving, others_wait=others_wait)
-    if shutdown is not None:
-        return _shut_down(rules, newest, shutdown)
     done = view.by_node(Done, newest.generation)
+    if shutdown is not None:
+        has_use = observed.step > newest.recovery_step and not blame.witnesses(view, newest, frozenset(done))
+        pause = has_use and may_pause(rules, newest, shutdown)
+        return wait_to_leave(rules, newest, shutdown, pause=pause) or last_plan(rules, newest, shutdown, pause=pause)
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in newest.active):
         reason = f"{counted(len(newest.active), 'node')} of generation {newest.generation} ended with exit code 0"
         files = final_files(rules, newest)
         return files if isinstance(files, Wait) else succeeded(newest, reason, files)
-    if (found := signals.due(view)) is not None:
-        (delivery, why), pause = found, checkpointing.enabled and pausing.is_possible(view, newest)
-        return (rules.wait_for_pause(newest, why) if pause else None) or Wait(
-            reason=why, pause=pause, delivery=delivery
-        )
-    return recover(rules, newest, frozenset(done))
+    return signals.deliver(rules, newest) or recover(rules, newest, frozenset(done))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryRules(Facts):
     """The facts, with the rules that may end the run or fill its slots."""
 
@@ -142,7 +105,7 @@ class RecoveryRules(Facts):
 
         ``needed``: only these nodes count.
         """
-        found = unknown(self.view, self.known(newest))
+        found = unknown(self.view, self.known)
         names = sorted(n for n in found if needed is None or n in needed)
         if not names:
             return None
@@ -151,29 +114,36 @@ class RecoveryRules(Facts):
         place = f" in {self.checkpointing.directory}" if newest is None else ""
         if not self.observed.state_overdue:
             reason = f"waiting to learn which state there is{place}: {what}"
-            return Wait(
-                reason=reason, for_state=True, freeze=True, unreported=unreported(self.view, newest, frozenset())
-            )
+            return Wait(reason=reason, for_state=True, freeze=True, unreported=unreported(self.view))
         reason = f"it is still not known which state there is{place}: {what}; start the job again when that is repaired"
         if newest is None:
             return _never_started(f"{reason}; {_anew(self)}", ExitCode.INFRASTRUCTURE_LOST)
-        plan = stop_plan(newest, self.observed.generation_ms, reason, ExitCode.INFRASTRUCTURE_LOST, None, newest.streak)
+        plan = planning.stop_plan(newest, self.observed.generation_ms, reason, ExitCode.INFRASTRUCTURE_LOST)
         return Commit(plan=_keeping(self, newest, plan, self.resume(newest, newest.active), 0), settle="now")
 
     def wait_if_lost(self, newest: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
         """Wait until every report is there if ``state`` would lose all steps. ``has_failed``: training has stopped."""
-        if state is None or state.step or not (state.lost or made):
+        if state is None or state.step or not (state.lost or made) or self.donors:
             return None
-        return self.wait_for_holdings(newest) or (self.wait_for_state(newest) if has_failed else None)
-
-    @property
-    def has_last_state(self) -> bool:
-        """Whether the training is lost with the state of this group."""
-        return True
+        return self.wait_for_holdings() or (self.wait_for_state(newest) if has_failed else None)
 
     def fill(self, newest: Plan, case: Case) -> Decision:
         """Decide what happens to the vacant slots, and wait for what the plan needs."""
-        return _fill(self, newest, case)
+        view, silent, made, pause = self.view, self.observed.silent, self.made(newest, case.first), False
+        slots = vacancies.assign(view, newest, () if case.undone else case.vacancies, silent)
+        slots = replace(slots, undone=case.undone)
+        can_shrink = self.policy.on_no_standby == "shrink" and len(slots.empty) < len(newest.active)
+        if case.first is None:
+            if (waits := _put_off(self, slots, made)) is not None:
+                return waits
+            pause = self.checkpointing.enabled and pausing.is_possible(view, newest)
+            if pause and (waits := self.wait_for_pause(newest, slots.filled[0].reason)) is not None:
+                return waits
+        elif slots.empty and (not can_shrink or any(v.dismissed for v in slots.empty)):
+            return no_standby(newest, self, case, slots.empty, made)
+        used = {n.node_id for n in newest.active} | {m.node_id for m in slots.chosen.values()}
+        waits = self.wait_for_holdings(silent - used)
+        return replace(waits, pause=pause) if waits else restart(self, newest, case, slots, made, pause=pause)
 
 
 def final_files(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
@@ -183,29 +153,27 @@ def final_files(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
     """
     if rules.checkpointing.directory is None:
         return None
-    if (waits := rules.wait_for_holdings(newest, rules.observed.silent)) is not None:
+    if (waits := rules.wait_for_holdings(rules.observed.silent)) is not None:
         return waits
     state = rules.resume(newest, newest.active)
     if state is None or not state.step:
         return None
     ends = rules.view.by_node(Done, newest.generation).values()
     made = max([state.step, *(done.step or 0 for done in ends)])
-    plan = stop_plan(newest, rules.observed.generation_ms, "", ExitCode.SUCCEEDED, None, Streak())
+    plan = planning.stop_plan(newest, rules.observed.generation_ms, "", ExitCode.SUCCEEDED)
     plan = _with_files(rules, newest, plan, state, made)
     if any(done.has_stopped_itself for done in ends):
         return replace(plan, reason=f"{plan.reason}; the program has stopped itself, and the next job continues it")
     return replace(plan, is_finished=plan.recovery_step == made or None)
 
 
-def succeeded(newest: Plan, reason: str, files: Plan | None) -> Finish:
+def succeeded(newest: Plan, reason: str, files: Plan | None) -> Finished:
     reason += files.reason if files is not None else ""
-    return Finish(
-        record=Finished(outcome="succeeded", exit_code=0, reason=reason, generation=newest.generation, files=files)
-    )
+    return Finished(outcome="succeeded", exit_code=0, reason=reason, generation=newest.generation, files=files)
 
 
-def _never_started(reason: str, code: ExitCode) -> Finish:
-    return Finish(record=Finished(outcome="failed", exit_code=int(code), reason=reason, generation=0))
+def _never_started(reason: str, code: ExitCode) -> Finished:
+    return Finished(outcome="failed", exit_code=int(code), reason=reason, generation=0)
 
 
 def _anew(rules: RecoveryRules) -> str:
@@ -219,28 +187,21 @@ def _refusal(rules: RecoveryRules, why: str) -> str:
     return f"the job can not continue from the files under its id, which are untouched; {_anew(rules)}. Cause: {why}"
 
 
-def _check_files(rules: RecoveryRules, active: tuple[ActiveNode, ...], state: Resume) -> Decision | None:
-    """Return why a new job does not start yet, or not at all. Only files can hold the state of an earlier job."""
-    unreadable = rules.known(None).stock.unreadable
-    if unreadable:
-        node_id = min(unreadable)
-        return _never_started(_refusal(rules, f"on {node_id}, {unreadable[node_id]}"), ExitCode.BAD_CONFIGURATION)
-    # A node with a slot must read its state there. A standby matters only if no other node has found one.
-    return rules.wait_for_state(None, {n.node_id for n in active} if state.step else None)
-
-
 def _start(rules: RecoveryRules) -> Decision:
+    if (stop := rules.view.stop_request()) is not None:
+        if stop.store_host:
+            return _never_started(f"the run has not started: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST)
+        return _never_started(f"stopped by the operator before it started: {stop.reason}", ExitCode.TRAINING_FAILED)
     found, size = first_nodes(rules), rules.config.min_nodes
     if isinstance(found, Wait):
         return found
     ready, reason = found
-    return first_plan(rules, active_nodes(ready[:size]), tuple(m.node_id for m in ready[size:]), reason)
+    return first_plan(rules, planning.active_nodes(ready[:size]), tuple(m.node_id for m in ready[size:]), reason)
 
 
 def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
     """Return the nodes in the order in which they get the slots of the first plan, and its reason."""
-    view, min_nodes = rules.view, rules.config.min_nodes
-    usable = [m for m in view.live_members() if view.quarantine_reason(m.node_id) is None]
+    view, min_nodes, usable = rules.view, rules.config.min_nodes, rules.view.usable()
     ready = [m for m in usable if view.unfit_reason(m.node_id) is None]
     unhealthy = [m for m in usable if view.unfit_reason(m.node_id) is not None]
     reason = f"{counted(len(ready), 'node has', 'nodes have')} joined, {counted(min_nodes, 'is', 'are')} needed"
@@ -252,8 +213,7 @@ def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
             return Wait(reason=reason, freeze=True)
         # Training on unhealthy nodes is better than not training.
         reason += "; no healthy node has joined, so the run starts with these"
-    waits = rules.wait_for_holdings(None)
-    if waits is not None:
+    if (waits := rules.wait_for_holdings()) is not None:
         return waits
     if rules.observed.awaits_order and ordering.may_change(view.live_members(), rules.config):
         return Wait(reason=f"{reason}; waiting a moment for nodes that may come before them", freeze=True)
@@ -265,10 +225,13 @@ def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
 def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tuple[str, ...], reason: str) -> Decision:
     """Start these nodes, from the files of an earlier job if there are any."""
     state, fallback = rules.resume(None, active), Fallback()
-    has_files = rules.checkpointing.directory is not None
-    hindrance = _check_files(rules, active, state) if state is not None and has_files else None
-    if hindrance is not None:
-        return hindrance
+    if state is not None and rules.checkpointing.directory is not None:
+        if unreadable := rules.known.stock.unreadable:
+            node_id = min(unreadable)
+            return _never_started(_refusal(rules, f"on {node_id}, {unreadable[node_id]}"), ExitCode.BAD_CONFIGURATION)
+        # A node with a slot must read its state there. A standby matters only if no other node has found one.
+        if waits := rules.wait_for_state(None, {n.node_id for n in active} if state.step else None):
+            return waits
     if state is not None and state.refused and rules.policy.on_no_standby == "shrink":
         state = rules.resume(None, active, by_itself=True)
         reason_to_begin = "the states in files are of a group of another size, and stay there"
@@ -276,17 +239,13 @@ def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
     if state is not None and state.lost:
         return _never_started(_refusal(rules, state.words), ExitCode.BAD_CONFIGURATION)
     plan = Plan(
-        plan_id="",
         generation=1,
         from_generation=0,
         action="start",
-        failure_class="none",
         active=active,
         standby=standby,
-        quarantined=(),
         reason=reason,
         recovery_source={str(n.slot): "none" for n in active},
-        dismissed={},
         origin=1,
         fallback=fallback,
         is_new_job=state is not None and state.step > 0,
@@ -294,35 +253,30 @@ def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
     return Commit(plan=named(resumed(plan, state)), settle="now")
 
 
-def _shut_down(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown) -> Decision:
-    """Decide for nodes that leave without a replacement.
+def may_pause(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown) -> bool:
+    """Return whether the workers can still pause at one step whose state is kept. Then no step is lost."""
+    has_time = rules.observed.leaving in ("gather", "pause")
+    return has_time and shutdown.keeps_state(rules.checkpointing) and pausing.is_possible(rules.view, newest)
 
-    No step is lost if all workers first pause at the same step and its state is kept.
-    """
+
+def wait_to_leave(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Wait | None:
+    """Decide for nodes that leave without a replacement. None: the last plan is due."""
     if shutdown.gathering:
         return Wait(reason=shutdown.reason)
-    view, observed, kept = rules.view, rules.observed, rules.checkpointing
-    made = max(observed.step, newest.recovery_step)
-    has_use = made > newest.recovery_step and shutdown.keeps_state(kept)
-    broken = bool(blame.witnesses(view, newest, frozenset(view.by_node(Done, newest.generation))))
-    pause = has_use and not broken and observed.leaving in ("gather", "pause") and pausing.is_possible(view, newest)
     moving = rules.wait_for_pause(newest, shutdown.reason) if pause else None
-    if moving is not None:
+    if moving is not None or shutdown.whole:
         return moving
-    if not shutdown.whole:
-        return Wait(
-            reason=f"{shutdown.reason}; not enough standbys are there to take over", pause=pause, going=shutdown.nodes
-        )
-    return last_plan(rules, newest, shutdown, pause=pause)
+    reason = f"{shutdown.reason}; not enough standbys are there to take over"
+    return Wait(reason=reason, pause=pause, going=shutdown.nodes)
 
 
 def last_plan(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
     """Stop the workers for good, and order the newest state to be written. ``pause``: they are paused until then."""
     observed, kept, made = rules.observed, rules.checkpointing, rules.made(newest, None)
-    plan = stop_plan(newest, observed.generation_ms, shutdown.reason, shutdown.exit_code, None, newest.streak)
+    plan = planning.stop_plan(newest, observed.generation_ms, shutdown.reason, shutdown.exit_code)
     if not shutdown.keeps_state(kept):
         return Commit(plan=named(replace(plan, reason=plan.reason + preemption.loss_notice(made))), settle="now")
-    waits = rules.wait_for_holdings(newest, observed.silent) if observed.leaving != "over" else None
+    waits = rules.wait_for_holdings(observed.silent) if observed.leaving != "over" else None
     if waits is not None:
         return replace(waits, pause=pause)
     plan = _keeping(rules, newest, plan, rules.resume(newest, newest.active), made, is_asked=True)
@@ -341,13 +295,13 @@ def _keeping(
     """
     if state is None:
         return plan
-    newest_state = state.newest or (newest_in_part(rules.known(newest)) if state.silence else None)
+    newest_state = state.newest or (newest_in_part(rules.known) if state.silence else None)
     has_directory = rules.checkpointing.directory is not None
     if has_directory and (is_asked or (state.step and not is_inherited(rules.view, newest, made))):
         plan = _with_files(rules, newest, plan, state, made)
     aside = _unless_kept(newest_state, state if has_directory else None)
     if aside is not None:
-        notice = aside_notice(aside) + ("" if state.newest else ", as far as the nodes have it")
+        notice = planning.aside_notice(aside) + ("" if state.newest else ", as far as the nodes have it")
         plan = replace(plan, set_aside=aside, reason=f"{plan.reason}; {notice}")
     return named(plan)
 
@@ -364,216 +318,149 @@ def _with_files(rules: RecoveryRules, newest: Plan, plan: Plan, state: Resume, m
     old = group_shape(state.topology)
     ranks = old.world_size if old is not None else len(newest.active) * size
     homes = {rank: newest.active[rank // size % len(newest.active)].node_id for rank in range(ranks)}
-    return preemption.with_files(
-        plan,
-        state,
-        rules.known(newest).held,
-        homes=homes,
-        silent=sorted(set(unreported(rules.view, newest, frozenset())).intersection(homes.values())),
-        directory=directory,
-        made=made,
-    )
+    held, silent = rules.known.held, sorted(set(unreported(rules.view)).intersection(homes.values()))
+    return preemption.with_files(plan, state, held, homes=homes, silent=silent, directory=directory, made=made)
 
 
 def _run_on(rules: RecoveryRules, newest: Plan) -> Decision:
     """Decide for a generation in which nothing is wrong."""
-    at_step = rehearsal.appointment(rules.view, newest, rules.policy.rehearse_at_step)
-    request = rehearsal.due(rules.view, newest, at_step, rules.observed.step)
-    if request is not None:
+    view, seen, policy, kept = rules.view, rules.observed, rules.policy, rules.checkpointing
+    at_step = rehearsal.appointment(view, newest, policy.rehearse_at_step)
+    if (request := rehearsal.due(view, newest, at_step, seen.step)) is not None:
         return rehearsal.rehearse(rules, newest, request)
-    view, seen, reason = rules.view, rules.observed, f"generation {newest.generation} is running"
-    is_small = growth.lacking(view, newest) > 0
+    is_small, is_formed = growth.lacking(view, newest) > 0, view.formed(newest.generation) is not None
     if is_small and (attempt := growth.requested(view, newest)) is not None:
         return growth.grow(rules, newest, attempt)
-    may_grow = is_small and candidates(view) and not growth.obstacle(view, newest, rules.policy, rules.checkpointing)
-    has_stepped = view.formed(newest.generation) is not None and seen.step > newest.recovery_step
-    attempt = growth.due(view, newest, rules.policy, seen.standby_ms, seen.silent) if may_grow and has_stepped else None
-    is_open = (
-        view.formed(newest.generation) is None or at_step is not None or restarts.requested(view, Rehearsal) is not None
-    )
+    may_grow = is_small and vacancies.candidates(view) and not growth.obstacle(view, newest, policy, kept)
+    has_stepped = is_formed and seen.step > newest.recovery_step
+    attempt = growth.due(view, newest, policy, seen.standby_ms, seen.silent) if may_grow and has_stepped else None
+    is_open = not is_formed or at_step is not None or restarts.requested(view, Rehearsal) is not None
     is_steady = not (is_open or may_grow or view.problems or preemption.told_to_leave(view, newest))
-    pause_at = at_step if rules.checkpointing.enabled else None
+    reason, pause_at = f"generation {newest.generation} is running", at_step if kept.enabled else None
     beyond = pausing.REHEARSED_STEPS if pause_at is not None and newest.group is None else 0
-    return Wait(reason=reason, pause_at=pause_at, beyond=beyond, growth=attempt, is_steady=is_steady)
+    return Wait(reason=reason, pause_at=pause_at, beyond=beyond, record=attempt, is_steady=is_steady)
 
 
 def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decision:
-    view, policy, observed = rules.view, rules.policy, rules.observed
+    """Find out what has failed, if anything, and wait for the reports that a plan needs. ``done``: nodes that ended."""
+    view, observed = rules.view, rules.observed
     found = blame.witnesses(view, newest, done) + blame.late_witnesses(view, newest, observed.late)
-    vacancies = missing(view, newest, found)
-    needed = [v for v in vacancies if v.node.node_id not in done]
-    alarm = hang_reports.alarmed(view, newest) if rules.watched else None
+    vacant = vacancies.missing(view, newest, found)
+    needed = [v for v in vacant if v.node.node_id not in done]
+    has_alarm = rules.watched and hang_reports.alarmed(view, newest) is not None
     request = restarts.requested(view, Rollback) if view.formed(newest.generation) is not None else None
-    if request is not None and not found and alarm is None and not any(v.hard for v in needed):
+    if request is not None and not found and not has_alarm and not any(v.hard for v in needed):
         return rollback.roll_back(rules, newest, request)
-    if not found and not needed and alarm is None:
+    if not found and not needed and not has_alarm:
         return _run_on(rules, newest)
     first = blame.first_cause(found)
-    if rules.watched and (first is None or first.weight != "primary"):
-        seen = _look(rules, newest, done, is_vague=first is not None)
+    is_vague = first is not None and first.weight != "primary"
+    if (has_alarm and first is None) or (rules.watched and is_vague):
+        seen = _look(rules, newest, is_vague=is_vague)
         if isinstance(seen, Wait):
             return seen
         found += seen
         first = blame.first_cause(found)
         if not found and not needed:
             return Wait(reason=f"generation {newest.generation} is running; a rank is slow, and may be")
-    vague = first is not None and first.weight != "primary"
-    unheard = observed.unconfirmed - {v.node.node_id for v in vacancies if v.hard}
-    if vague and unheard:
+    unheard = observed.unconfirmed - {v.node.node_id for v in vacant if v.hard}
+    if first is not None and first.weight != "primary" and unheard:
         names = some_names(sorted(unheard))
         return Wait(reason=f"a worker lost the connection to a peer; waiting for a heartbeat of {names}", freeze=True)
-    if fading := silent_neighbours(view, newest, needed, observed.silent):
+    if fading := vacancies.silent_neighbours(view, newest, needed, observed.silent):
         reason = f"a node is lost; waiting for a heartbeat of {', '.join(fading)}, in the same failure domain"
         return Wait(reason=reason, freeze=True)
-    final = any(
-        w.fit or w.slot is not None for w in found
-    )  # otherwise all are late nodes, which may still become ready
-    silent = observed.silent - {n.node_id for n in newest.active}
-    waits = rules.wait_for_holdings(newest, silent) if final else None
-    if waits is not None:
+    final = any(w.fit or w.slot is not None for w in found)  # otherwise all are late nodes, which may become ready
+    if final and (waits := rules.wait_for_holdings(observed.silent - {n.node_id for n in newest.active})):
         return waits
     state = rules.resume(newest, newest.active)
-    if final and (waits := rules.wait_for_files(newest, state)) is not None:
+    if final and (waits := rules.wait_for_files(newest, state)):
         return waits
-    run_ms = newest.run_ms + observed.generation_ms
-    clear = blame.is_clear(first, found)
-    streak = blame.next_streak(newest, first, clear, observed.generation_ms, state.step if state is not None else 0)
-    newest = without_cleared(newest, first.cause, streak) if first is not None else newest
-    undone = growth.undone(newest, policy, first, state, vacancies, local_world_size=rules.config.local_world_size)
-    is_network, cause = network.is_at_fault(view, newest, first, streak), first.cause if first is not None else None
-    outage = network.next_outage(newest, state, cause, observed.generation_ms, is_network=is_network)
+    case = planning.calm_case(newest, observed.generation_ms, state, vacant)
+    return _judge(rules, newest, replace(case, first=first, final=final, clear=blame.is_clear(first, found)))
+
+
+def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
+    """Count the failure against the program, a node or the network. End the run if it has come too often."""
+    view, policy, lasted_ms = rules.view, rules.policy, rules.observed.generation_ms
+    first, cause, state, vacant = case.first, case.cause, case.state, case.vacancies
+    step = state.step if state is not None else 0
+    streak = blame.next_streak(newest, first, case.clear, lasted_ms, step)
+    newest = vacancies.without_cleared(newest, cause, streak) if cause is not None else newest
+    undone = growth.undone(rules, newest, case)
+    is_network = network.is_at_fault(view, newest, first, streak)
+    outage = network.next_outage(newest, step, cause, lasted_ms, is_network=is_network)
     crawls = 0 if is_network else fallback.next_crawls(newest, cause)
-    is_avoided = bool(undone) or (bool(newest.checks_hosts) and first is not None and not first.fit)  # by the next plan
-    choice = (
-        fallback.uncounted(newest) if is_avoided else _next_fallback(rules, newest, cause, streak, state, is_network)
-    )
+    is_avoided = undone or (newest.checks_hosts and first is not None and not first.fit)  # by the next plan
+    if is_avoided or (is_network and step > newest.recovery_step):
+        choice = fallback.uncounted(newest)
+    elif is_network or fallback.is_consequence(newest, cause):
+        choice = fallback.same_fallback(newest)
+    elif state is None:
+        choice = fallback.FallbackChoice(fallback=Fallback(), streak=streak)
+    else:
+        limit, exact = policy.no_progress_limit, rules.checkpointing.exact
+        choice = fallback.next_fallback(newest, cause, streak, (step, state.from_origin), limit=limit, exact=exact)
     if cause is not None and choice.is_counted and not fallback.is_from_outside(cause):
-        outage = network.paced(outage, cause, streak, observed.generation_ms)
-    end = _no_progress(rules, first, streak if choice.is_counted else None, outage if is_network else None, crawls)
-    if first is not None and end is not None:
-        plan = stop_plan(newest, observed.generation_ms, *end, first.cause, streak, clear=clear)
+        outage = network.paced(outage, cause, streak, lasted_ms)
+    counts = (streak if choice.is_counted else None, outage if is_network else None, crawls)
+    if cause is not None and (end := _no_progress(rules, cause, *counts)):
+        plan = planning.stop_plan(newest, lasted_ms, *end, replace(case, streak=streak))
         made = rules.made(newest, first)
         undecided = rules.wait_if_lost(newest, state, made, has_failed=True)  # an unknown state may be progress
         return undecided or Commit(plan=_keeping(rules, newest, plan, state, made), settle="brief")
-    lost = frozenset(v.node.node_id for v in vacancies if v.hard)
-    is_leak = first is not None and first.cause.has_leaked and state is not None and state.step > newest.recovery_step
+    lost = frozenset(v.node.node_id for v in vacant if v.hard)
+    is_leak = cause is not None and cause.has_leaked and step > newest.recovery_step
     charged = blame.charged_node(first, newest, lost) if choice.is_counted and not is_leak else None
-    strikes = blame.next_strikes(newest, first, charged if clear else None, streak, run_ms, policy)
-    vacancies = merged([*vacancies, *struck(view, newest, charged, strikes, run_ms, policy)])
-    return rules.fill(
-        newest,
-        Case(
-            first=first,
-            final=final,
-            clear=clear,
-            charged=charged,
-            strikes=strikes,
-            streak=choice.streak,
-            run_ms=run_ms,
-            vacancies=vacancies,
-            state=state,
-            fallback=choice.fallback,
-            undone=undone,
-            outage=outage,
-            crawls=crawls,
-            checks_hosts=rules.watched and network.needs_check(newest, first, clear=clear),
-        ),
-    )
+    strikes = blame.next_strikes(newest, first, charged if case.clear else None, streak, case.run_ms, policy)
+    vacant = vacancies.merged([*vacant, *vacancies.struck(view, newest, charged, strikes, policy)])
+    checks_hosts = rules.watched and network.needs_check(newest, first, clear=case.clear)
+    case = replace(case, charged=charged, strikes=strikes, vacancies=vacant, undone=undone, checks_hosts=checks_hosts)
+    case = replace(case, streak=choice.streak, fallback=choice.fallback, outage=outage, crawls=crawls)
+    return rules.fill(newest, case)
 
 
 def _no_progress(
-    rules: RecoveryRules, first: blame.FaultWitness | None, streak: Streak | None, outage: Outage | None, crawls: int
+    rules: RecoveryRules, cause: Cause, streak: Streak | None, outage: Outage | None, crawls: int
 ) -> tuple[str, ExitCode] | None:
     """Return the reason and the exit code if this failure has come too often. It is counted in one of the three."""
     limit = rules.policy.no_progress_limit
-    if first is None:
+    if outage is not None and (reason := network.hopeless(rules.view, outage, least=limit)):
+        return f"{reason}: {cause.headline()}", ExitCode.INFRASTRUCTURE_LOST
+    if streak is not None and fallback.has_no_progress(cause, streak, limit=limit):
+        reason = f"the same failure {counted(streak.count, 'time')} in a row without a new step"
+    elif crawls >= limit * fallback.CRAWL_FACTOR:
+        reason = f"{crawls} restarts in a row have each gained only a step or two"
+    else:
         return None
-    if outage is not None and network.is_hopeless(rules.view, outage, least=limit):
-        return f"{network.describe(outage)}: {first.cause.headline()}", ExitCode.INFRASTRUCTURE_LOST
-    if streak is not None and fallback.has_no_progress(first.cause, streak, limit=limit):
-        times = counted(streak.count, "time")
-        reason = f"the same failure {times} in a row without a new step: {first.cause.headline()}"
-        return reason, fallback.code_for(first.cause, ExitCode.NO_PROGRESS)
-    if crawls >= limit * fallback.CRAWL_FACTOR:
-        reason = f"{crawls} restarts in a row have each gained only a step or two: {first.cause.headline()}"
-        return reason, fallback.code_for(first.cause, ExitCode.NO_PROGRESS)
-    return None
+    return f"{reason}: {cause.headline()}", fallback.code_for(cause, ExitCode.NO_PROGRESS)
 
 
-def _next_fallback(
-    rules: RecoveryRules, newest: Plan, cause: Cause | None, streak: Streak, state: Resume | None, is_network: bool
-) -> fallback.FallbackChoice:
-    if is_network:
-        return fallback.after_network_failed(newest, state.step if state is not None else 0)
-    if fallback.is_consequence(newest, cause):
-        return fallback.same_fallback(newest)
-    if state is None:
-        return fallback.FallbackChoice(fallback=Fallback(), streak=streak)
-    limit, exact = rules.policy.no_progress_limit, rules.checkpointing.exact
-    return fallback.next_fallback(newest, cause, streak, (state.step, state.from_origin), limit=limit, exact=exact)
-
-
-def _look(
-    rules: RecoveryRules, newest: Plan, done: frozenset[str], *, is_vague: bool
-) -> Wait | list[blame.FaultWitness]:
-    """Find the cause in the workers' own progress marks, if there is an alarm or the evidence is vague (``is_vague``).
+def _look(rules: RecoveryRules, newest: Plan, *, is_vague: bool) -> Wait | list[blame.FaultWitness]:
+    """Find the cause in the workers' own progress marks, after an alarm or after vague evidence (``is_vague``).
 
     An alarm alone does not freeze the vaults, because it may be withdrawn.
     """
-    alarm = hang_reports.alarmed(rules.view, newest)
-    if alarm is None and not is_vague:
-        return []
-    names = tuple(
-        n for n in hang_reports.uninspected(rules.view, newest, done) if n not in rules.observed.inspections_overdue
-    )
-    if names:
+    view, overdue = rules.view, rules.observed.inspections_overdue
+    if names := tuple(n for n in hang_reports.uninspected(view, newest) if n not in overdue):
         what = "workers lost the connection to a peer" if is_vague else "a worker makes no progress"
         reason = f"{what}; waiting for reports on the workers of {some_names(names)}"
         return Wait(reason=reason, freeze=is_vague, uninspected=names)
-    found = hang_reports.behind_failures(rules.view, newest) if is_vague else hang_reports.localized(rules.view, newest)
-    if found is None or found.excused:
-        return []
-    return [hang_reports.witness(rules.view, newest, found)]
-
-
-def _fill(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
-    view, observed = rules.view, rules.observed
-    slots = replace(assign(view, newest, () if case.undone else case.vacancies, observed.silent), undone=case.undone)
-    made = rules.made(newest, case.first)
-    pause = False
-    if case.first is None:
-        waits = _put_off(rules, slots, made)
-        pause = waits is None and rules.checkpointing.enabled and pausing.is_possible(view, newest)
-        if pause:
-            waits = rules.wait_for_pause(newest, slots.filled[0].reason)
-        if waits is not None:
-            return waits
-    elif slots.empty and not _can_shrink(rules, newest, slots):
-        return no_standby(newest, rules, case, slots.empty, made)
-    used = {n.node_id for n in newest.active} | {m.node_id for m in slots.chosen.values()}
-    waits = rules.wait_for_holdings(newest, observed.silent - used)
-    if waits is not None:
-        return replace(waits, pause=pause)
-    return restart(rules, newest, case, slots, made, pause=pause)
+    found = hang_reports.behind_failures(view, newest) if is_vague else hang_reports.localized(view, newest)
+    return [] if found is None or found.excused else [hang_reports.witness(view, newest, found)]
 
 
 def _put_off(rules: RecoveryRules, slots: SlotChanges, made: int) -> Wait | None:
     """Return a ``Wait`` if nodes that still train are not replaced now. Nothing has failed, so there is no hurry."""
     if slots.empty or not slots.filled:
         wanted = (slots.kept or slots.empty)[0]
-        return Wait(reason=f"{wanted.reason}; training goes on until a standby joins", for_standby=False)
+        return Wait(reason=f"{wanted.reason}; training goes on until a standby joins")
     why = ""
     if not slots.is_wanted and not rules.checkpointing.enabled and made:
         why = _all_lost(made)
     elif rules.observed.abandoned == slots.wish:
         why = "too much would be lost"
     return Wait(reason=f"{slots.filled[0].reason}; training goes on, because {why}") if why else None
-
-
-def _can_shrink(rules: RecoveryRules, newest: Plan, slots: SlotChanges) -> bool:
-    """Return whether the other nodes go on without the empty slots."""
-    is_allowed = rules.policy.on_no_standby == "shrink" and not any(v.dismissed for v in slots.empty)
-    return is_allowed and len(slots.empty) < len(newest.active)
 
 
 def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
@@ -585,8 +472,7 @@ def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, 
         case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
     state = case.state if active == newest.active or drops_state else rules.resume(newest, active)
     newest_state = state.newest if state is not None else None
-    waits = rules.wait_if_lost(newest, state, made, has_failed=case.first is not None)
-    if waits is not None:
+    if waits := rules.wait_if_lost(newest, state, made, has_failed=case.first is not None):
         return waits
     is_optional = case.first is None and newest.group is None  # a replica leaves only if others have the state
     if state is not None and state.lost and not case.fallback.reason:
@@ -606,10 +492,10 @@ def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, 
         if state is not None:
             again = made > 0 or rules.observed.generation_ms >= SHORT_MS
             case = replace(case, fallback=replace(case.fallback, begins_again=again, steps_made=made))
-    plan = recovery_plan(rules.view, newest, case, active, slots)
+    plan = planning.recovery_plan(rules.view, newest, case, active, slots)
     is_new_job = state is not None and state.step > 0 and is_inherited(rules.view, newest, max(made, state.step))
     plan = replace(plan, steps_made=made, set_aside=_unless_kept(newest_state, state), is_new_job=is_new_job)
-    return Commit(plan=named(resumed(plan, state)), settle=settle_time(rules.view, case, slots), pause=pause)
+    return Commit(plan=named(resumed(plan, state)), settle=planning.settle_time(rules.view, case, slots), pause=pause)
 
 
 def _all_lost(made: int) -> str:
@@ -620,13 +506,15 @@ def _end_instead(
     rules: RecoveryRules, newest: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool
 ) -> Commit | None:
     """Return the last plan of a run that may not go on without its state. ``has_failed``: the resume has."""
-    cause = case.first.cause if case.first is not None else None
+    cause, reason, exact = case.cause, case.fallback.reason, rules.checkpointing.exact
     is_by_policy = rules.policy.on_no_standby == "shrink" if fallback.is_refusal(cause) else shrinks and not has_failed
-    is_new_job = not is_by_policy and is_inherited(rules.view, newest, made)
-    exact = rules.checkpointing.exact
+    is_inherited_state = is_inherited(rules.view, newest, made)
+    is_new_job = is_inherited_state and not is_by_policy
     code = fallback.ending_code(cause if has_failed else None, case.streak, exact=exact, is_new_job=is_new_job)
-    reason = case.fallback.reason
-    if code is None and _would_lose_all(rules, newest, case, made, has_set_up=has_failed and not is_by_policy):
+    is_held = case.state is not None and case.state.step > 0 and not rules.donors and not is_inherited_state
+    # A program that has started again has shown whether it loads what it saves.
+    has_own = rules.view.get(OwnCheckpoint, "loaded" if has_failed and not is_by_policy else "saved") is not None
+    if code is None and is_held and not has_own:
         code = fallback.code_with_state(cause if has_failed else None)
         reason += "; the run ends rather than train again from step 0"
     if code is None:
@@ -635,24 +523,13 @@ def _end_instead(
         reason += f"; the run is ended after step {made}, because workers.resume is exact"
     is_refused = code == ExitCode.BAD_CONFIGURATION and is_new_job  # it has no state but those files
     reason = _refusal(rules, reason) if is_refused else reason
-    plan = stop_plan(newest, rules.observed.generation_ms, reason, code, cause, case.streak, clear=case.clear)
+    plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
     return Commit(plan=plan if is_refused else _keeping(rules, newest, plan, case.state, made), settle="window")
-
-
-def _would_lose_all(rules: RecoveryRules, newest: Plan, case: Case, made: int, *, has_set_up: bool) -> bool:
-    """Return whether a run that has trained still has its state, and its program would begin at step 0 without that.
-
-    ``has_set_up``: the program has started again, so it has shown whether it loads what it saves.
-    """
-    is_held = case.state is not None and case.state.step > 0 and rules.has_last_state
-    has_own = rules.view.get(OwnCheckpoint, "loaded" if has_set_up else "saved") is not None
-    return is_held and not has_own and not is_inherited(rules.view, newest, made)
 
 
 def no_standby(newest: Plan, rules: RecoveryRules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
     """Wait for a standby, or end the run. The newest state is then written to files."""
-    what = "; ".join(v.reason for v in empty)
-    cause = case.first.cause if case.first is not None else None
+    what, cause = "; ".join(v.reason for v in empty), case.cause
     code = fallback.code_for(cause, ExitCode.TRAINING_FAILED)
     settle: Settle = "window"
     if any(v.dismissed for v in empty):
@@ -665,6 +542,6 @@ def no_standby(newest: Plan, rules: RecoveryRules, case: Case, empty: Sequence[V
         return Wait(reason=f"{what}; waiting for a standby to join", for_standby=True, freeze=case.final)
     if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
         reason += f"; first cause: {cause.headline()}"  # torch prints no summary of it
-    plan = stop_plan(newest, rules.observed.generation_ms, reason, code, cause, case.streak, clear=case.clear)
-    waits = rules.wait_for_holdings(newest, rules.observed.silent) if made else None
+    plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
+    waits = rules.wait_for_holdings(rules.observed.silent) if made else None
     return waits or Commit(plan=_keeping(rules, newest, plan, case.state, made, is_asked=made > 0), settle=settle)

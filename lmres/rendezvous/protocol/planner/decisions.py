@@ -88,8 +88,7 @@ class Wait:
     - ``uninspected``: nodes that have not reported what their workers are doing.
     - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
       ``beyond``: they save that step, and pause so many steps later.
-    - ``declined``: a restart that was asked for can not take place. ``growth``: one is due. ``delivery``: workers
-      may get their signals. All three are to be written.
+    - ``record``: is to be written. It declines a restart, begins a growth, or lets workers get their signals.
     - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
     - ``going``: nodes that were told to end, and may end now.
     - ``takes``: the nodes without a slot that this group will get. ``leave``: this record is to be written.
@@ -105,9 +104,7 @@ class Wait:
     pause: bool = False
     pause_at: int | None = None
     beyond: int = 0
-    declined: Declined | GrowthDeclined | RollbackDeclined | None = None
-    growth: Growth | None = None
-    delivery: Delivery | None = None
+    record: Declined | GrowthDeclined | RollbackDeclined | Growth | Delivery | None = None
     abandoned: str = ""
     going: tuple[str, ...] = ()
     takes: tuple[str, ...] = ()
@@ -128,17 +125,10 @@ class Commit:
     request: RestartRequest | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Finish:
-    """End the run with this record."""
-
-    record: Finished
+Decision: TypeAlias = Wait | Commit | Finished
 
 
-Decision: TypeAlias = Wait | Commit | Finish
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Facts:
     """The input of a decision, and what follows from it alone."""
 
@@ -148,23 +138,33 @@ class Facts:
     observed: ClockFacts
     checkpointing: Checkpointing
     watched: bool
-    _known: list[Known] = field(default_factory=list)
 
-    def wait_for_holdings(self, newest: Plan | None, silent: frozenset[str] = frozenset()) -> Wait | None:
+    @property
+    def known(self) -> Known:
+        return Known.of(self.view)
+
+    @property
+    def donors(self) -> tuple[int, ...]:
+        """The other groups that can give this one the training state."""
+        return ()
+
+    @property
+    def is_pause_overdue(self) -> bool:
+        return self.observed.pause_overdue
+
+    def wait_for_holdings(self, silent: frozenset[str] = frozenset()) -> Wait | None:
         """Return a ``Wait`` if a node, except those in ``silent``, has not yet reported what state it holds."""
-        but = self.observed.holdings_overdue | silent
-        names = unreported(self.view, newest, but) if self.checkpointing.enabled else ()
+        names = unreported(self.view, self.observed.holdings_overdue | silent) if self.checkpointing.enabled else ()
         if not names:
             return None
-        return Wait(
-            reason=f"waiting for reports on saved state from {some_names(names)}", freeze=True, unreported=names
-        )
+        reason = f"waiting for reports on saved state from {some_names(names)}"
+        return Wait(reason=reason, freeze=True, unreported=names)
 
     def wait_for_files(self, newest: Plan, state: Resume | None) -> Wait | None:
         """Return a ``Wait`` if files that no vault has read may complete a state that is newer than this one."""
-        if state is None or self.observed.files_overdue:
+        if state is None or self.observed.files_overdue or self.donors:
             return None
-        newer = newer_in_files(self.view, newest, self.known(newest), state)
+        newer = newer_in_files(self.view, newest, self.known, state)
         if newer is None:
             return None
         reason = f"waiting to learn whether the files in {self.checkpointing.directory} complete step {newer.step}"
@@ -172,7 +172,7 @@ class Facts:
 
     def wait_for_pause(self, newest: Plan, why: str) -> Wait | None:
         """Return a ``Wait`` if some workers have not yet stopped at the common step."""
-        moving = () if self.observed.pause_overdue else pausing.moving(self.view, newest)
+        moving = () if self.is_pause_overdue else pausing.moving(self.view, newest)
         if not moving:
             return None
         reason = f"{why}; first all workers stop at the same step; waiting for those of {some_names(moving)}"
@@ -186,8 +186,8 @@ class Facts:
         if not self.checkpointing.enabled:
             return None
         trusted = newest_trusted(self.view, newest) if newest is not None else None
-        trusted, known = (0, 0) if by_itself else trusted, self.known(newest)
-        return resume(self.view, self.config, newest, active, known, trusted=trusted, reshards=self.reshards(newest))
+        trusted, reshards = (0, 0) if by_itself else trusted, self.reshards(newest)
+        return resume(self.view, self.config, newest, active, self.known, trusted=trusted, reshards=reshards)
 
     def reshards(self, newest: Plan | None) -> bool:
         """Return whether the workers may get a state of another number of ranks. Only they can tell whether it fits."""
@@ -197,9 +197,3 @@ class Facts:
     def made(self, newest: Plan, first: blame.FaultWitness | None) -> int:
         """Return the number of steps that the run has completed."""
         return max(self.observed.step, newest.recovery_step, (first.cause.step or 0) if first is not None else 0)
-
-    def known(self, newest: Plan | None) -> Known:
-        """Return the reports of the vaults, counted only once for each decision."""
-        if not self._known:
-            self._known.append(Known.of(self.view, newest))
-        return self._known[0]

@@ -93,18 +93,19 @@ def next_fallback(
     if is_unproved(cause):  # it may have repeated some steps well
         return _one_down(newest, cause, Streak(), before.failures + 1, exact=True)
     if _has_raised(cause, DAMAGED) and state < (newest.recovery_step, newest.recovery_origin):
-        # The agent has banned that state. The older one gets all attempts.
-        return uncounted(newest)
+        return uncounted(newest)  # the agent has banned that state, and the older one gets all attempts
     if is_refusal(cause) and newest.recovery_step:
         shape = topology_words(str(newest.recovery_topology))
-        reason = f"the state of step {newest.recovery_step} fits only {shape}: {in_full(cause)}"
-        return uncounted(newest, reason)
+        return uncounted(newest, f"the state of step {newest.recovery_step} fits only {shape}: {in_full(cause)}")
     follows_restores = streak.after_restore and streak.is_late and not is_from_outside(cause)
     is_repeated = follows_restores and streak.count >= max(2, limit - 1)
     if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and newest.recovery_step):
         failures = MAX_FAILURES - 1  # another attempt would end in the same way
     elif failures >= MAX_FAILURES or not resume_failed(newest, cause, streak, limit=limit):
-        return FallbackChoice(fallback=_after_program_failed(same, cause, streak, limit=limit), streak=streak)
+        if streak.count and not is_from_outside(cause):  # the program has failed
+            own = same.own_failure if streak.after_restore else streak.signature
+            same = replace(same, own_failure=own, hands_off=streak.count == limit - 1)
+        return FallbackChoice(fallback=same, streak=streak)
     return _one_down(newest, cause, streak, failures + 1, exact=exact)
 
 
@@ -114,23 +115,11 @@ def uncounted(newest: Plan, reason: str = "") -> FallbackChoice:
     return FallbackChoice(fallback=fallback, streak=Streak(), is_counted=False)
 
 
-def after_network_failed(newest: Plan, step: int) -> FallbackChoice:
-    """Return the same attempt again, or a first one if the newest state (``step``) is newer than the last."""
-    return uncounted(newest) if step > newest.recovery_step else same_fallback(newest)
-
-
 def in_full(cause: Cause) -> str:
     """Return the headline, with the whole message if the error is ours. The detail has only its beginning."""
     if _is_ours(cause) and cause.exception is not None and cause.exception.message not in cause.detail:
         cause = replace(cause, detail=cause.exception.message)
     return cause.headline()
-
-
-def _after_program_failed(same: Fallback, cause: Cause, streak: Streak, *, limit: int) -> Fallback:
-    if is_from_outside(cause) or not streak.count:
-        return same
-    own = same.own_failure if streak.after_restore else streak.signature
-    return replace(same, own_failure=own, hands_off=streak.count == limit - 1)
 
 
 def _one_down(newest: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> FallbackChoice:
@@ -241,10 +230,7 @@ def next_crawls(newest: Plan, cause: Cause | None) -> int:
 
 
 def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:
-    """Return whether the run ends because this failure came too often without a new step.
-
-    ``limit``: for failures of the program itself.
-    """
+    """Return whether this failure came too often without a new step. ``limit``: for those of the program itself."""
     return streak.count >= (limit * OUTSIDE_FACTOR if is_from_outside(cause) else limit)
 
 
@@ -259,8 +245,5 @@ def _is_ours(cause: Cause) -> bool:
 def is_from_outside(cause: Cause) -> bool:
     """Return whether neither the program nor our parts in it caused the failure."""
     traits = traits_of(cause.failure_class)
-    if traits.builds_up:
-        return False
-    if device_source(cause) == "hardware":
-        return True
-    return traits.fault_of in ("node", "outside") or cause.exit_status in _SIGNALS_FROM_OUTSIDE
+    is_of_host = device_source(cause) == "hardware" or traits.fault_of in ("node", "outside")
+    return not traits.builds_up and (is_of_host or cause.exit_status in _SIGNALS_FROM_OUTSIDE)

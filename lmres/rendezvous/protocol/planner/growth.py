@@ -13,17 +13,17 @@ A node's wait doubles with each attempt that was declined or did not last, so a 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from lmres.gemini.protocol.inventory import group_shape
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
+from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner import restarts
-from lmres.rendezvous.protocol.planner.blame import FaultWitness
 from lmres.rendezvous.protocol.planner.decisions import Decision, Facts, Wait
 from lmres.rendezvous.protocol.planner.fallback import DIRECT_AFTER
-from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
+from lmres.rendezvous.protocol.planner.planning import Case
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.planner.vacancies import Vacancy, active_node, assign, candidates, empty_slot
 from lmres.rendezvous.protocol.records import Growth, GrowthDeclined, Unprotected
 from lmres.rendezvous.protocol.view import View
@@ -95,9 +95,11 @@ def _attempts(view: View, newest: Plan, policy: Recovery) -> Counter[str]:
 
 def grow(facts: Facts, newest: Plan, attempt: Growth) -> Decision:
     """Start the larger group at the step at which all workers are paused, or decline."""
-    view, seen = facts.view, facts.observed
-    active = larger_group(view, newest, attempt, seen.silent | seen.holdings_overdue)
-    newcomers = tuple(n.node_id for n in active[len(newest.active) :])
+    view, unheard = facts.view, facts.observed.silent | facts.observed.holdings_overdue
+    fit = {(m.node_id, m.incarnation): m for m in candidates(view) if m.node_id not in unheard}
+    new = [m for n in attempt.nodes if (m := fit.pop((n.node_id, n.incarnation), None))][: lacking(view, newest)]
+    active = (*newest.active, *(active_node(slot, m) for slot, m in enumerate(new, start=len(newest.active))))
+    newcomers = tuple(m.node_id for m in new)
     why = f"the group grows from {len(newest.active)} to {len(active)} nodes, with {some_names(newcomers)}"
     problem = obstacle(view, newest, facts.policy, facts.checkpointing)
     if not newcomers:
@@ -111,38 +113,23 @@ def grow(facts: Facts, newest: Plan, attempt: Growth) -> Decision:
     return restarts.commit(attempt, plan, found)
 
 
-def larger_group(view: View, newest: Plan, request: Growth, but: Collection[str]) -> tuple[ActiveNode, ...]:
-    """Return the active nodes, and after them those of the request that are still healthy and not in ``but``."""
-    fit = {(m.node_id, m.incarnation): m for m in candidates(view) if m.node_id not in but}
-    found = [member for n in request.nodes if (member := fit.pop((n.node_id, n.incarnation), None)) is not None]
-    new = enumerate(found[: lacking(view, newest)], start=len(newest.active))
-    return (*newest.active, *(active_node(slot, member) for slot, member in new))
-
-
-def undone(
-    newest: Plan,
-    policy: Recovery,
-    first: FaultWitness | None,
-    state: Resume | None,
-    vacancies: Sequence[Vacancy],
-    *,
-    local_world_size: int,
-) -> tuple[Vacancy, ...]:
+def undone(facts: Facts, newest: Plan, case: Case) -> tuple[Vacancy, ...]:
     """Return the slots that a group gives back, because it has failed before it had a state of its new size.
 
     A lost node says nothing about that size, so the usual rules apply to it.
     """
+    first, state, policy = case.first, case.state, facts.policy
     if first is None or first.slot is not None or state is None or newest.is_new_job:
         return ()
     old, is_same = group_shape(state.topology), state.topology == newest.recovery_topology
     if old is None or not is_same or not (policy.grow and policy.on_no_standby == "shrink"):
         return ()
-    if old.local_world_size != local_world_size:  # of an earlier job: fewer nodes would not be its group
+    if old.local_world_size != facts.config.local_world_size:  # of an earlier job: fewer nodes would not be its group
         return ()
-    vacant = {v.node.slot: v for v in vacancies}
+    vacant = {v.node.slot: v for v in case.vacancies}
     able = [n for n in newest.active if n.slot not in vacant or not vacant[n.slot].hard]
     if old.nodes > len(able) or old.nodes >= len(newest.active):
         return ()
     staying = {n.slot for n in sorted(able, key=lambda n: n.slot in vacant)[: old.nodes]}
     going = (n for n in newest.active if n.slot not in staying)
-    return tuple(vacant.get(n.slot) or Vacancy(node=n, reason="", hard=False) for n in going)
+    return tuple(vacant.get(n.slot) or Vacancy(n, reason="") for n in going)

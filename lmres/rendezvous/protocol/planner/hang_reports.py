@@ -19,7 +19,7 @@ from lmres.rendezvous.protocol.records import Done, Evidence
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.evidence import was_closed_by_peer
 from lmres.scout.hangs.localize import LEAST_STALL_MS, Localized, localize, localize_timeout
-from lmres.scout.hangs.report import HangReport, WorkerObservation
+from lmres.scout.hangs.report import HangReport
 
 INSPECT_MS = 2_000
 ABORTED = (-signal.SIGABRT, 128 + signal.SIGABRT)
@@ -28,36 +28,21 @@ _MAY_COMMUNICATE = ("collective", "backward")
 
 def alarmed(view: View, newest: Plan) -> int | None:
     """Return the revision of the first active alarm in this generation, or None."""
-    revisions = [
-        view.revision_of(HangReport, newest.generation, node_id)
-        for node_id, hang_report in _of_active(view, newest).items()
-        if hang_report.alarm
-    ]
-    return min(revisions, default=None)
-
-
-def is_wanted(view: View, newest: Plan) -> bool:
-    """Return whether there is an active alarm or a failure."""
-    return wanted_since(view, newest) > 0
+    nodes = (node_id for node_id, report in _of_active(view, newest).items() if report.alarm)
+    return min((view.revision_of(HangReport, newest.generation, node_id) for node_id in nodes), default=None)
 
 
 def reported_workers(view: View, newest: Plan) -> dict[str, HangReport]:
-    """Return the reports since the first alarm or failure, by node id.
-
-    Older reports do not count, because the ranks have moved since.
-    """
+    """Return the reports since the first alarm or failure, by node id. The ranks have moved since older ones."""
     since, reports = wanted_since(view, newest), _of_active(view, newest)
     return {n: s for n, s in reports.items() if view.revision_of(HangReport, newest.generation, n) >= since}
 
 
-def uninspected(view: View, newest: Plan, done: frozenset[str]) -> tuple[str, ...]:
+def uninspected(view: View, newest: Plan) -> tuple[str, ...]:
     """Return the active nodes that are alive, still train, and have not reported yet."""
-    reports = reported_workers(view, newest)
-    return tuple(
-        n.node_id
-        for n in newest.active
-        if n.node_id not in done and view.is_live(n.node_id, n.incarnation) and n.node_id not in reports
-    )
+    excused = {*reported_workers(view, newest), *view.by_node(Done, newest.generation)}
+    live = (n.node_id for n in newest.active if view.is_live(n.node_id, n.incarnation))
+    return tuple(node_id for node_id in live if node_id not in excused)
 
 
 def localized(view: View, newest: Plan) -> Localized:
@@ -77,7 +62,7 @@ def timed_out(view: View, newest: Plan) -> Localized | None:
 
     A node without a report may be lost, which its heartbeat will show. So this needs the reports of all.
     """
-    failures = [e for e in view.evidence(newest.generation) if e.reaction == "recover"]
+    failures = view.failures(newest.generation)
     ranks = {e.cause.rank for e in failures if e.weight == "secondary" or e.cause.exit_status in ABORTED}
     if not ranks or any(e.weight == "primary" for e in failures):
         return None
@@ -90,7 +75,7 @@ def timed_out(view: View, newest: Plan) -> Localized | None:
 def is_held_up(view: View, newest: Plan) -> bool:
     """Return whether a rank that has not failed, and does not communicate, explains the broken connections of others:
     it has ended, it has closed its connections, or it is stuck where they wait for it."""
-    failures = [e.cause for e in view.evidence(newest.generation) if e.reaction == "recover"]
+    failures = [e.cause for e in view.failures(newest.generation)]
     failed, reports = {cause.rank for cause in failures}, reported_workers(view, newest)
     others = [w for report in reports.values() for w in report.workers if w.rank not in failed]
     unheard = {rank for ranks in _unheard(view, newest, reports).values() for rank in ranks} - failed
@@ -121,46 +106,31 @@ def _unheard(view: View, newest: Plan, reports: dict[str, HangReport]) -> dict[s
 
 def witness(view: View, newest: Plan, found: Localized) -> FaultWitness:
     """Return the verdict in the form of a witness."""
-    observations = {w.rank: (s, w) for s in reported_workers(view, newest).values() for w in s.workers}
-    alone = found.suspects[0] if found.verdict == "attributed" and len(found.suspects) == 1 else None
-    place = observations.get(alone.rank) if alone is not None else None
-    node_id = alone.node_id if alone is not None else _common_node(found)
-    member = view.member(node_id) if node_id else None
-    node = next((n for n in newest.active if n.node_id == node_id), None)
-    step = _step(observations)
-    is_stopped = any(observations[s.rank][1].state in ("T", "t") for s in found.suspects if s.rank in observations)
-    lowest = min((observations[s.rank][1].step for s in found.suspects if s.rank in observations), default=step)
+    seen = {w.rank: w for report in reported_workers(view, newest).values() for w in report.workers}
+    is_attributed, nodes = found.verdict == "attributed", {s.node_id for s in found.suspects}
+    alone = found.suspects[0] if is_attributed and len(found.suspects) == 1 else None
+    worker = seen.get(alone.rank) if alone is not None else None
+    node_id = nodes.pop() if is_attributed and len(nodes) == 1 else ""
+    member, suspects = view.member(node_id), [seen[s.rank] for s in found.suspects if s.rank in seen]
+    step = max((w.step for w in seen.values()), default=None)
+    is_stopped, lowest = any(w.state in ("T", "t") for w in suspects), min((w.step for w in suspects), default=step)
     cause = Cause(
         failure_class=found.failure_class,
         node_id=node_id,
-        incarnation=node.incarnation if node is not None else "",
+        incarnation=next((n.incarnation for n in newest.active if n.node_id == node_id), ""),
         host=member.host if member is not None else "",
         detail=found.detail,
         rank=alone.rank if alone is not None else None,
-        local_rank=place[1].local_rank if place is not None else None,
-        pid=place[1].pid if place is not None else None,
+        local_rank=worker.local_rank if worker is not None else None,
+        pid=worker.pid if worker is not None else None,
         step=step,
-        least_step=min((w.step for _, w in observations.values() if w.device and not w.blind), default=None),
-        detect_ms=max((w.quiet_ms for _, w in observations.values()), default=None),
+        least_step=min((w.step for w in seen.values() if w.device and not w.blind), default=None),
+        detect_ms=max((w.quiet_ms for w in seen.values()), default=None),
         suspects=found.suspects,
         on_way_back=not is_stopped and lowest is not None and lowest <= newest.recovery_step,
     )
-    return FaultWitness(
-        weight="primary",
-        revision=alarmed(view, newest) or view.revision,
-        cause=cause,
-        attributed=found.verdict == "attributed",
-        is_network=found.is_network,
-    )
-
-
-def _common_node(found: Localized) -> str:
-    nodes = {s.node_id for s in found.suspects}
-    return nodes.pop() if len(nodes) == 1 and found.verdict == "attributed" else ""
-
-
-def _step(observations: dict[int, tuple[HangReport, WorkerObservation]]) -> int | None:
-    return max((w.step for _, w in observations.values()), default=None)
+    revision = alarmed(view, newest) or view.revision
+    return FaultWitness("primary", revision, cause, attributed=is_attributed, is_network=found.is_network)
 
 
 def _of_active(view: View, newest: Plan) -> dict[str, HangReport]:
@@ -175,8 +145,5 @@ def _of_active(view: View, newest: Plan) -> dict[str, HangReport]:
 
 def wanted_since(view: View, newest: Plan) -> int:
     """Return the revision of the first active alarm, else of the first failure, else 0."""
-    alarm = alarmed(view, newest)
-    if alarm is not None:
-        return alarm
-    found = view.under(Evidence, newest.generation)
-    return min((stored.created for stored, e in found if e.reaction == "recover"), default=0)
+    failures = (stored.created for stored, e in view.under(Evidence, newest.generation) if e.reaction == "recover")
+    return alarmed(view, newest) or min(failures, default=0)

@@ -14,7 +14,6 @@ from dataclasses import replace
 
 from lmres.rendezvous.protocol.plan import Cause, Outage, Plan, Streak
 from lmres.rendezvous.protocol.planner import blame, hang_reports
-from lmres.rendezvous.protocol.planner.resume import Resume
 from lmres.rendezvous.protocol.records import Done
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.evidence import OWN_CONNECTION_TYPES
@@ -48,12 +47,12 @@ def is_outside(cause: Cause | None) -> bool:
 
 
 def next_outage(
-    newest: Plan, state: Resume | None, cause: Cause | None, generation_ms: int, *, is_network: bool
+    newest: Plan, restored: int, cause: Cause | None, generation_ms: int, *, is_network: bool
 ) -> Outage | None:
-    """Return the network's failures since the last progress."""
+    """Return the network's failures since the last progress. ``restored``: the step of the next generation."""
     step = (cause.step or 0) if cause is not None else 0
-    if state is not None and state.step:
-        has_progress = state.step > newest.recovery_step + blame.FEW_STEPS
+    if restored:
+        has_progress = restored > newest.recovery_step + blame.FEW_STEPS
     else:  # the program may have checkpoints of its own
         has_progress = generation_ms > blame.SOON_MS and step not in (0, newest.cause and newest.cause.step)
     before = newest.outage if newest.outage is not None and newest.outage.failures and not has_progress else None
@@ -73,14 +72,11 @@ def paced(outage: Outage | None, cause: Cause, streak: Streak, generation_ms: in
     return replace(outage or Outage(failures=0), pause_ms=pause_ms) if streak.count > 1 and pause_ms > 0 else outage
 
 
-def is_hopeless(view: View, outage: Outage, *, least: int) -> bool:
-    """Return whether the run has tried for long enough, and at least ``least`` times."""
+def hopeless(view: View, outage: Outage, *, least: int) -> str:
+    """Return why the run gives up if it has tried for long enough, and at least ``least`` times. Else return ""."""
     limit_s = max((member.join_timeout_s for member in view.live_members()), default=0) or DEFAULT_LIMIT_S
-    return outage.failures >= least and outage.lasted_ms >= limit_s * 1000
-
-
-def describe(outage: Outage) -> str:
-    return f"{failed(outage)} in {outage.lasted_ms // 1000} s without a new step"
+    is_over = outage.failures >= least and outage.lasted_ms >= limit_s * 1000
+    return f"{failed(outage)} in {outage.lasted_ms // 1000} s without a new step" if is_over else ""
 
 
 def failed(outage: Outage) -> str:

@@ -54,8 +54,5 @@ def _numbers(members: Sequence[Member]) -> dict[str, int]:
 
 
 def _sorted(members: Sequence[Member], numbers: Mapping[str, int]) -> list[Member]:
-    return sorted(members, key=lambda m: (m.node_id not in numbers, numbers.get(m.node_id, 0), _natural(m.host)))
-
-
-def _natural(name: str) -> list[str | int]:
-    return [int(part) if i % 2 else part for i, part in enumerate(_DIGITS.split(name))]
+    hosts = {m.host: [int(part) if i % 2 else part for i, part in enumerate(_DIGITS.split(m.host))] for m in members}
+    return sorted(members, key=lambda m: (m.node_id not in numbers, numbers.get(m.node_id, 0), hosts[m.host]))

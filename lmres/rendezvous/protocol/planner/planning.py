@@ -14,7 +14,6 @@ from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.plan import (
-    Action,
     ActiveNode,
     Cause,
     Fallback,
@@ -45,45 +44,33 @@ class Case:
     ``outage``, ``checks_hosts``, ``crawls``: as in ``Plan``.
     """
 
-    first: FaultWitness | None
-    final: bool
-    clear: bool
-    charged: ActiveNode | None
     strikes: tuple[Strike, ...]
     streak: Streak
     run_ms: int
     vacancies: list[Vacancy]
     state: Resume | None
     fallback: Fallback
+    first: FaultWitness | None = None
+    final: bool = True
+    clear: bool = True
+    charged: ActiveNode | None = None
     undone: tuple[Vacancy, ...] = ()
     outage: Outage | None = None
     checks_hosts: bool = False
     crawls: int = 0
 
+    @property
+    def cause(self) -> Cause | None:
+        return self.first.cause if self.first is not None else None
+
 
 def calm_case(newest: Plan, generation_ms: int, state: Resume | None, vacancies: list[Vacancy]) -> Case:
     """Return the facts of a new start without a failure."""
-    return Case(
-        first=None,
-        final=True,
-        clear=True,
-        charged=None,
-        strikes=newest.strikes,
-        streak=Streak(),
-        run_ms=newest.run_ms + generation_ms,
-        vacancies=vacancies,
-        state=state,
-        fallback=Fallback(own_failure=newest.fallback.own_failure),
-    )
+    run_ms, back = newest.run_ms + generation_ms, Fallback(own_failure=newest.fallback.own_failure)
+    return Case(strikes=newest.strikes, streak=Streak(), run_ms=run_ms, vacancies=vacancies, state=state, fallback=back)
 
 
-def recovery_plan(
-    view: View,
-    newest: Plan,
-    case: Case,
-    active: tuple[ActiveNode, ...],
-    slots: SlotChanges,
-) -> Plan:
+def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode, ...], slots: SlotChanges) -> Plan:
     """Return the plan for these active nodes. The run continues without the slots that stay empty."""
     generation = newest.generation + 1
     emptied = (*slots.filled, *slots.empty, *slots.undone)
@@ -93,40 +80,28 @@ def recovery_plan(
     ]
     held = {q.node_id for q in quarantined} | {n.node_id for n in newest.active}
     quarantined += [  # accused after another node had taken its slot
-        Quarantined(node_id=node_id, generation=generation, reason=f"{node_id} was at fault ({cause.headline()})")
-        for node_id, cause in sorted(to_be_replaced(view, newest).items())
+        Quarantined(node_id=node_id, generation=generation, reason=f"{node_id} was at fault ({found.headline()})")
+        for node_id, found in sorted(to_be_replaced(view, newest).items())
         if node_id not in held
     ]
     quarantined_ids = {q.node_id for q in quarantined}
-    busy = {n.node_id for n in active}
     dismissed = {v.node.node_id: v.reason for v in slots.filled if v.dismissed}
-    standby = tuple(
-        m.node_id
-        for m in view.live_members()
-        if m.node_id not in busy
-        and m.node_id not in quarantined_ids
-        and m.node_id not in dismissed
-        and view.quarantine_reason(m.node_id) is None
-    )
-    first, charged = case.first, case.charged
+    busy = {*quarantined_ids, *dismissed, *(n.node_id for n in active)}
+    cause, charged, is_refused = case.cause, case.charged, is_refusal(case.cause)
     is_charged = charged is not None and all(v.node.slot != charged.slot for v in emptied)
-    is_told = case.fallback.reason and first is not None and first.cause.headline() in case.fallback.reason
-    is_refused = first is not None and is_refusal(first.cause)
-    action: Action = "shrink" if slots.empty or slots.undone else "replace" if slots.filled else "restart"
     wish = emptied[0] if emptied else None  # without a failure and without this, it is a rehearsal
     return Plan(
-        plan_id="",
         generation=generation,
         from_generation=newest.generation,
-        action=action,
-        failure_class=first.cause.failure_class if first is not None else wish.failure_class if wish else "none",
+        action="shrink" if slots.empty or slots.undone else "replace" if slots.filled else "restart",
+        failure_class=cause.failure_class if cause is not None else wish.failure_class if wish else "none",
         active=active,
-        standby=standby,
+        standby=tuple(m.node_id for m in view.usable() if m.node_id not in busy),
         quarantined=tuple(quarantined),
-        reason=_reason(None if is_told else first, slots, newest.first_slot) + _before_start(case),
+        reason=_reason(case, slots, newest.first_slot),
         recovery_source={str(n.slot): "none" for n in active},
         verdict="attributed" if case.clear else "inconclusive",
-        cause=first.cause if first is not None else wish.cause if wish else None,
+        cause=cause or (wish.cause if wish else None),
         charged=(charged.node_id,) if charged is not None and is_charged else (),
         dismissed=dismissed,
         strikes=tuple(s for s in case.strikes if s.node_id not in quarantined_ids),
@@ -142,8 +117,8 @@ def recovery_plan(
     )
 
 
-def _reason(first: FaultWitness | None, slots: SlotChanges, first_slot: int) -> str:
-    parts = [first.cause.headline()] if first is not None else []
+def _reason(case: Case, slots: SlotChanges, first_slot: int) -> str:
+    parts = [case.cause.headline()] if case.cause and case.cause.headline() not in case.fallback.reason else []
     for v in slots.filled:
         slot, heir = first_slot + v.node.slot, slots.chosen[v.node.slot].node_id
         move = f"slot {slot} goes from {v.node.node_id} to {heir}: {v.reason}"
@@ -156,15 +131,12 @@ def _reason(first: FaultWitness | None, slots: SlotChanges, first_slot: int) -> 
         names = some_names([v.node.node_id for v in slots.undone])
         parts.append(f"the larger group has failed, so the others go on without {names}")
         parts += [v.reason for v in slots.undone if v.reason]
-    return "; ".join(dict.fromkeys(parts))
-
-
-def _before_start(case: Case) -> str:
-    outage, words = case.outage, "; no host is named, so the hosts check each other first" * case.checks_hosts
-    if outage is not None and outage.pause_ms:
+    if case.checks_hosts:
+        parts.append("no host is named, so the hosts check each other first")
+    if (outage := case.outage) is not None and outage.pause_ms:
         why = "the failure has come again" if case.fallback.hands_off or not outage.failures else network.failed(outage)
-        words += f"; {why}, so the start waits {round(outage.pause_ms / 1000, 1):g} s"
-    return words
+        parts.append(f"{why}, so the start waits {round(outage.pause_ms / 1000, 1):g} s")
+    return "; ".join(dict.fromkeys(parts))
 
 
 def settle_time(view: View, case: Case, slots: SlotChanges) -> Settle:
@@ -180,9 +152,7 @@ def settle_time(view: View, case: Case, slots: SlotChanges) -> Settle:
         late = view.revision_of(Member, member.node_id) > vacancy.since_revision > 0
         if late and member.node_id != vacancy.node.node_id:
             return "window"
-    if case.first is not None and case.first.cause.rank is not None:
-        return "brief"
-    return "now"
+    return "brief" if case.cause is not None and case.cause.rank is not None else "now"
 
 
 def _still_held(view: View, item: Quarantined) -> bool:
@@ -194,40 +164,27 @@ def active_nodes(members: list[Member]) -> tuple[ActiveNode, ...]:
     return tuple(active_node(i, m) for i, m in enumerate(members))
 
 
-def stop_plan(
-    newest: Plan,
-    lasted_ms: int,
-    reason: str,
-    code: ExitCode,
-    cause: Cause | None,
-    streak: Streak,
-    *,
-    clear: bool = True,
-) -> Plan:
-    """Return the last plan. ``lasted_ms``: how long the generation of ``newest`` has lasted."""
-    return named(
-        Plan(
-            plan_id="",
-            generation=newest.generation + 1,
-            from_generation=newest.generation,
-            action="stop",
-            failure_class=cause.failure_class if cause is not None else "none",
-            active=newest.active,
-            standby=(),
-            quarantined=newest.quarantined,
-            reason=reason,
-            recovery_source={},
-            verdict="attributed" if clear else "inconclusive",
-            cause=cause,
-            dismissed={},
-            strikes=newest.strikes,
-            streak=streak,
-            run_ms=newest.run_ms + lasted_ms,
-            origin=newest.origin + 1,
-            exit_code=int(code),
-            reshard_refused=newest.reshard_refused,
-        )
+def stop_plan(newest: Plan, lasted_ms: int, reason: str, code: ExitCode, case: Case | None = None) -> Plan:
+    """Return the last plan. ``lasted_ms``: the duration of the generation of ``newest``. ``case``: of its failure."""
+    cause = case.cause if case is not None else None
+    plan = Plan(
+        generation=newest.generation + 1,
+        from_generation=newest.generation,
+        action="stop",
+        failure_class=cause.failure_class if cause is not None else "none",
+        active=newest.active,
+        quarantined=newest.quarantined,
+        reason=reason,
+        verdict="attributed" if case is None or case.clear else "inconclusive",
+        cause=cause,
+        strikes=newest.strikes,
+        streak=(case or newest).streak,
+        run_ms=newest.run_ms + lasted_ms,
+        origin=newest.origin + 1,
+        exit_code=int(code),
+        reshard_refused=newest.reshard_refused,
     )
+    return named(plan)
 
 
 def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int | None = None) -> Plan:
@@ -252,7 +209,6 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
     quarantined = {q.node_id: q for part in parts.values() for q in part.quarantined}
     busy = {*quarantined, *(n.node_id for n in nodes.values())}
     plan = Plan(
-        plan_id="",
         generation=generation,
         from_generation=view.generation,
         action=main.action,
@@ -293,10 +249,8 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
         return plan
     back, parts = plan.fallback, [part for part in (plan.reason,) if part]
     if back.reason:
-        parts += [
-            back.reason,
-            f"the program starts by itself, from its own newest checkpoint if it has one{state.silence}",
-        ]
+        parts.append(back.reason)
+        parts.append(f"the program starts by itself, from its own newest checkpoint if it has one{state.silence}")
     else:
         parts.append(state.words)
         if state.is_finished:

@@ -14,14 +14,14 @@ Each part ends as soon as it is done, or when its share of the grace period is o
 is: if the workers did not pause, the newest captured step is written.
 
 In a container the store ends with the agent that started it. No standby can help then: if that agent must end, it asks
-the whole run to stop (``store_request``). The same parts follow, and the exit code asks for a new start of the job.
+the whole run to stop (``StopRequest``). The same parts follow, and the exit code asks for a new start of the job.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Literal
+from typing import Literal, get_args
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import PART_NAMES, Holdings, Key, StatePart, named_writers, sharing_ranks
@@ -114,15 +114,12 @@ class Notices:
         if newest is not None and (stop := view.stop_request()) is not None and stop.store_host:
             keys.append((stop.store_host, stop.within_ms))
         self._read_ms = {key: self._read_ms.get(key, now_ms) for key in keys}
-        order: tuple[Phase, ...] = ("gather", "pause", "tell", "over")
-        return max((self._phase(key, now_ms) for key in keys), key=order.index, default="gather")
-
-    def _phase(self, key: tuple[str, int], now_ms: int) -> Phase:
-        within_ms = key[1]
-        phase = phase_of(now_ms - self._read_ms[key], within_ms)
-        if phase in ("tell", "over") and now_ms - self._asked_ms.setdefault(key, now_ms) < ASK_SHARE * within_ms:
-            return "tell"
-        return phase
+        phases: list[Phase] = ["gather"]
+        for key in keys:
+            phase = phase_of(now_ms - self._read_ms[key], within_ms=key[1])
+            is_due = phase in ("tell", "over") and now_ms - self._asked_ms.setdefault(key, now_ms) < ASK_SHARE * key[1]
+            phases.append("tell" if is_due else phase)
+        return max(phases, key=get_args(Phase).index)
 
 
 # -- nodes that leave -------------------------------------------------------------------------------------------------
@@ -138,8 +135,7 @@ def told_to_leave(view: View, newest: Plan) -> tuple[str, ...]:
 
 
 def was_told_to_end(view: View) -> bool:
-    """Return whether a scheduler stopped the job. Agents of the next job may then start before the last ones have
-    ended."""
+    """Return whether a scheduler stopped the job. The next job may then start before these agents have ended."""
     newest, stop = view.newest_plan(), view.stop_request()
     if newest is None or newest.action != "stop":
         return False
@@ -150,20 +146,6 @@ def was_stopped(view: View, exit_code: int | None) -> bool:
     """Return whether an operator or a scheduler has ended the run. It has the exit code of a failure even so."""
     newest, is_asked = view.newest_plan(), view.stop_request() is not None or was_told_to_end(view)
     return is_asked and exit_code == ExitCode.TRAINING_FAILED and (newest is None or newest.cause is None)
-
-
-def store_request(node_id: str, why: str, within_ms: int) -> StopRequest:
-    """Return the request of a node that must end, and takes the store with it."""
-    return StopRequest(
-        reason=f"the store ends with its host ({node_id}: {why})", store_host=node_id, within_ms=within_ms
-    )
-
-
-def before_start(stop: StopRequest) -> tuple[str, ExitCode]:
-    """Return the reason and the exit code of a run that is stopped before its first plan."""
-    if stop.store_host:
-        return f"the run has not started: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST
-    return f"stopped by the operator before it started: {stop.reason}", ExitCode.TRAINING_FAILED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -240,12 +222,10 @@ def with_files(
     ``homes``: rank to node. ``silent``: nodes that have not reported what they hold. ``made``: steps completed so far.
     """
     if not state.step:
-        why = "no state that all ranks have is left"
-        if silent:
-            why = f"{some_names(silent)} did not report in time what is in memory"
-        return replace(
-            plan, reason=f"{plan.reason}; of {counted(made, 'step')} made none is written to {directory}: {why}"
-        )
+        late = f"{some_names(silent)} did not report in time what is in memory"
+        why = late if silent else "no state that all ranks have is left"
+        reason = f"{plan.reason}; of {counted(made, 'step')} made none is written to {directory}: {why}"
+        return replace(plan, reason=reason)
     key = Key(state.step, state.from_origin)
     writers = writers_of(held, key, homes)
     scattered = [str(rank) for rank, node in writers.items() if node is None]
@@ -329,17 +309,17 @@ def files_result(view: View, newest: Plan) -> str:
     writers = sorted({*newest.writers.values()})
     problems = [f"{n}: {saved[n].problem}" for n in writers if n in saved and saved[n].problem]
     unfinished = some_names([n for n in writers if n not in saved])
-    if not problems and not unfinished and newest.exit_code == ExitCode.SUCCEEDED:
-        return "; all files are written"
+    config = view.config
     if not problems and not unfinished:
-        return (
-            f"; all files are written, and the next run with this --rdzv-id continues from them{_if_few(view, newest)}"
-        )
+        if newest.exit_code == ExitCode.SUCCEEDED:
+            return "; all files are written"
+        text = "; all files are written, and the next run with this --rdzv-id continues from them"
+        if config and not newest.parts and (nodes := len(newest.writers) // config.local_world_size) < config.min_nodes:
+            text += f" if it has --nnodes={nodes}" + ("" if newest.reshard_refused else " or can reshard the state")
+        return text
     older = _newest_in_files(view, newest)
     left = f"from step {older}, which is in files" if older else "from the program's own checkpoint, if it has one"
-    if newest.parts or (
-        view.config is not None and view.config.is_large
-    ):  # no vault may have read the files of all ranks
+    if newest.parts or (config is not None and config.is_large):  # no vault may have read the files of all ranks
         left = "from the newest step that is complete in files, if there is one"
     if problems:
         return f"; some files are missing ({'; '.join(problems[:_MAX_PROBLEMS])}), so the next run continues {left}"
@@ -347,19 +327,11 @@ def files_result(view: View, newest: Plan) -> str:
     return f"; {late}; without these files the next run continues {left}"
 
 
-def _if_few(view: View, newest: Plan) -> str:
-    """Return what a run of the usual size needs to use the files of a group that has shrunk."""
-    config = view.config
-    if config is None or newest.parts or (nodes := len(newest.writers) // config.local_world_size) >= config.min_nodes:
-        return ""
-    return f" if it has --nnodes={nodes}" + ("" if newest.reshard_refused else " or can reshard the state")
-
-
 def _newest_in_files(view: View, newest: Plan) -> int:
     """Return the newest step of which every rank had a file when the last plan was made, 0 if there is none."""
     ranks: dict[tuple[Key, int], set[int]] = {}
     size = len(newest.active) * (view.config.local_world_size if view.config is not None else 1)
-    for _, held in view.holdings().values():
+    for _, held in view.under(Holdings):
         for copy in (c for c in held.copies if c.place == "durable"):
             wanted = copy.world_size or size
             if len(found := ranks.setdefault((copy.key, wanted), set())) < wanted:

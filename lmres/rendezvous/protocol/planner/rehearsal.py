@@ -41,9 +41,8 @@ def due(view: View, newest: Plan, at_step: int | None, step: int) -> Rehearsal |
     if request is not None and step > newest.recovery_step:
         return request
     if at_step is not None and max(step, pausing.reach(view, newest)) >= at_step:
-        return Rehearsal(
-            number=BY_POLICY, generation=newest.generation, reason=f"recovery.rehearse_at_step is {at_step}"
-        )
+        reason = f"recovery.rehearse_at_step is {at_step}"
+        return Rehearsal(number=BY_POLICY, generation=newest.generation, reason=reason)
     return None
 
 

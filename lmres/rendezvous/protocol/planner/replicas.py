@@ -16,14 +16,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from lmres.errors import ExitCode
 from lmres.policy.schema import Quorum, Recovery
-from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, have_all, is_complete, training
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, some_names
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
 from lmres.rendezvous.protocol.planner import blame, fallback, network, preemption, rehearsal, restarts, signals
 from lmres.rendezvous.protocol.planner.decide import (
     RecoveryRules,
@@ -32,22 +31,25 @@ from lmres.rendezvous.protocol.planner.decide import (
     first_nodes,
     first_plan,
     last_plan,
+    may_pause,
     no_standby,
     recover,
     restart,
     succeeded,
+    wait_to_leave,
 )
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Finish, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.planning import Case, active_nodes, calm_case, recovery_plan, run_plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, assign, candidates, empty_slot, missing
-from lmres.rendezvous.protocol.records import Begun, Done, Epoch, LeaveRequest, Rehearsal, Stepped
+from lmres.rendezvous.protocol.records import Begun, Done, Epoch, Finished, LeaveRequest, Rehearsal, Stepped
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
 
 Decisions: TypeAlias = dict[int | None, Decision]
 """The decision for the whole run under None, and what each group needs under its number. A ``Wait`` without a reason
 stands for a group that has decided, and waits for the others."""
+_FROZEN = Wait(reason="", freeze=True)
 
 
 def decide_run(
@@ -68,44 +70,35 @@ def decide_run(
     is_over = view.is_over or (newest is None and view.stop_request() is not None)
     if quorum is None or config is None or is_over:
         return {None: decide(view, policy, seen, checkpointing, watched=watched)}
-    whole = RecoveryRules(
-        view=view, config=config, policy=policy, observed=seen, checkpointing=checkpointing, watched=watched
-    )
-    run = _Run(whole=whole, quorum=quorum, observed=observed)
+    run = _Run(view, config, policy, seen, checkpointing, watched, quorum=quorum, observed_of=observed)
     if newest is None:
         return _start(run)
-    if not all(own.newest_plan() for own in group_views(view)) or any(
-        n.node_id in seen.unreadable for n in newest.active
-    ):
+    has_parts = all(own.newest_plan() for own in group_views(view))
+    if not has_parts or any(n.node_id in seen.unreadable for n in newest.active):
         return {None: Wait(reason="a plan or a registration can not be read; waiting for an agent to repair it")}
-    ending = _shut_down(run, newest) or _finish(run, newest) or _end_outage(run, newest)
-    return ending or _deliver_signals(run, newest) or _recover(run, newest)
+    if ending := _shut_down(run, newest) or _finish(run, newest):
+        return ending
+    if seen.reconnects and (reason := network.hopeless(view, seen.reconnects, least=policy.no_progress_limit)):
+        return _fail(run, f"{reason}: the replicas can not connect")  # the checks of the hosts have named none
+    delivery = signals.deliver(run, newest)
+    return {None: delivery} if delivery is not None else _recover(run, newest)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Run:
-    """The input of the decisions. ``whole``: the rules with the records of the whole run."""
+class _Run(RecoveryRules):
+    """The rules with the records of the whole run. ``observed_of`` returns what the clock knows of a group."""
 
-    whole: RecoveryRules
     quorum: Quorum
-    observed: Callable[[int | None], ClockFacts]
+    observed_of: Callable[[int | None], ClockFacts]
 
     @property
-    def view(self) -> View:
-        return self.whole.view
+    def is_pause_overdue(self) -> bool:
+        return all(self.observed_of(n).pause_overdue for n in training(self.view))
 
     def of(self, group: int) -> _GroupRules:
-        whole = self.whole
-        return _GroupRules(
-            view=group_view(self.view, group),
-            config=whole.config,
-            policy=replace(whole.policy, rehearse_at_step=None),
-            observed=self.observed(group),
-            checkpointing=whole.checkpointing,
-            watched=whole.watched,
-            run=self,
-            group=group,
-        )
+        own, seen = group_view(self.view, group), self.observed_of(group)
+        policy = replace(self.policy, rehearse_at_step=None)
+        return _GroupRules(own, self.config, policy, seen, self.checkpointing, self.watched, run=self, group=group)
 
     def staying(self) -> tuple[int, ...]:
         """Return the groups that train, and were neither asked to leave nor told to end."""
@@ -129,17 +122,12 @@ class _GroupRules(RecoveryRules):
 
     run: _Run
     group: int
-    taken: frozenset[str] = field(default_factory=frozenset)
+    taken: frozenset[str] = frozenset()
     has_twin: bool = False
 
     @property
     def donors(self) -> tuple[int, ...]:
-        """The other groups that can give this one the training state."""
         return tuple(n for n in self.run.staying() if n != self.group)
-
-    @property
-    def has_last_state(self) -> bool:
-        return not self.donors
 
     @property
     def is_member(self) -> bool:
@@ -157,15 +145,9 @@ class _GroupRules(RecoveryRules):
         words = f"gets the state from a replica that trains ({some_names(self.donors)})"
         return replace(state, lost=False, words=words if self.donors else f"the newest stored state counts, and {own}")
 
-    def wait_if_lost(self, newest: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
-        return None if self.donors else RecoveryRules.wait_if_lost(self, newest, state, made, has_failed=has_failed)
-
-    def wait_for_files(self, newest: Plan, state: Resume | None) -> Wait | None:
-        return None if self.donors else RecoveryRules.wait_for_files(self, newest, state)
-
     def taking(self, nodes: tuple[str, ...]) -> _GroupRules:
         """Return the rules for which the vaults of these nodes must report what they have for this group, too."""
-        return replace(self, view=self.view.with_keepers(self.run.view.live_among(nodes)), _known=[])
+        return replace(self, view=self.view.with_keepers(self.run.view.live_among(nodes)))
 
     def fill(self, newest: Plan, case: Case, *, has_ended: bool = False) -> Decision:
         """``has_ended``: the workers do not train any more, although nothing has failed."""
@@ -177,9 +159,8 @@ class _GroupRules(RecoveryRules):
         may_go = may_go and not (has_ended and not self.donors)  # an empty slot would hold up the start of all
         going = tuple(v for v in slots.kept if may_go and (v.wanted or self._holds_up(v)))
         if may_stop and self.view.formed(newest.generation):  # the others would wait for the workers of an unfit node
-            going += tuple(
-                v for v in slots.empty if v.quarantine and self.view.is_live(v.node.node_id, v.node.incarnation)
-            )
+            unfit = (v for v in slots.empty if v.quarantine)
+            going += tuple(v for v in unfit if self.view.is_live(v.node.node_id, v.node.incarnation))
         takes = () if going or slots.empty else tuple(m.node_id for m in slots.chosen.values())
         decision: Decision | None = self._let_leave(newest, slots, going) if is_calm and is_whole else None
         if decision is None and going:
@@ -188,7 +169,7 @@ class _GroupRules(RecoveryRules):
             decision = self._do_without(newest, case, slots)
         elif decision is None:
             rules, used = self.taking(takes), {*takes, *(n.node_id for n in newest.active)}
-            waits = rules.wait_for_holdings(newest, self.observed.silent - used)
+            waits = rules.wait_for_holdings(self.observed.silent - used)
             decision = waits or restart(rules, newest, case, slots, self.made(newest, case.first), pause=False)
         return replace(decision, takes=takes) if isinstance(decision, Wait) and decision.freeze else decision
 
@@ -223,11 +204,10 @@ class _GroupRules(RecoveryRules):
         newest = _head(self.view)
         if blame.witnesses(self.view, newest, frozenset()):
             return recover(self, newest, frozenset())
-        if (waits := self.wait_for_holdings(newest, self.observed.silent)) is not None:
+        if (waits := self.wait_for_holdings(self.observed.silent)) is not None:
             return waits
-        case = calm_case(
-            newest, self.observed.generation_ms, self.resume(newest, newest.active), missing(self.view, newest, [])
-        )
+        state, vacant = self.resume(newest, newest.active), missing(self.view, newest, [])
+        case = calm_case(newest, self.observed.generation_ms, state, vacant)
         decision = self.fill(newest, replace(case, streak=newest.streak), has_ended=True)
         if isinstance(decision, Commit) and decision.plan.action == "restart":
             reason = f"{why}; {decision.plan.reason}".strip("; ")
@@ -247,32 +227,38 @@ def was_asked(own: View) -> bool:
 
 def _vacated(own: View, newest: Plan, case: Case, vacancies: tuple[Vacancy, ...]) -> Plan:
     """Return the part that stops the workers of a group and leaves these slots empty."""
-    slots = SlotChanges(chosen={}, filled=(), kept=(), empty=vacancies)
+    slots = SlotChanges(empty=vacancies)
     plan = recovery_plan(own, newest, case, slots.nodes_after(newest), slots)
     return replace(plan, doubts=newest.doubts, dismissed={v.node.node_id: v.reason for v in vacancies if v.dismissed})
 
 
+def _wait_for_all(found: Mapping[int, Decision | Plan | None], *, pause: bool = False) -> Decisions | None:
+    """Return the waits if one of these groups waits. The vaults of the others stay frozen until it has decided."""
+    waits: dict[int | None, Wait] = {n: each if isinstance(each, Wait) else _FROZEN for n, each in found.items()}
+    reason = next((wait.reason for wait in waits.values() if wait.reason), "")
+    return {None: Wait(reason=reason, pause=pause), **waits} if reason else None
+
+
 def _together(run: _Run, found: Mapping[int, Decision], *, lead: int | None = None, pause: bool = False) -> Decisions:
-    """Return one plan for all these groups, once each has decided. The vaults of the others stay frozen until then.
+    """Return one plan for all these groups, once each has decided.
 
     ``lead``: the group whose reason counts; by default one with the newest state.
     """
-    if (end := next((d for d in found.values() if isinstance(d, Finish)), None)) is not None:
+    if (end := next((d for d in found.values() if isinstance(d, Finished)), None)) is not None:
         return {None: end}
+    if waits := _wait_for_all(found, pause=pause):
+        return waits
     commits = {n: d for n, d in found.items() if isinstance(d, Commit)}
-    waits: Decisions = {n: Wait(reason="", freeze=True) if n in commits else d for n, d in found.items()}
-    if (first := next((d for d in found.values() if isinstance(d, Wait)), None)) is not None:
-        return {None: Wait(reason=first.reason, pause=pause), **waits}
     if lead is None:
         lead = max(commits, key=lambda n: commits[n].plan.recovery_step)
     plan = run_plan(run.view, {n: d.plan for n, d in commits.items()}, lead)
-    return {None: Commit(plan=plan, settle=commits[lead].settle, pause=pause), **waits}
+    return {None: Commit(plan=plan, settle=commits[lead].settle, pause=pause), **dict.fromkeys(commits, _FROZEN)}
 
 
 def _start(run: _Run) -> Decisions:
     """Give all slots out, and let the vaults of each group look for its files."""
-    config, size = run.whole.config, run.quorum.replica_nodes
-    found = first_nodes(replace(run.whole, checkpointing=Checkpointing()))
+    config, size = run.config, run.quorum.replica_nodes
+    found = first_nodes(replace(run, checkpointing=Checkpointing()))
     if isinstance(found, Wait):
         return {None: found}
     ready, reason = found
@@ -282,10 +268,8 @@ def _start(run: _Run) -> Decisions:
     active = {n: active_nodes(ready[:used][n * size : (n + 1) * size]) or empty for n in range(groups)}
     takes = {n: tuple(node.node_id for node in nodes if node.node_id) for n, nodes in active.items()}
     rules = {n: run.of(n).taking(takes[n]) for n in active}
-    if any(waits := {n: each.wait_for_holdings(None) for n, each in rules.items()}.values()):
-        decisions = {n: wait or Wait(reason="", freeze=True) for n, wait in zip(rules, waits, strict=True)}
-        asked: Decisions = {n: replace(wait, takes=takes[n]) for n, wait in decisions.items()}
-        return {None: Wait(reason=next(wait.reason for wait in waits if wait)), **asked}
+    if waits := _wait_for_all({n: replace(rules[n].wait_for_holdings() or _FROZEN, takes=takes[n]) for n in rules}):
+        return waits
     has_twin = any((state := each.resume(None, active[n])) and state.step for n, each in rules.items())
     standby = tuple(m.node_id for m in ready[used:])
     return _together(
@@ -295,39 +279,19 @@ def _start(run: _Run) -> Decisions:
 
 def _shut_down(run: _Run, newest: Plan) -> Decisions | None:
     """Decide for nodes that were told to end, unless their groups can leave while the others go on."""
-    view, seen, kept, staying = run.view, run.whole.observed, run.whole.checkpointing, run.staying()
-    spare, others_wait = len(candidates(view)) if staying else 0, run.whole.policy.on_no_standby != "fail"
-    shutdown = preemption.shutdown(view, newest, spare=spare, phase=seen.leaving, others_wait=others_wait)
+    view, staying = run.view, run.staying()
+    spare, others_wait = len(candidates(view)) if staying else 0, run.policy.on_no_standby != "fail"
+    shutdown = preemption.shutdown(view, newest, spare=spare, phase=run.observed.leaving, others_wait=others_wait)
     if shutdown is None or (shutdown.nodes and not shutdown.whole and len(staying) >= run.quorum.min_replicas):
         return None
-    if shutdown.gathering:
-        return {None: Wait(reason=shutdown.reason)}
-    has_use = bool(training(view)) and shutdown.keeps_state(kept)
-    pause = has_use and seen.leaving in ("gather", "pause") and not pausing.problem(view, newest)
-    if pause and (moving := _wait_for_pause(run, newest, shutdown.reason)) is not None:
-        return {None: moving}
-    if not shutdown.whole:
-        reason = f"{shutdown.reason}; not enough standbys are there to take over"
-        return {None: Wait(reason=reason, pause=pause, going=shutdown.nodes)}
-    return _together(run, _last_parts(run, newest, shutdown), pause=pause)
+    pause = bool(training(view)) and may_pause(run, newest, shutdown)
+    if wait := wait_to_leave(run, newest, shutdown, pause=pause):
+        return {None: wait}
+    return _together(run, _last_parts(run, shutdown), pause=pause)
 
 
-def _wait_for_pause(run: _Run, newest: Plan, why: str) -> Wait | None:
-    if all(run.observed(n).pause_overdue for n in training(run.view)):
-        return None
-    return replace(run.whole, observed=replace(run.whole.observed, pause_overdue=False)).wait_for_pause(newest, why)
-
-
-def _deliver_signals(run: _Run, newest: Plan) -> Decisions | None:
-    if (found := signals.due(run.view)) is None:
-        return None
-    (delivery, why), pause = found, run.whole.checkpointing.enabled and not pausing.problem(run.view, newest)
-    moving = _wait_for_pause(run, newest, why) if pause else None
-    return {None: moving or Wait(reason=why, pause=pause, delivery=delivery)}
-
-
-def _last_parts(run: _Run, newest: Plan, shutdown: preemption.Shutdown) -> dict[int, Decision]:
-    rules = map(run.of, range(len(newest.generations)))
+def _last_parts(run: _Run, shutdown: preemption.Shutdown) -> dict[int, Decision]:
+    rules = map(run.of, range(len(group_views(run.view))))
     return {each.group: last_plan(each, _head(each.view), shutdown, pause=False) for each in rules}
 
 
@@ -345,20 +309,20 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
     if finished and not has_result:  # those that have ended relied on these
         if any(len(candidates(views[n])) >= run.quorum.replica_nodes for n in absent):
             return None
-        why = (
-            f"replica {some_names(sorted(finished))} completed the training, but was lost before the end of the program"
-        )
-        return _fail(run, newest, f"{why}, so the job must be started again", ExitCode.INFRASTRUCTURE_LOST)
+        why = f"replica {some_names(sorted(finished))} completed the training"
+        return _fail(run, f"{why}, but was lost before the end of the program, so the job must be started again")
     is_fixed, causes = run.quorum.world == "fixed", {n: _head(views[n]).cause for n in late}
     last = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
     for n, cause in causes.items():
         if has_result and cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= last:
             why = f"the others have ended the program where replica {n} went on: {cause.detail}"
-            return _fail(run, newest, why, ExitCode.NO_PROGRESS)
-    if has_result and is_fixed and run.whole.checkpointing.enabled:
+            return _fail(run, why, ExitCode.NO_PROGRESS)
+    if has_result and is_fixed and run.checkpointing.enabled:
         if absent == [0] and len(candidates(views[0])) >= run.quorum.replica_nodes:
             return None
-        owing = [n for n, cause in causes.items() if n == 0 or (cause and _has_work_left(cause))]
+        # The end of the others may not be that of a replica that has failed by itself. A signal may have ended all.
+        failed = {n for n, c in causes.items() if c and (c.exit_status == 0 or not fallback.is_from_outside(c))}
+        owing = [n for n in late if n == 0 or n in failed]
         if owing and all(map(is_complete, views)):
             why = f"replica {some_names(owing)} came back too late for the end of the program, so all repeat it"
             found, taken = dict[int, Decision](), frozenset[str]()
@@ -369,39 +333,22 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
     replicas = counted(len(views), "replica")
     reason = f"{len(ended) - len(late) * has_result} of {replicas} ended the program with exit code 0"
     if has_result and is_fixed and (left_out := sorted((*late, *absent))):
-        reason += (
-            f"; replica {some_names(left_out)} was not there at the end, so what only its ranks do then is not done"
-        )
+        names = some_names(left_out)
+        reason += f"; replica {names} was not there at the end, so what only its ranks do then is not done"
         if 0 in left_out:
-            why = f"{reason}. It has rank 0, so the job must be started again"
-            return _fail(run, newest, why, ExitCode.INFRASTRUCTURE_LOST)
+            return _fail(run, f"{reason}. It has rank 0, so the job must be started again")
     files = {n: final_files(run.of(n), _head(views[n])) for n in ended if n not in late or not has_result}
-    if waits := [each for each in files.values() if isinstance(each, Wait)]:
-        frozen = Wait(reason="", freeze=True)
-        asked: Decisions = {n: each if isinstance(each, Wait) else frozen for n, each in files.items()}
-        return {None: Wait(reason=waits[0].reason), **asked}
+    if waits := _wait_for_all(files):
+        return waits
     parts = {n: each for n, each in files.items() if isinstance(each, Plan)}
     plan = replace(run_plan(run.view, parts, min(parts)), reason=parts[min(parts)].reason) if parts else None
     return {None: succeeded(newest, reason, plan)}
 
 
-def _end_outage(run: _Run, newest: Plan) -> Decisions | None:
-    """End a run whose replicas have tried to connect for too long. The checks of its hosts have named none."""
-    outage = run.whole.observed.reconnects
-    if outage is None or not network.is_hopeless(run.view, outage, least=run.whole.policy.no_progress_limit):
-        return None
-    return _fail(run, newest, f"{network.describe(outage)}: the replicas can not connect", ExitCode.INFRASTRUCTURE_LOST)
-
-
-def _has_work_left(cause: Cause) -> bool:
-    """Return whether the end of the others may not be that of this replica's program. A signal may have ended all."""
-    return cause.exit_status == 0 or not fallback.is_from_outside(cause)
-
-
-def _fail(run: _Run, newest: Plan, reason: str, code: ExitCode) -> Decisions:
+def _fail(run: _Run, reason: str, code: ExitCode = ExitCode.INFRASTRUCTURE_LOST) -> Decisions:
     """End a run that is no success although no worker has failed. Its state goes to files."""
     end = preemption.Shutdown(reason=reason, whole=True, exit_code=code, sets_aside=True)
-    return _together(run, _last_parts(run, newest, end))
+    return _together(run, _last_parts(run, end))
 
 
 def _recover(run: _Run, newest: Plan) -> Decisions:
@@ -410,15 +357,15 @@ def _recover(run: _Run, newest: Plan) -> Decisions:
     for group in sorted(range(len(views)), key=lambda n: is_complete(views[n])):
         decision = _of_group(run, group, taken)
         if isinstance(decision, Commit) and decision.plan.action == "stop":
-            ends_all = run.whole.policy.on_no_standby == "fail" or decision.plan.failure_class == "collective_desync"
+            ends_all = run.policy.on_no_standby == "fail" or decision.plan.failure_class == "collective_desync"
             if ends_all or len(run.of(group).donors) < run.quorum.min_replicas:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
                 end = preemption.Shutdown(reason=f"replica {group} has failed", whole=True, exit_code=code)
-                return _together(run, {**_last_parts(run, newest, end), group: decision}, lead=group)
+                return _together(run, {**_last_parts(run, end), group: decision}, lead=group)
             decision = Commit(plan=_given_up(views[group], decision.plan), settle="window")  # others may fail alike
         taken |= _taken_by(run, decision)
         if isinstance(decision, Commit):
-            step = run.whole.observed.step if run.of(group).donors else None
+            step = run.observed.step if run.of(group).donors else None
             decision = replace(decision, plan=run_plan(run.view, {group: decision.plan}, group, joins_at=step))
         found[group] = decision
     is_steady = not run.view.problems and all(isinstance(d, Wait) and d.is_steady for d in found.values())
@@ -437,15 +384,14 @@ def _taken_by(run: _Run, decision: Decision) -> set[str]:
 def _with_rehearsal(run: _Run, newest: Plan, wait: Wait) -> Wait:
     """Ask the last replica to leave and come back, if a rehearsal is due and no other is on its way."""
     view, staying, least = run.view, run.staying(), run.quorum.min_replicas
-    at_step = rehearsal.appointment(view, newest, run.whole.policy.rehearse_at_step)
-    request = rehearsal.due(view, newest, at_step, run.whole.observed.step)
+    at_step = rehearsal.appointment(view, newest, run.policy.rehearse_at_step)
+    request = rehearsal.due(view, newest, at_step, run.observed.step)
     if request is None or len(staying) < sum(map(is_complete, group_views(view))):
-        return replace(
-            wait, is_steady=wait.is_steady and at_step is None and restarts.requested(view, Rehearsal) is None
-        )
+        is_open = at_step is not None or restarts.requested(view, Rehearsal) is not None
+        return replace(wait, is_steady=wait.is_steady and not is_open)
     if len(staying) <= least:
         reason = f"one replica must leave while {least} go on, but only {len(staying)} train"
-        return Wait(reason=wait.reason, declined=request.declined(reason))
+        return Wait(reason=wait.reason, record=request.declined(reason))
     why, group = f"a rehearsal ({request.reason})", staying[-1]
     return Wait(reason=why, leave=LeaveRequest(generation=newest.generations[group], group=group, rehearsal=why))
 
@@ -474,8 +420,6 @@ def _given_up(own: View, stop: Plan) -> Plan:
     newest = _head(own)
     named = [n for n in newest.active if stop.cause is not None and n.node_id and n.node_id == stop.cause.node_id]
     reason = stop.reason.partition("; the state of step")[0]
-    ending = tuple(
-        Vacancy(node=n, reason=reason, hard=True, dismissed=True) for n in named or newest.active if n.node_id
-    )
+    ending = tuple(Vacancy(n, reason, hard=True, dismissed=True) for n in named or newest.active if n.node_id)
     plan = _vacated(own, newest, calm_case(newest, 0, None, []), ending)
     return replace(plan, failure_class=stop.failure_class, cause=stop.cause, exit_code=stop.exit_code)

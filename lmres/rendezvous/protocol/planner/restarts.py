@@ -15,13 +15,8 @@ from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
 from lmres.rendezvous.protocol.planner.decisions import Commit, Facts, Wait
 from lmres.rendezvous.protocol.planner.planning import calm_case, named, recovery_plan, resumed
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
-from lmres.rendezvous.protocol.planner.vacancies import assign
-from lmres.rendezvous.protocol.records import (
-    Done,
-    Rehearsal,
-    RestartRequest,
-    Rollback,
-)
+from lmres.rendezvous.protocol.planner.vacancies import SlotChanges
+from lmres.rendezvous.protocol.records import Done, Rehearsal, RestartRequest, Rollback
 from lmres.rendezvous.protocol.view import View
 
 Request = TypeVar("Request", Rehearsal, Rollback)
@@ -57,8 +52,7 @@ def paused_state(facts: Facts, newest: Plan, active: tuple[ActiveNode, ...], why
     if moving := pausing.moving(facts.view, newest):
         late = f"the workers of {some_names(moving)} did not stop at a step with their state saved in time"
         return facts.wait_for_pause(newest, why) or late
-    waits = facts.wait_for_holdings(newest, facts.observed.silent - {n.node_id for n in newest.active})
-    if waits is not None:
+    if waits := facts.wait_for_holdings(facts.observed.silent - {n.node_id for n in newest.active}):
         return replace(waits, pause=True)
     step, state = pausing.target(facts.view, newest), facts.resume(newest, active)
     if state is None or state.step != step:
@@ -69,7 +63,7 @@ def paused_state(facts: Facts, newest: Plan, active: tuple[ActiveNode, ...], why
 def calm_plan(facts: Facts, newest: Plan, active: tuple[ActiveNode, ...], state: Resume, why: str) -> Plan:
     """Return a plan that starts these nodes although nothing has failed."""
     case = calm_case(newest, facts.observed.generation_ms, state, [])
-    plan = recovery_plan(facts.view, newest, case, active, assign(facts.view, newest, (), ()))
+    plan = recovery_plan(facts.view, newest, case, active, SlotChanges())
     return replace(plan, reason=why, steps_made=state.step)
 
 
@@ -81,4 +75,4 @@ def commit(request: RestartRequest, plan: Plan, state: Resume) -> Commit:
 def decline(facts: Facts, newest: Plan, request: RestartRequest, reason: str) -> Wait:
     """Decline the request. Paused workers go on only after that is written, because the plan may still come first."""
     is_paused = not isinstance(request, Rollback) and pausing.reach(facts.view, newest) > 0
-    return Wait(reason=f"generation {newest.generation} is running", pause=is_paused, declined=request.declined(reason))
+    return Wait(reason=f"generation {newest.generation} is running", pause=is_paused, record=request.declined(reason))

@@ -25,7 +25,7 @@ from lmres.gemini.protocol.inventory import Doubt, Holdings, Key, group_shape, n
 from lmres.gemini.protocol.restore import NothingToRestore, RestoreChoice, Stock, choose, choose_despite
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
-from lmres.rendezvous.protocol.records import Formed, Member, PreemptionNotice, RunConfig
+from lmres.rendezvous.protocol.records import Formed, PreemptionNotice, RunConfig
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import traits_of
 
@@ -75,12 +75,12 @@ class Resume:
     - ``is_finished``: its files say that a job has ended well with it.
     """
 
-    step: int
-    from_origin: int
     source: dict[str, str]
-    trust: str
     origin: int
-    words: str
+    step: int = 0
+    from_origin: int = 0
+    trust: str = "none"
+    words: str = ""
     newest: tuple[int, int] | None = None
     lost: bool = False
     refused: bool = False
@@ -94,27 +94,18 @@ class Resume:
 
 def valid_holdings(view: View, generation: int) -> tuple[Holdings, ...]:
     """Return the valid reports of the live vaults, sorted by node id."""
-    return view.derived(("valid holdings", generation), lambda: _valid_holdings(view, generation))
+    live = ((stored.revision, h) for stored, h in view.under(Holdings) if view.is_live(h.node_id, h.incarnation))
+    fresh = (held for revision, held in live if _is_fresh(view, held, revision, generation))
+    return view.derived(("valid holdings", generation), lambda: tuple(fresh))
 
 
-def _valid_holdings(view: View, generation: int) -> tuple[Holdings, ...]:
-    formed = view.revision_of(Formed, generation) if generation else 0
-    found = view.holdings()
-    return tuple(
-        found[m.node_id][1]
-        for m in sorted(view.live_members(), key=lambda m: m.node_id)
-        if m.node_id in found and _is_fresh(m, *found[m.node_id], generation=generation, formed=formed)
-    )
+def _is_fresh(view: View, held: Holdings, revision: int, generation: int) -> bool:
+    return held.generation == generation and revision > view.revision_of(Formed, generation)
 
 
-def _is_fresh(member: Member, revision: int, holdings: Holdings, *, generation: int, formed: int) -> bool:
-    same = holdings.incarnation == member.incarnation and holdings.generation == generation
-    return same and revision > formed
-
-
-def unreported(view: View, newest: Plan | None, but: frozenset[str]) -> tuple[str, ...]:
+def unreported(view: View, but: frozenset[str] = frozenset()) -> tuple[str, ...]:
     """Return the live members, except those in ``but``, that have not reported yet what they hold."""
-    heard = {h.node_id for h in valid_holdings(view, newest.generation if newest is not None else 0)} | but
+    heard = {h.node_id for h in valid_holdings(view, view.generation)} | but
     return tuple(sorted(m.node_id for m in view.keepers() if m.node_id not in heard))
 
 
@@ -131,16 +122,14 @@ class Known:
         return bool(self.held) and all(h.is_partial for h in self.held)
 
     @staticmethod
-    def of(view: View, newest: Plan | None) -> Known:
-        generation = newest.generation if newest is not None else 0
-        held = valid_holdings(view, generation)
-        return view.derived(("known", generation), lambda: Known(held=held, stock=Stock.of(held)))
+    def of(view: View) -> Known:
+        held = valid_holdings(view, view.generation)
+        return view.derived("known", lambda: Known(held=held, stock=Stock.of(held)))
 
 
 def unknown(view: View, known: Known) -> dict[str, str]:
     """Return the live members that may have a state that is not in the reports, each with the reason."""
-    heard = {h.node_id for h in known.held}
-    silent = {m.node_id: "has not reported its saved state" for m in view.keepers() if m.node_id not in heard}
+    silent = dict.fromkeys(unreported(view), "has not reported its saved state")
     found = silent | {node_id: f"has not read the files ({why})" for node_id, why in known.stock.unlisted.items()}
     if not found and known.is_partial:
         return {view.deciding_order()[0]: "has not read the files of all ranks"}
@@ -178,16 +167,10 @@ def is_inherited(view: View, newest: Plan, made: int) -> bool:
 
 
 def newest_trusted(view: View, newest: Plan) -> tuple[int, int] | None:
-    """Return the newest state that may be restored according to the evidence of this generation. None: any state
-    may."""
-    limits = [e.trusted for e in view.evidence(newest.generation) if e.reaction == "recover" and e.trusted is not None]
+    """Return the newest state that the evidence of this generation allows to restore. None: it allows any."""
+    limits = [e.trusted for e in view.failures(newest.generation) if e.trusted is not None]
     # Agents of earlier releases report (0, 0) if they trust nothing, but a doubt never leads back to step 0.
     return min((limit for limit in limits if limit[0]), default=None)
-
-
-def _is_corrupt(view: View, newest: Plan) -> bool:
-    found = view.evidence(newest.generation)
-    return any(e.reaction == "recover" and traits_of(e.cause.failure_class).voids_state for e in found)
 
 
 def doubts_of(newest: Plan | None, trusted: tuple[int, int] | None) -> tuple[Doubt, ...]:
@@ -220,10 +203,11 @@ def resume(
     ``is_wanted``: the operator asks for that state, so it is restored even if it has led to a failure before.
     """
     slots = {n.slot: n.node_id for n in active}
-    held, doubts = known.held, doubts_of(newest, trusted)
+    doubts, silent = doubts_of(newest, trusted), unreported(view)
     last_origin = max((key.origin for key in known.stock.copies), default=0)
     origin = 1 + max(last_origin, newest.origin if newest is not None else 0)
-
+    silence = f"; without a report from {some_names(silent)}" if silent else ""
+    is_corrupt = any(traits_of(e.cause.failure_class).voids_state for e in view.failures(view.generation))
     banned = frozenset((b.step, b.origin) for b in view.banned()) - {trusted if is_wanted else None}
 
     def pick(
@@ -244,42 +228,59 @@ def resume(
         is_resized = old is not None and old.world_size != len(slots) * config.local_world_size
         return choice() if is_resized and not reshards else found
 
-    found, silence = pick(doubts, trusted), _without(view, held)
+    found = pick(doubts, trusted)
     best = pick(doubts, trusted, frozenset()) if banned else found
     newest_key = (best.step, best.origin) if isinstance(best, RestoreChoice) else None
     knows_all = not silence and not known.is_partial
     if newest is not None and isinstance(found, NothingToRestore) and doubts and trusted != (0, 0) and knows_all:
         found, doubts = choose_despite(pick, newest.doubts, doubts) or (found, doubts)
-    elif newest is not None and isinstance(found, RestoreChoice) and trusted is None and _is_corrupt(view, newest):
+    elif newest is not None and isinstance(found, RestoreChoice) and trusted is None and is_corrupt:
         found = replace(found, trust="unverified")
-    match found:
-        case RestoreChoice():
-            return Resume(
-                step=found.step,
-                from_origin=found.origin,
-                source={str(s): name for s, name in found.source.items()},
-                trust=found.trust,
-                origin=origin,
-                words=f"resumes at {found.reason}{silence}",
-                newest=newest_key or (found.step, found.origin),
-                doubts=doubts,
-                holders={str(s): nodes for s, nodes in found.holders.items()},
-                incomplete=found.incomplete,
-                topology=found.topology,
-                is_finished=any(copy.is_finished for copy in known.stock.copies[Key(found.step, found.origin)]),
-            )
-        case NothingToRestore():
-            began_again = newest is not None and not newest.recovery_step and bool(known.stock.copies)
-            none_left = began_again and all(any(d.covers(key) for d in doubts) for key in known.stock.copies)
-            from_zero = trusted == (0, 0) or none_left
-            if newest is None and not found.refused:
-                found = replace(found, lost=_was_complete(known.stock))
-            has_files = known.stock.has_files
-            nothing = _from_nothing(found, newest, slots, origin, silence, from_zero=from_zero, has_files=has_files)
-            if nothing.lost and not nothing.refused and not has_files and (aside := _given_up(view, newest)):
-                words = f"no state is left since that of step {aside[0]} was set aside in files{silence}"
-                nothing = replace(nothing, words=words)
-            return replace(nothing, newest=newest_key, doubts=doubts, silence=silence, incomplete=found.incomplete)
+    if isinstance(found, NothingToRestore):
+        source = {str(slot): "none" for slot in slots}
+        nothing = Resume(source=source, origin=origin, newest=newest_key, doubts=doubts, silence=silence)
+        return _explained(nothing, found, view, known.stock, is_asked=trusted == (0, 0))
+    return Resume(
+        step=found.step,
+        from_origin=found.origin,
+        source={str(s): name for s, name in found.source.items()},
+        trust=found.trust,
+        origin=origin,
+        words=f"resumes at {found.reason}{silence}",
+        newest=newest_key or (found.step, found.origin),
+        doubts=doubts,
+        holders={str(s): nodes for s, nodes in found.holders.items()},
+        incomplete=found.incomplete,
+        topology=found.topology,
+        is_finished=any(copy.is_finished for copy in known.stock.copies[Key(found.step, found.origin)]),
+    )
+
+
+def _explained(nothing: Resume, found: NothingToRestore, view: View, stock: Stock, *, is_asked: bool) -> Resume:
+    """Say why no state is restored. If there was one, it counts as lost, unless none is trusted or that is asked."""
+    newest, silence, was_complete = view.newest_plan(), nothing.silence, found.lost
+    if newest is None and not found.refused:
+        # A history with a single incomplete step is what a job leaves that was killed while it wrote its first one.
+        histories = {copies[0].root for copies in stock.copies.values()}
+        is_any_whole = any(copy.for_all for copies in stock.copies.values() for copy in copies)
+        was_complete = is_any_whole or (bool(stock.ever) and not 0 < len(histories) == len(stock.copies))
+    began_again = newest is not None and not newest.recovery_step and bool(stock.copies)
+    from_zero = is_asked or (began_again and all(any(d.covers(key) for d in nothing.doubts) for key in stock.copies))
+    was_there = not from_zero and (was_complete or (newest is not None and newest.recovery_step > 0))
+    refused, why = found.refused and not from_zero, found.reason
+    if was_there and not was_complete:
+        why = f"no node has a copy of the state any more ({why})"
+    if refused:
+        words = f"{why}{silence}; start with the old shape"
+    elif not was_there:
+        words = f"begins at step 0: {why}{silence}"
+    elif stock.has_files:
+        words = f"{why}{silence}"
+    elif aside := _given_up(view, newest):
+        words = f"no state is left since that of step {aside[0]} was set aside in files{silence}"
+    else:
+        words = f"{why}{silence}; checkpoint.durable.directory would have kept states on disk"
+    return replace(nothing, words=words, lost=was_there or refused, refused=refused, incomplete=found.incomplete)
 
 
 def _given_up(view: View, plan: Plan | None) -> tuple[int, int] | None:
@@ -289,57 +290,3 @@ def _given_up(view: View, plan: Plan | None) -> tuple[int, int] | None:
             return plan.set_aside
         plan = view.get(Plan, plan.generation - 1)
     return None
-
-
-def _was_complete(stock: Stock) -> bool:
-    """Return whether an earlier job had a state in files, although none can be restored.
-
-    A history with a single incomplete step is what a job leaves that was killed while it wrote its first one.
-    """
-    is_any_whole = any(copy.for_all for copies in stock.copies.values() for copy in copies)
-    histories = {copies[0].root for copies in stock.copies.values()}
-    return is_any_whole or (bool(stock.ever) and not 0 < len(histories) == len(stock.copies))
-
-
-def _from_nothing(
-    found: NothingToRestore,
-    newest: Plan | None,
-    slots: dict[int, str],
-    origin: int,
-    silence: str,
-    *,
-    from_zero: bool,
-    has_files: bool,
-) -> Resume:
-    """Return the result if no state can be restored.
-
-    If there was a state, it counts as lost, unless none is trusted (``from_zero``).
-    """
-    was_there = not from_zero and (found.lost or (newest is not None and newest.recovery_step > 0))
-    refused = found.refused and not from_zero
-    lost = was_there or refused
-    reason = (
-        found.reason if found.lost or not was_there else f"no node has a copy of the state any more ({found.reason})"
-    )
-    words = f"begins at step 0: {reason}{silence}"
-    if refused:
-        words = f"{reason}{silence}; start with the old shape"
-    elif lost and has_files:
-        words = f"{reason}{silence}"
-    elif lost:
-        words = f"{reason}{silence}; checkpoint.durable.directory would have kept states on disk"
-    return Resume(
-        step=0,
-        from_origin=0,
-        source={str(s): "none" for s in slots},
-        trust="none",
-        origin=origin,
-        words=words,
-        lost=lost,
-        refused=refused,
-    )
-
-
-def _without(view: View, held: tuple[Holdings, ...]) -> str:
-    missing = sorted({m.node_id for m in view.keepers()} - {h.node_id for h in held})
-    return f"; without a report from {some_names(missing)}" if missing else ""

@@ -12,14 +12,13 @@ The workers are not paused first: the steps that they make meanwhile are given u
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import replace
 
-from lmres.gemini.protocol.inventory import Copy, Key, newest_first
+from lmres.gemini.protocol.inventory import Key, newest_first
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import restarts
 from lmres.rendezvous.protocol.planner.decisions import Decision, Facts, Wait
-from lmres.rendezvous.protocol.planner.resume import Checkpointing, Known, Resume, resume
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, Known, resume
 from lmres.rendezvous.protocol.records import Done, Rollback
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
@@ -32,13 +31,12 @@ def roll_back(facts: Facts, newest: Plan, request: Rollback) -> Decision:
     view, observed, why = facts.view, facts.observed, f"a rollback to step {request.step} ({request.reason})"
     if problem := obstacle(view, newest, facts.checkpointing):
         return restarts.decline(facts, newest, request, problem)
-    waits = facts.wait_for_holdings(newest, observed.silent - {n.node_id for n in newest.active})
-    if waits is not None:
+    if waits := facts.wait_for_holdings(observed.silent - {n.node_id for n in newest.active}):
         return waits
-    known = facts.known(newest)
+    known, now, reshards = facts.known, facts.resume(newest, newest.active), facts.reshards(newest)
     found = candidates(newest, known)
-    key, now = target(found, request.step), facts.resume(newest, newest.active)
-    reshards = facts.reshards(newest)
+    # Of a step that was made twice, the later one counts.
+    key = max((k for k, problem in found.items() if k.step == request.step and not problem), default=None)
     state = key and resume(
         view, facts.config, newest, newest.active, known, trusted=key, reshards=reshards, is_wanted=True
     )
@@ -47,7 +45,9 @@ def roll_back(facts: Facts, newest: Plan, request: Rollback) -> Decision:
             return Wait(reason=f"{why}; waiting to learn which steps are in files", for_state=True, freeze=True)
         return restarts.decline(facts, newest, request, refusal(found, request.step, known))
     plan = restarts.calm_plan(facts, newest, newest.active, state, why)
-    made, aside = max(facts.made(newest, None), now.step, key.step), left_behind(now, key)
+    made, aside = max(facts.made(newest, None), now.step, key.step), now.newest
+    if aside in (None, key):
+        aside = (now.step, now.from_origin) if now.from_origin > key.origin else None
     plan = replace(plan, rollback=True, steps_made=made, set_aside=aside)
     state = replace(state, words=f"resumes at step {key.step}, and abandons all later states{state.silence}")
     return restarts.commit(request, plan, state)
@@ -75,12 +75,8 @@ def _obstacle_of(key: Key, newest: Plan, known: Known, history: int) -> str:
         return "it is from another start of the training"
     if not all(copy.finite for copy in copies):
         return "it has values that are not finite"
-    return "" if _is_complete(copies) else "not all ranks have it"
-
-
-def _is_complete(copies: Collection[Copy]) -> bool:
     ranks = {copy.rank for copy in copies}
-    return any(copy.for_all or len(ranks) >= copy.world_size for copy in copies)
+    return "" if any(copy.for_all or len(ranks) >= copy.world_size for copy in copies) else "not all ranks have it"
 
 
 def candidates(newest: Plan, known: Known) -> dict[Key, str]:
@@ -95,11 +91,6 @@ def candidates(newest: Plan, known: Known) -> dict[Key, str]:
     return {key: _obstacle_of(key, newest, known, history) for key in keys}
 
 
-def target(found: dict[Key, str], step: int) -> Key | None:
-    """Return the key of this step among the ``candidates``. Of a step that was made twice, the later one."""
-    return max((key for key, why in found.items() if key.step == step and not why), default=None)
-
-
 def refusal(found: dict[Key, str], step: int, known: Known) -> str:
     """Return why the run does not go back to this step, with the steps to which it can."""
     why = next((why or "not all ranks have it" for key, why in found.items() if key.step == step), "")
@@ -108,10 +99,3 @@ def refusal(found: dict[Key, str], step: int, known: Known) -> str:
     kept = f"kept are the steps {', '.join(map(str, steps[:_MAX_LISTED]))}{more}" if steps else "no other step is kept"
     unread = next((f"; {node} has not read the files ({text})" for node, text in known.stock.unlisted.items()), "")
     return f"step {step} {f'can not be used, because {why}' if why else 'is not kept'}{unread}; {kept}"
-
-
-def left_behind(now: Resume, key: Key) -> tuple[int, int] | None:
-    """Return the state to set aside. ``now``: what the run would restore after a failure."""
-    if now.newest is not None and now.newest != key:
-        return now.newest
-    return (now.step, now.from_origin) if now.from_origin > key.origin else None

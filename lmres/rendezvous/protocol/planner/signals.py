@@ -9,13 +9,17 @@ The signals of a node that was told to end are not delivered that way: its worke
 
 from __future__ import annotations
 
+from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.groups import group_views
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.decisions import Facts, Wait
 from lmres.rendezvous.protocol.records import Delivery, Signalled
 from lmres.rendezvous.protocol.view import View
 
 
-def due(view: View) -> tuple[Delivery, str] | None:
-    """Return the record to write when the workers have paused, and why. None: no signal waits, or a plan is coming."""
+def deliver(facts: Facts, newest: Plan) -> Wait | None:
+    """Return a ``Wait`` for the pause, and then one with ``Delivery``. None: no signal waits, or a plan is coming."""
+    view = facts.view
     waiting = [
         (stored.revision, each)
         for stored, each in view.under(Signalled)
@@ -23,8 +27,11 @@ def due(view: View) -> tuple[Delivery, str] | None:
     ]
     if not waiting or any(own.has_failed() for own in group_views(view)):
         return None
-    revision, newest = max(waiting, key=lambda pair: pair[0])
-    return Delivery(revision=revision), f"a worker of {newest.node_id} has received {newest.name}"
+    revision, last = max(waiting, key=lambda pair: pair[0])
+    why = f"a worker of {last.node_id} has received {last.name}"
+    pause = facts.checkpointing.enabled and pausing.is_possible(view, newest)
+    moving = facts.wait_for_pause(newest, why) if pause else None
+    return moving or Wait(reason=why, pause=pause, record=Delivery(revision=revision))
 
 
 def is_delivered(view: View, signalled: Signalled) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Streak, Strike
@@ -16,13 +16,13 @@ from lmres.scout.failures import Recorded
 _FAULTS = "process faults"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Vacancy:
     """A slot that its node can not keep (``hard``) or should not keep."""
 
     node: ActiveNode
     reason: str
-    hard: bool
+    hard: bool = False
     quarantine: bool = False
     dismissed: bool = False
     since_revision: int = 0
@@ -43,10 +43,10 @@ class SlotChanges:
     stays, and in ``empty`` it can not. Those in ``undone`` are given back by a group that has failed to grow.
     """
 
-    chosen: dict[int, Member]
-    filled: tuple[Vacancy, ...]
-    kept: tuple[Vacancy, ...]
-    empty: tuple[Vacancy, ...]
+    chosen: dict[int, Member] = field(default_factory=dict)
+    filled: tuple[Vacancy, ...] = ()
+    kept: tuple[Vacancy, ...] = ()
+    empty: tuple[Vacancy, ...] = ()
     undone: tuple[Vacancy, ...] = ()
 
     @property
@@ -83,10 +83,7 @@ def merged(found: Iterable[Vacancy]) -> list[Vacancy]:
     """
     slots: dict[int, Vacancy] = {}
     for vacancy in found:
-        other = slots.get(vacancy.node.slot)
-        if other is None:
-            slots[vacancy.node.slot] = vacancy
-            continue
+        other = slots.get(vacancy.node.slot, vacancy)
         first, second = (vacancy, other) if vacancy.hard and not other.hard else (other, vacancy)
         slots[vacancy.node.slot] = replace(
             first,
@@ -101,99 +98,61 @@ def merged(found: Iterable[Vacancy]) -> list[Vacancy]:
 def missing(view: View, newest: Plan, witnesses: list[blame.FaultWitness]) -> list[Vacancy]:
     """Return the slots whose node has gone, is unfit, or is to be drained or replaced."""
     unfit = {w.cause.node_id: w.cause for w in witnesses if not w.fit}
-    replaced = to_be_replaced(view, newest)
-    swapped = to_be_swapped(view, newest)
-    found = []
+    replaced, swapped, found = to_be_replaced(view, newest), _to_be_swapped(view, newest), []
     for node in newest.active:
-        hold = view.hold(node.node_id)
-        lost = blame.gone_witness(view, node)
-        if not node.node_id:
+        name, hold = node.node_id, view.hold(node.node_id)
+        if not name:
             reason = f"slot {newest.first_slot + node.slot} is empty"
-            found.append(Vacancy(node=node, reason=reason, hard=True, failure_class=newest.failure_class))
-        elif lost is not None:
-            found.append(
-                Vacancy(
-                    node=node,
-                    reason=f"{node.node_id} is gone ({unfit.get(node.node_id, lost.cause).detail})",
-                    hard=True,
-                    quarantine=node.node_id in unfit,
-                    since_revision=lost.revision,
-                )
-            )
-        elif node.node_id in unfit:
-            reason = f"{node.node_id} is unfit ({unfit[node.node_id].detail})"
-            found.append(Vacancy(node=node, reason=reason, hard=True, quarantine=True))
+            found.append(Vacancy(node, reason, hard=True, failure_class=newest.failure_class))
+        elif (lost := blame.gone_witness(view, node)) is not None:
+            reason = f"{name} is gone ({unfit.get(name, lost.cause).detail})"
+            found.append(Vacancy(node, reason, hard=True, quarantine=name in unfit, since_revision=lost.revision))
+        elif name in unfit:
+            found.append(Vacancy(node, f"{name} is unfit ({unfit[name].detail})", hard=True, quarantine=True))
         elif hold is not None and hold.kind == "drain":
-            reason = f"{node.node_id} is drained by the operator ({hold.reason})"
-            found.append(Vacancy(node=node, reason=reason, hard=False, quarantine=True))
-        elif (notice := view.leaving(node.node_id)) is not None:
-            reason = f"{node.node_id} was told to end ({notice.reason})"
-            found.append(Vacancy(node=node, reason=reason, hard=False))
-        elif (why := view.unfit_reason(node.node_id)) is not None:
-            reason = f"{node.node_id} is unhealthy ({why})"
-            found.append(Vacancy(node=node, reason=reason, hard=False, quarantine=True, failure_class="node_unhealthy"))
-        elif node.node_id in replaced:
-            cause = replaced[node.node_id]
-            reason = f"{node.node_id} is replaced ({cause.headline()})"
-            found.append(
-                Vacancy(
-                    node=node,
-                    reason=reason,
-                    hard=False,
-                    quarantine=True,
-                    failure_class=cause.failure_class,
-                    cause=cause,
-                )
-            )
-        elif node.node_id in swapped:
-            reason = "to find out which of two replicas is wrong"
-            found.append(Vacancy(node=node, reason=reason, hard=False, failure_class="silent_corruption"))
+            found.append(Vacancy(node, f"{name} is drained by the operator ({hold.reason})", quarantine=True))
+        elif (notice := view.leaving(name)) is not None:
+            found.append(Vacancy(node, f"{name} was told to end ({notice.reason})"))
+        elif (why := view.unfit_reason(name)) is not None:
+            found.append(Vacancy(node, f"{name} is unhealthy ({why})", quarantine=True, failure_class="node_unhealthy"))
+        elif (cause := replaced.get(name)) is not None:
+            reason = f"{name} is replaced ({cause.headline()})"
+            found.append(Vacancy(node, reason, quarantine=True, failure_class=cause.failure_class, cause=cause))
+        elif name in swapped:
+            found.append(Vacancy(node, "to find out which of two replicas is wrong", failure_class="silent_corruption"))
     return found
 
 
-def to_be_swapped(view: View, newest: Plan) -> dict[str, Cause]:
-    """Return the nodes whose slot a standby takes as a third opinion, because it is not known which of two replicas is
-    wrong.
+def _to_be_swapped(view: View, newest: Plan) -> set[str]:
+    """Return the nodes whose slot a standby takes as a third opinion, if it is not known which of two is wrong.
 
     That is the node with the higher slot. It is not quarantined, because it may be right.
     """
     slots = {n.node_id: n.slot for n in newest.active}
-    found = {}
-    for e in view.evidence(newest.generation):
-        nodes = {s.node_id for s in e.cause.suspects} & slots.keys()
-        if e.evict and not e.attributed and len(nodes) > 1:
-            found[max(nodes, key=slots.__getitem__)] = e.cause
-    return found
+    undecided = (e.cause for e in view.evidence(newest.generation) if e.evict and not e.attributed)
+    suspects = ({s.node_id for s in cause.suspects} & slots.keys() for cause in undecided)
+    return {max(nodes, key=slots.__getitem__) for nodes in suspects if len(nodes) > 1}
 
 
 def to_be_replaced(view: View, newest: Plan) -> dict[str, Cause]:
     """Return the nodes that must be quarantined according to the evidence of this generation, with the cause."""
-    return {
-        e.cause.node_id: e.cause
-        for e in view.evidence(newest.generation)
-        if e.attributed and (e.reaction == "replace" or e.evict)
-    }
+    evidence = view.evidence(newest.generation)
+    return {e.cause.node_id: e.cause for e in evidence if e.attributed and (e.reaction == "replace" or e.evict)}
 
 
 def struck(
-    view: View,
-    newest: Plan,
-    charged: ActiveNode | None,
-    strikes: tuple[Strike, ...],
-    run_ms: int,
-    policy: Recovery,
+    view: View, newest: Plan, charged: ActiveNode | None, strikes: tuple[Strike, ...], policy: Recovery
 ) -> list[Vacancy]:
     """Return a vacancy if the charged node has no restarts left in torch's budget, or has too many strikes."""
     if charged is None:
         return []
     ready = view.get(Ready, newest.generation, charged.node_id)
     if ready is not None and ready.restarts_left == 0:
-        reason = f"{charged.node_id} has no restarts left (--max-restarts)"
-        return [Vacancy(node=charged, reason=reason, hard=True, dismissed=True)]
+        return [Vacancy(charged, f"{charged.node_id} has no restarts left (--max-restarts)", hard=True, dismissed=True)]
     count = sum(s.node_id == charged.node_id for s in strikes)
     if count >= policy.node_strikes:
         reason = f"{charged.node_id} has had {count} {_FAULTS} (recovery.node_strikes is {policy.node_strikes})"
-        return [Vacancy(node=charged, reason=reason, hard=False, quarantine=True)]
+        return [Vacancy(charged, reason, quarantine=True)]
     return []
 
 
@@ -214,11 +173,35 @@ def assign(
     taken: Collection[str] = (),
     run: View | None = None,
 ) -> SlotChanges:
-    """Choose standbys for the vacant slots. ``silent``: nodes whose heartbeat is late. ``taken``: by other groups.
-    ``run``: the records of the whole run, if ``view`` is that of a group."""
+    """Choose standbys for the vacant slots, as far as there are any. Hard vacancies are served first.
+
+    The node that held the slot comes first if it has returned. Then comes a standby of its failure domain, which keeps
+    the ranks close to their neighbours, unless that domain has failed. The other slots get the other standbys in the
+    scheduler's order; those in failed domains and those with late heartbeats (``silent``) come last. A node whose
+    equipment differs is taken only if there are too few others.
+
+    ``taken``: by other groups. ``run``: the records of the whole run, if ``view`` is that of a group.
+    """
     ordered = sorted(vacancies, key=lambda v: (not v.hard, v.node.slot))
     free = [m for m in candidates(view) if m.node_id not in taken]
-    chosen = _choose(view, newest, ordered, silent, free, differences(run or view) if ordered and free else ())
+    odd = differences(run or view) if ordered and free else {}
+    alike = {m.node_id for m in free if m.node_id not in odd and m.node_id not in silent}
+    fit = {m.node_id: m for m in free if m.node_id not in odd or len(alike) < len(ordered)}
+    chosen = {v.node.slot: fit[v.node.node_id] for v in ordered if v.node.node_id in fit and not v.quarantine}
+    # A domain has failed if several of its nodes are vacated, silent, or were quarantined by the newest plan.
+    troubled = {*silent, *(v.node.node_id for v in ordered if v.node.node_id)}
+    troubled |= {q.node_id for q in newest.quarantined if q.generation == newest.generation}
+    failed = {domain for domain, count in Counter(_domain(view, n) for n in troubled).items() if count > 1}
+    active = {n.node_id for n in newest.active}
+    pool = ordering.in_order([m for m in fit.values() if m.node_id not in active])
+    pool.sort(key=lambda m: (m.node_id in silent, m.node_id in odd, m.failure_domain in failed))
+    for is_hard, is_near in ((True, True), (True, False), (False, True), (False, False)):
+        for vacancy in (v for v in ordered if v.hard == is_hard and v.node.slot not in chosen):
+            domain = _domain(view, vacancy.node.node_id)
+            near = (m for m in pool if m.node_id in alike and m.failure_domain == domain and domain not in failed)
+            if (member := next(near if is_near else iter(pool), None)) is not None:
+                pool.remove(member)
+                chosen[vacancy.node.slot] = member
     unfilled = [v for v in ordered if v.node.slot not in chosen]
     return SlotChanges(
         chosen=chosen,
@@ -256,45 +239,6 @@ def differences(view: View) -> dict[str, tuple[str, ...]]:
         }
 
     return view.derived("differences", compared)
-
-
-def _choose(
-    view: View,
-    newest: Plan,
-    vacancies: list[Vacancy],
-    silent: Collection[str],
-    free: list[Member],
-    odd: Collection[str],
-) -> dict[int, Member]:
-    """Return the member that takes each slot, as far as there are any. Hard vacancies are served first.
-
-    The node that held the slot comes first if it has returned. Then comes a standby of its failure domain, which keeps
-    the ranks close to their neighbours, unless that domain has failed. The other slots get the other standbys in the
-    scheduler's order; those in failed domains and those with late heartbeats come last. A node whose equipment differs
-    (``odd``) is taken only if there are too few others.
-    """
-    alike = [m for m in free if m.node_id not in odd and m.node_id not in silent]
-    fit = {m.node_id: m for m in free if m.node_id not in odd or len(alike) < len(vacancies)}
-    chosen = {v.node.slot: fit[v.node.node_id] for v in vacancies if v.node.node_id in fit and not v.quarantine}
-    failed, taken = _failed_domains(view, newest, vacancies, silent), {n.node_id for n in newest.active}
-    pool = ordering.in_order([m for m in fit.values() if m.node_id not in taken])
-    pool.sort(key=lambda m: (m.node_id in silent, m.node_id in odd, m.failure_domain in failed))
-    for is_hard, is_near in ((True, True), (True, False), (False, True), (False, False)):
-        for vacancy in (v for v in vacancies if v.hard == is_hard and v.node.slot not in chosen):
-            domain = _domain(view, vacancy.node.node_id)
-            good = (m for m in pool if m.node_id not in silent and m.node_id not in odd)
-            near = (m for m in good if m.failure_domain == domain and domain not in failed)
-            if (member := next(near if is_near else iter(pool), None)) is not None:
-                pool.remove(member)
-                chosen[vacancy.node.slot] = member
-    return chosen
-
-
-def _failed_domains(view: View, newest: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> set[str]:
-    """Return the domains in which several nodes are vacated, silent, or were quarantined by the newest plan."""
-    nodes = {*silent, *(v.node.node_id for v in vacancies if v.node.node_id)}
-    nodes |= {q.node_id for q in newest.quarantined if q.generation == newest.generation}
-    return {domain for domain, count in Counter(_domain(view, n) for n in nodes).items() if count > 1}
 
 
 def silent_neighbours(view: View, newest: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> list[str]:
