@@ -2,7 +2,7 @@
 
 A program does not write its checkpoint in the middle of an optimizer step. So the files that it has open for writing at
 that moment are *kept open*, such as a log, and the worker reports them. Any other such file may be part of a checkpoint
-(``lmres.rendezvous.workers.saving``). Only ``/proc`` is read, so a disk that does not answer delays nothing.
+(``lmres.rendezvous.workers.stop``). Only ``/proc`` is read, so a disk that does not answer delays nothing.
 """
 
 from __future__ import annotations

@@ -99,8 +99,6 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             self._extensions.notifier.close()
         return True
 
-    # -- start and end ------------------------------------------------------------------------------------------------
-
     @contextmanager
     def _ending_on_errors(self) -> Iterator[None]:
         """End this agent with the code of an error. The training has not failed, so the code must not say so."""

@@ -95,6 +95,7 @@ class Marks:
         """Return the seconds of each phase, in the order of ``PHASES``."""
         stopped = self.stopped_ms if self.stopped_ms is not None else self.planned_ms
         set_up = self.started_ms and max(self.started_ms, self.set_up_ms or 0)
+        seen = _span(self.noticed_ms, self.first_step_ms if self.first_step_ms is not None else self.started_ms)
         spans = (
             self.detect_ms,
             _span(self.noticed_ms, self.planned_ms),
@@ -103,14 +104,9 @@ class Marks:
             _span(self.formed_ms, set_up),
             _span(set_up, self.restored_ms),
             _span(self.restored_ms if self.restored_ms is not None else set_up, self.first_step_ms),
-            self._total(),
+            None if seen is None else seen + (self.detect_ms or 0),
         )
         return {name: None if span is None else max(0, span) / 1000 for name, span in zip(PHASES, spans, strict=True)}
-
-    def _total(self) -> int | None:
-        end = self.first_step_ms if self.first_step_ms is not None else self.started_ms
-        seen = _span(self.noticed_ms, end)
-        return None if seen is None else seen + (self.detect_ms or 0)
 
 
 def _span(start: int | None, end: int | None) -> int | None:

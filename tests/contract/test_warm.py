@@ -18,11 +18,10 @@ import pytest
 
 from lmres.link.environment import WATCH_VARIABLE, bootstrap_env
 from lmres.link.modules import unpack
-from lmres.rendezvous.workers import fork_server_link
-from lmres.rendezvous.workers.fork_server_link import ForkProcess
+from lmres.rendezvous.workers import warm_start
 from lmres.rendezvous.workers.stop import stop_workers
 from lmres.rendezvous.workers.warm_fit import Launch
-from lmres.rendezvous.workers.warm_start import _MAX_EXCLUDED, FIRST_GUESS
+from lmres.rendezvous.workers.warm_start import _MAX_EXCLUDED, FIRST_GUESS, ForkProcess
 from tests.contract.warm_kit import Pair, forked
 from tests.contract.workers_kit import read_when_there, wait_gone
 from tests.processes import gone
@@ -234,7 +233,7 @@ def test_a_server_that_does_not_answer_is_replaced(pair: Pair, monkeypatch: pyte
     pair.warm_up()
     before = pair.pid
     assert before is not None
-    monkeypatch.setattr(fork_server_link, "_ANSWER_S", 0.3)
+    monkeypatch.setattr(warm_start, "_ANSWER_S", 0.3)
     monkeypatch.setattr(ForkProcess, "why_not_waiting", lambda self: None)  # it is stopped after this check
     os.kill(before, signal.SIGSTOP)
     worker = pair.launch(script)

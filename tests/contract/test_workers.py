@@ -18,7 +18,7 @@ from lmres.errors import ConfigError
 from lmres.link.environment import FDS_VARIABLE
 from lmres.link.messages import LINE_BYTES, FirstStep, LinkReader
 from lmres.link.page import COUNTERS, HEADER, PAGE_MAGIC, PAGE_VERSION
-from lmres.rendezvous.workers import patch, proctree
+from lmres.rendezvous.workers import monitor, proctree
 from lmres.rendezvous.workers.guardian import RESTARTS, Guardian
 from lmres.rendezvous.workers.process import STATUS_LOST
 from lmres.rendezvous.workers.progress import ProgressPage
@@ -254,12 +254,12 @@ def test_torch_starts_its_workers_through_the_monitor(watched: Watched, tmp_path
             "/bin/sh", ("-c", "echo out; exit 5"), {"RANK": "2"}, str(tmp_path / "out"), None, 1, None
         )
 
-    patch.install(watched.monitor)
-    patch.install(watched.monitor)
+    monitor.install(watched.monitor)
+    monitor.install(watched.monitor)
     try:
         other = Watched()
         with pytest.raises(RuntimeError, match="another agent"):
-            patch.install(other.monitor)
+            monitor.install(other.monitor)
         other.close()
         watched.open = False
         made = handler()
@@ -272,7 +272,7 @@ def test_torch_starts_its_workers_through_the_monitor(watched: Watched, tmp_path
         assert made.proc.poll() == 5
         assert (tmp_path / "out").read_text() == "out\n"
     finally:
-        patch.uninstall(watched.monitor)
+        monitor.uninstall(watched.monitor)
     plain = handler()
     assert type(plain.proc) is subprocess.Popen
     assert plain.proc.wait(BOUND_S) == 5
@@ -283,7 +283,7 @@ def test_an_unsupported_version_of_torch_is_refused(watched: Watched, monkeypatc
 
     monkeypatch.setattr(SubprocessHandler, "_popen", lambda self, args, env, cwd: None)
     with pytest.raises(ConfigError, match=r"'self', 'args', 'env', 'cwd'"):
-        patch.install(watched.monitor)
+        monitor.install(watched.monitor)
 
 
 # -- stopping ----------------------------------------------------------------------------------------------------------

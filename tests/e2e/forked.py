@@ -32,8 +32,8 @@ from types import CodeType
 from typing import Any
 
 from lmres.link.environment import MARK_VARIABLE, ONPATH
-from lmres.rendezvous.workers.fork_server_link import adopting
 from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES
+from lmres.rendezvous.workers.warm_start import adopting
 from tests.e2e.forked_workers import DEVICE_PACKAGES, TOKEN_LENGTH, begin, end_with_parent, split_off
 
 PROGRAM = "exec(__import__('tests.e2e.forked', fromlist=['serve']).serve({}))"

@@ -52,9 +52,9 @@ def split_off(fits: Callable[[Mapping[str, str]], bool]) -> CodeType | str | Non
 
 def install(helper: socket.socket, fits: Callable[[Mapping[str, str]], bool]) -> None:
     """Let this agent send a request for each fork server."""
-    from lmres.rendezvous.workers import fork_server_link, warm_start
+    from lmres.rendezvous.workers import warm_start
 
-    start_server, adopting = fork_server_link.start_server, fork_server_link.adopting
+    start_server, adopting = warm_start.start_server, warm_start.adopting
     lock = threading.Lock()
 
     @contextlib.contextmanager
@@ -74,15 +74,15 @@ def install(helper: socket.socket, fits: Callable[[Mapping[str, str]], bool]) ->
                 request = json.dumps([launch.args, env, os.getpid()]).encode()
                 socket.send_fds(helper, [request], [theirs.fileno(), reply.fileno()])
             (pid,) = struct.unpack("!I", answer.recv(4))
-        ours.settimeout(fork_server_link._ANSWER_S)
+        ours.settimeout(warm_start._ANSWER_S)
         set_score(pid, FORK_SERVER)
-        return fork_server_link.ForkProcess(
-            child=fork_server_link.ForkedChild(pid),  # type: ignore[arg-type, attr-defined]
+        return warm_start.ForkProcess(
+            child=warm_start.ForkedChild(pid),  # type: ignore[arg-type, attr-defined]
             channel=ours,
             launch=launch,
         )
 
-    fork_server_link.adopting = adopting_one
+    warm_start.adopting = adopting_one
     warm_start.start_server = start
 
 

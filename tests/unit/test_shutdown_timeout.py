@@ -5,7 +5,7 @@ from torch.distributed import run as torchrun
 from torch.distributed.launcher import api
 
 from lmres.errors import ConfigError
-from lmres.rendezvous.torchrun_args import TIMEOUT_VARIABLE, given_shutdown_timeout_s
+from lmres.rendezvous.torch_agent import TIMEOUT_VARIABLE, given_shutdown_timeout_s
 
 
 class Found(Exception):

@@ -13,14 +13,13 @@ from __future__ import annotations
 
 import logging
 import math
+import random
 import subprocess
 import time
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-
-import tenacity
 
 from lmres.errors import ConfigError, StoreDenied, StoreLost, StoreProtocolError, StoreUnavailable
 from lmres.rendezvous.options import AgentOptions
@@ -46,8 +45,7 @@ from lmres.system.container import store_ends_with_agent
 log = logging.getLogger("lmres")
 
 FIRST_TRY_MS = 5_000
-RETRY_MAX_S = 0.5
-
+FIRST_RETRY_S, RETRY_MAX_S = 0.05, 0.5
 SAY_AFTER_S = 10.0
 """So long a wait for the store is not logged, because its host may start a moment later."""
 NO_MEMBER = (
@@ -168,32 +166,22 @@ def _first_answer(
     """Wait until the store answers, at most ``timeout_s``. ``prepare`` is called before each attempt. ``hint``: what
     may be wrong if it does not answer."""
     end, say_at = time.monotonic() + timeout_s, time.monotonic() + min(SAY_AFTER_S, timeout_s / 3)
-
-    def attempt() -> None:
-        if prepare is not None:
-            prepare()
-        left_ms = max(100, round((end - time.monotonic()) * 1000))
-        store.connect_probe(timeout_ms=min(FIRST_TRY_MS, left_ms))
-
-    def log_once(state: tenacity.RetryCallState) -> None:
-        nonlocal say_at
-        if time.monotonic() >= say_at:
-            say_at = math.inf
-            error = state.outcome.exception() if state.outcome is not None else None
-            log.info("waiting for the store at %s, for up to %.0f s (%s)", options.endpoint, timeout_s, error)
-
-    retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception(lambda e: isinstance(e, StoreUnavailable) and not isinstance(e, StoreDenied)),
-        wait=tenacity.wait_random_exponential(multiplier=0.05, max=RETRY_MAX_S),
-        stop=tenacity.stop_after_delay(timeout_s),
-        before_sleep=log_once,
-    )
-    try:
-        retrying(attempt)
-    except (StoreProtocolError, StoreDenied) as error:
-        raise ConfigError(f"--rdzv-endpoint={options.endpoint}: {error}") from error
-    except tenacity.RetryError as error:
-        store.close()
-        cause = error.last_attempt.exception()
-        message = f"no store answered at --rdzv-endpoint={options.endpoint} within {timeout_s:.0f} s: {cause}{hint()}"
-        raise StoreLost(message) from error
+    pause_s = FIRST_RETRY_S
+    while True:
+        try:
+            if prepare is not None:
+                prepare()
+            store.connect_probe(timeout_ms=min(FIRST_TRY_MS, max(100, round((end - time.monotonic()) * 1000))))
+            return
+        except (StoreProtocolError, StoreDenied) as error:
+            raise ConfigError(f"--rdzv-endpoint={options.endpoint}: {error}") from error
+        except StoreUnavailable as error:
+            if time.monotonic() >= end:
+                store.close()
+                message = f"no store answered at --rdzv-endpoint={options.endpoint} within {timeout_s:.0f} s: {error}"
+                raise StoreLost(message + hint()) from error
+            if time.monotonic() >= say_at:
+                say_at = math.inf
+                log.info("waiting for the store at %s, for up to %.0f s (%s)", options.endpoint, timeout_s, error)
+        time.sleep(random.uniform(0, pause_s))
+        pause_s = min(2 * pause_s, RETRY_MAX_S)

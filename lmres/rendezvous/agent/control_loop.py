@@ -32,9 +32,8 @@ from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.connect import StoreConnection, new_incarnation
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.detectors.detectors import Detectors
-from lmres.rendezvous.agent.driver import LEAVE_S, Driver
+from lmres.rendezvous.agent.driver import LEAVE_S, Driver, LeaseFence
 from lmres.rendezvous.agent.event_log import EventLog
-from lmres.rendezvous.agent.fencing import LeaseFence
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
 from lmres.rendezvous.agent.master_port import MasterPort
 from lmres.rendezvous.agent.peer_monitor import PeerMonitor
@@ -324,7 +323,7 @@ class ControlLoop:
     def _apply(self, outcome: Outcome) -> None:
         """Pass the outcome of a round to all parts, then carry out its orders."""
         agent, workers = self.context.agent, self.workers
-        if (notice := self._life.take_new_notice()) is not None:
+        if (notice := self._life.notice) is not None and self._reporter.is_new(notice):
             workers.end_within((notice.at_ms + WRITE_SHARE * notice.within_ms - now_ms()) / 1000)
             text = "%s: this agent ends within %d s, and saves what the policy says; another signal ends it at once"
             log.warning(text, notice.reason, notice.within_ms // 1000)

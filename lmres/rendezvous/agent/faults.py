@@ -6,10 +6,13 @@
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Literal
 
 from lmres.gemini.protocol.inventory import Key
@@ -18,9 +21,9 @@ from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
 from lmres.rendezvous.protocol.planner.corruption import Charge, charge_of_replica
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput
-from lmres.rendezvous.workers.memory_watch import MemoryWatch
 from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress, last_text
 from lmres.rendezvous.workers.process import WorkerProcess
+from lmres.rendezvous.workers.proctree import Process, scan, with_descendants
 from lmres.scout.evidence import (
     ABORT_TYPE,
     FaultFinding,
@@ -31,6 +34,7 @@ from lmres.scout.evidence import (
     may_be_out_of_memory,
 )
 from lmres.scout.health.probes.oom import OomWatch
+from lmres.scout.leaks import MemoryHistory
 
 log = logging.getLogger("lmres")
 
@@ -40,6 +44,9 @@ HIDDEN_SIGNAL = "killed by a signal (a wrapper hides which)"
 LAST_STEP_MS = 10_000
 SUSPECT_STEPS = 10
 """If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
+_SHORTEST_S, _LONGEST_S = 0.25, 5.0
+_SAMPLES_PER_AGE = 20
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class NodeFaults:
@@ -108,8 +115,6 @@ class NodeFaults:
         self._cold_start_ms = self._cold_start_ms or now_ms() - self._first_began_ms
         return self._cold_start_ms
 
-    # -- evidence -----------------------------------------------------------------------------------------------------
-
     def add(
         self,
         cause: Cause,
@@ -154,8 +159,6 @@ class NodeFaults:
                 log.warning(text, MAX_ALIKE, cause.headline())
         self._context.poke()
 
-    # -- faults of workers --------------------------------------------------------------------------------------------
-
     def crashed(self, worker: WorkerProcess, crash: Crashed) -> None:
         """Report the exception that ends a worker."""
         if self._restored is not None and self._should_run(worker) and crash.type == "lmres.errors.StateError":
@@ -173,17 +176,21 @@ class NodeFaults:
         """Report the exit of a worker, unless it is a success or its fault is known already."""
         if worker.reported.failed or (status == 0 and not worker.reported.signal):
             return
-        info = None
+        info, message, failed = None, "", worker.failed_process()
+        is_signal_hidden = failed is not None and failed.is_signal_hidden
+        if status in (-signal.SIGABRT, 128 + signal.SIGABRT) or is_signal_hidden:  # a GPU or NCCL may have aborted it
+            words = worker.last_words.read() if worker.last_words is not None else ""
+            message = (abort_message(words) or abort_message(last_text(worker.logs)))[:4000]
         if status == 0:
             detail = f"{worker.reported.signal} has interrupted the training (exit code 0)"
             finding = FaultFinding(failure_class="process_crash", weight="primary", detail=detail)
-        elif message := _abort_message(worker, status):
+        elif message:
             info = ExceptionInfo(type_name=ABORT_TYPE, message=message, last_lines=last_lines(worker.logs))
             finding = classify_exception(type_name=ABORT_TYPE, message=message)
         else:
             why = self.why_killed(worker.training_pid) if may_be_out_of_memory(status) else ""
             finding = classify_exit(status, out_of_memory=why)
-            if not why and _is_signal_hidden(worker):
+            if not why and is_signal_hidden:
                 finding = replace(finding, weight="ambiguous", detail=HIDDEN_SIGNAL)  # it may be the abort of a victim
         self._add_fault(worker, finding, status, at_ms, info)
 
@@ -267,14 +274,63 @@ def _kind(evidence: Evidence) -> object:
     return evidence.generation, evidence.reaction, cause.failure_class, cause.node_id, cause.rank, cause.pid
 
 
-def _is_signal_hidden(worker: WorkerProcess) -> bool:
-    failed = worker.failed_process()
-    return failed is not None and failed.is_signal_hidden
+class MemoryWatch:
+    """Samples the memory of the ``workers`` and of their child processes, so that a kill can be explained by a leak.
+
+    Only private resident memory counts: the buffers of the vault are mapped into a worker, but are not its own. Samples
+    begin with the first step, and become rarer as the worker gets older. A thread must ``run`` it.
+    """
+
+    def __init__(self, workers: Callable[[], Sequence[WorkerProcess]]) -> None:
+        self._workers = workers
+        self._histories: dict[WorkerProcess, MemoryHistory] = {}
+        self._lock, self._closing = threading.Lock(), threading.Event()
+
+    def close(self) -> None:
+        self._closing.set()
+
+    def explained(self, worker: WorkerProcess, cause: Cause) -> Cause:
+        """Return the cause with the growth of the worker's memory, if there was one and it can explain the failure."""
+        with self._lock:
+            history = self._histories.get(worker)
+            growth = history.growth() if history is not None and _may_lack_memory(cause) else ""
+        return replace(cause, detail=f"its memory {growth}; {cause.detail}", has_leaked=True) if growth else cause
+
+    def run(self) -> None:
+        began_s = due_s = time.monotonic()
+        while not self._closing.wait(_SHORTEST_S):
+            workers, now_s = [worker for worker in self._workers() if worker.reported.stepped], time.monotonic()
+            if set(workers) != self._histories.keys():
+                began_s = due_s = now_s
+            if now_s >= due_s:
+                self._sample(workers)
+                due_s = now_s + min((now_s - began_s) / _SAMPLES_PER_AGE, _LONGEST_S)
+
+    def _sample(self, workers: Sequence[WorkerProcess]) -> None:
+        table = scan() if workers else {}
+        found = {worker: (worker.progress.step, _sizes(table, worker.training_pid)) for worker in workers}
+        with self._lock:
+            self._histories = {worker: self._histories.get(worker) or MemoryHistory() for worker in workers}
+            for worker, (step, sizes) in found.items():
+                self._histories[worker].add(step, sizes)
 
 
-def _abort_message(worker: WorkerProcess, status: int) -> str:
-    """Return the error of a GPU or of NCCL that has aborted this worker, or an empty string."""
-    if status not in (-signal.SIGABRT, 128 + signal.SIGABRT) and not _is_signal_hidden(worker):
-        return ""
-    words = worker.last_words.read() if worker.last_words is not None else ""
-    return (abort_message(words) or abort_message(last_text(worker.logs)))[:4000]
+def _may_lack_memory(cause: Cause) -> bool:
+    """Return whether the worker or one of its loader's was killed, or the host has refused it memory."""
+    if cause.exception is not None:
+        return cause.exception.type_name == "MemoryError" or killed_loader(cause.exception.message) is not None
+    return may_be_out_of_memory(cause.exit_status or 0)
+
+
+def _sizes(table: dict[int, Process], root: int) -> dict[Hashable, int]:
+    """Return the bytes of this process and of each one below it. A process that is ending has none, and is left out."""
+    family = with_descendants({root}, table)
+    return {(pid, table[pid].started): size for pid in family if (size := _private_bytes(pid))}
+
+
+def _private_bytes(pid: int) -> int:
+    try:
+        _, resident, shared, *_ = Path(f"/proc/{pid}/statm").read_bytes().split()
+    except (OSError, ValueError):  # the process has ended
+        return 0
+    return (int(resident) - int(shared)) * _PAGE_BYTES

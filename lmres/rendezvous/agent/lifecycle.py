@@ -43,7 +43,6 @@ class Lifecycle:
         self.error: BaseException | None = None
         """The first one that has ended a thread."""
         self._leave_within_ms = round(leave_within_s * 1000)
-        self._taken_notice: Notice | None = None
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     @property
@@ -76,11 +75,6 @@ class Lifecycle:
             self.leave = Leave(reason=f"{name} received again", planned=True)
         self.poke()
         return notice is not None
-
-    def take_new_notice(self) -> Notice | None:
-        """Return the notice, unless an earlier call has returned it."""
-        before, self._taken_notice = self._taken_notice, self.notice
-        return None if self._taken_notice is before else self._taken_notice
 
     def close(self, torch_state: str, *, is_run_over: bool) -> None:
         """Let the next round leave the run."""

@@ -167,8 +167,6 @@ class AgentNode:
         self._loop.close(torch_state)
         run_each(lambda: self._metrics.close() if self._metrics is not None else None, self.events.close)
 
-    # -- helpers -------------------------------------------------------------------------------------------------------
-
     def _must_stop(self, outcome: Outcome) -> bool:
         order = outcome.order(StopWorkers)
         return order is not None and order.generation == self._loop.workers.generation

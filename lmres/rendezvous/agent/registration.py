@@ -16,8 +16,7 @@ from lmres.rendezvous.protocol.planner.ordering import ORDER_MS
 from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
 from lmres.rendezvous.protocol.records import Keys, Member, RunConfig
 from lmres.rendezvous.protocol.rounds import AgentSettings
-from lmres.rendezvous.torch_agent import WorkerSpec
-from lmres.rendezvous.torchrun_args import given_node_rank, given_shutdown_timeout_s, host_index
+from lmres.rendezvous.torch_agent import WorkerSpec, given_node_rank, given_shutdown_timeout_s, host_index
 from lmres.rendezvous.versions import versions
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.system.addresses import boot_name

@@ -70,7 +70,22 @@ class StateDir:
             log.warning("files in %s were removed, and earlier events may be lost; training continues", self.path)
 
     def _lock(self) -> list[int]:
-        locks = [lock_state_dir(self.path)]
+        """Return the descriptors that lock the folder until the agent ends, however it ends. Raises ConfigError."""
+        fd = os.open(self.path / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.ftruncate(fd, 0)
+            os.pwrite(fd, str(os.getpid()).encode(), 0)
+        except BlockingIOError as error:
+            holder = os.pread(fd, 32, 0).decode("ascii", "replace") or "unknown"
+            os.close(fd)
+            raise ConfigError(
+                f"state_dir {self.path} is in use by a live agent on this host, pid {holder}: two agents with one "
+                f"node_id? Give each agent its own, for example --rdzv-conf=node_id=NAME"
+            ) from error
+        except OSError:
+            pass  # the file system is full or has no locks; the store also refuses a second agent
+        locks = [fd]
         with contextlib.suppress(OSError):  # systemd-tmpfiles does not clean a folder that is locked itself
             locks.append(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
             fcntl.flock(locks[-1], fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -120,29 +135,6 @@ def prepare_state_dir(path: Path) -> Path:
     finally:
         os.close(folder)
     return path
-
-
-def lock_state_dir(path: Path) -> int:
-    """Lock the folder for this agent, and return the descriptor that holds the lock. Raises ConfigError if it is in
-    use.
-
-    The kernel releases the lock when the agent ends, however it ends.
-    """
-    fd = os.open(path / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        os.ftruncate(fd, 0)
-        os.pwrite(fd, str(os.getpid()).encode(), 0)
-    except BlockingIOError as error:
-        holder = os.pread(fd, 32, 0).decode("ascii", "replace") or "unknown"
-        os.close(fd)
-        raise ConfigError(
-            f"state_dir {path} is in use by a live agent on this host, pid {holder}: two agents with one node_id? "
-            f"Give each agent its own, for example --rdzv-conf=node_id=NAME"
-        ) from error
-    except OSError:
-        pass  # the file system is full or has no locks; the store also refuses a second agent
-    return fd
 
 
 def write_private_json(path: Path, obj: Mapping[str, object]) -> None:

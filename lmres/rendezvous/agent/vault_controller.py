@@ -197,8 +197,7 @@ class VaultController:
 
     def squeeze(self) -> None:
         """Lower the memory limit of the vault, because the kernel killed a process of this node to free memory."""
-        self._supervisor.squeeze()
-        self._orders.put(self._supervisor.limit)
+        self._orders.put(self._supervisor.squeeze)
 
     def save(self, order: SaveStep) -> None:
         """Save these snapshots outside this host, in files or in other vaults. ``saved`` holds the result."""

@@ -33,10 +33,7 @@ STAYS_OFF = "Training continues without protection; a new vault is tried from ti
 
 @dataclass(eq=False)
 class VaultSupervisor:
-    """Keeps one vault process running.
-
-    Its methods may wait for the vault, so only one thread may call them. ``squeeze`` may be called by any.
-    """
+    """Keeps one vault process running. Its methods may wait for the vault, so only one thread may call them."""
 
     context: AgentContext
     on_event: Callable[[str, Mapping[str, Any]], None]
@@ -106,16 +103,10 @@ class VaultSupervisor:
             return None
 
     def squeeze(self) -> None:
-        """Halve the memory limit of the vault, because the kernel killed a process of this node to free memory.
-
-        ``limit`` sends the new limit to the vault.
-        """
+        """Halve the memory limit of this vault and of later ones."""
         self._share = max(self._share / 2, LEAST_SHARE)
-
-    def limit(self) -> None:
-        """Send the current memory limit to the vault."""
-        if self.vault is not None:
-            self.vault.limit(self._share * self._policy.checkpoint.memory_limit_fraction)
+        if (vault := self.vault) is not None:
+            vault.limit(self._share * self._policy.checkpoint.memory_limit_fraction)
 
     def turn_to(self, group: int | None) -> None:
         """End the vault. The next one keeps the states of this replica."""

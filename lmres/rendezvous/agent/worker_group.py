@@ -26,22 +26,19 @@ from lmres.gemini.protocol.inventory import Key
 from lmres.link import messages
 from lmres.link.environment import bootstrap_env
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
-from lmres.rendezvous.agent.faults import NodeFaults
+from lmres.rendezvous.agent.faults import MemoryWatch, NodeFaults
 from lmres.rendezvous.agent.own_checkpoints import OwnCheckpointWatch
 from lmres.rendezvous.agent.pause import PauseCoordinator
 from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.protocol.plan import plain_text
 from lmres.rendezvous.protocol.records import Signalled
-from lmres.rendezvous.torchrun_args import given_shutdown_timeout_s
-from lmres.rendezvous.workers import patch
+from lmres.rendezvous.torch_agent import given_shutdown_timeout_s
 from lmres.rendezvous.workers.admission import WHO_ATTACHES, AttachedBelow, Settled, not_attached
 from lmres.rendezvous.workers.device_memory import DeviceMemory
-from lmres.rendezvous.workers.memory_watch import MemoryWatch
-from lmres.rendezvous.workers.monitor import WorkerMonitor
+from lmres.rendezvous.workers.monitor import WorkerMonitor, install, uninstall
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process, wait_gone
-from lmres.rendezvous.workers.saving import await_saves
-from lmres.rendezvous.workers.stop import KILL_S, StopReport, stop_workers
+from lmres.rendezvous.workers.stop import KILL_S, StopReport, await_saves, stop_workers
 from lmres.rendezvous.workers.warm_fit import is_from_torchrun
 from lmres.rendezvous.workers.warm_start import ForkServer
 
@@ -143,10 +140,10 @@ class WorkerGroup:
     def start(self) -> None:
         self.monitor.start()
         start_thread("lmres-memory", self._memory.run, self._on_error)
-        patch.install(self.monitor)
+        install(self.monitor)
 
     def close(self) -> None:
-        patch.uninstall(self.monitor)
+        uninstall(self.monitor)
         self.monitor.close()
         self.faults.close()
         self._memory.close()

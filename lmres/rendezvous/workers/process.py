@@ -125,7 +125,7 @@ class WorkerProcess:
         """``logs``: the files to which torchrun writes its standard error and its output, if any."""
         self.args, self.place, self.token, self.logs = args, place, token, logs
         self.pid = child.pid
-        self.pipe = pipe
+        self.pipe, self.progress = pipe, pipe.progress
         self.attached: AttachedProcess | None = None
         """The attached process, if that is not this one."""
         self.failed_early: AttachedProcess | None = None
@@ -151,10 +151,6 @@ class WorkerProcess:
         """The pid of the attached process, or without one that of the worker itself."""
         attached = self.attached or (self.failed_early if self.failure else None)
         return attached.pid if attached is not None else self.pid
-
-    @property
-    def progress(self) -> ProgressPage:
-        return self.pipe.progress
 
     @property
     def has_left_loop(self) -> bool:
@@ -286,23 +282,8 @@ def start_tied(
     args: Sequence[str], env: Mapping[str, str], *, stdout: Stream, stderr: Stream, pass_fds: Sequence[int]
 ) -> subprocess.Popen[bytes]:
     """Start a process as torch does, in its own session. The kernel kills it when the calling thread ends."""
-    return subprocess.Popen(
-        args,
-        env=env,
-        stdout=stdout,
-        stderr=stderr,
-        start_new_session=True,
-        pass_fds=pass_fds,
-        preexec_fn=_die_with_parent(),  # noqa: PLW1509 (it takes no lock)
-    )
-
-
-def _die_with_parent() -> Callable[[], None]:
-    """Return the function that the child runs between fork and exec.
-
-    The agent has several threads, so this function must not take a lock or import anything. All names are bound in
-    advance, and ``PyDLL`` does not touch the interpreter lock.
-    """
+    # The agent has several threads, so the child must not take a lock or import anything between fork and exec. All
+    # names are bound in advance, and ``PyDLL`` does not touch the interpreter lock.
     libc = ctypes.PyDLL(None)
     prctl, handle = libc.prctl, libc.signal
     prctl.argtypes = (ctypes.c_int, *[ctypes.c_ulong] * 4)
@@ -320,4 +301,12 @@ def _die_with_parent() -> Callable[[], None]:
         if getppid() != parent:  # the agent died before prctl, so the kernel will not send the signal
             leave(127)
 
-    return in_child
+    return subprocess.Popen(
+        args,
+        env=env,
+        stdout=stdout,
+        stderr=stderr,
+        start_new_session=True,
+        pass_fds=pass_fds,
+        preexec_fn=in_child,  # noqa: PLW1509
+    )

@@ -42,11 +42,7 @@ class Entrance:
             self.socket.close()
             raise
         self.socket.setblocking(False)
-
-    @property
-    def env(self) -> dict[str, str]:
-        """The variables by which a process finds lmres and this socket."""
-        return {LINK_VARIABLE: self.name, PTH_VARIABLE: ONPATH}
+        self.env = {LINK_VARIABLE: self.name, PTH_VARIABLE: ONPATH}  # by which a process finds lmres and this socket
 
 
 class AttachedProcess:

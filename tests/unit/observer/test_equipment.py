@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from lmres.policy.schema import HealthPolicy
-from lmres.rendezvous.agent.equipment import EquipmentReader, packages_of, read_parts
+from lmres.rendezvous.agent.readiness import EquipmentReader, packages_of, read_parts
 from lmres.rendezvous.protocol.records import Equipment
 from lmres.scout.health.probes import readers
 from lmres.scout.health.probes.run import CheckedHost, Checks

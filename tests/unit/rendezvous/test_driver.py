@@ -7,8 +7,7 @@ import pytest
 
 from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
 from lmres.rendezvous.agent import driver
-from lmres.rendezvous.agent.driver import JOIN_RETRY_S, LEAVE_S, REFUSED_S, SHORT_TRIES, Driver
-from lmres.rendezvous.agent.fencing import LeaseFence
+from lmres.rendezvous.agent.driver import JOIN_RETRY_S, LEAVE_S, REFUSED_S, SHORT_TRIES, Driver, LeaseFence
 from lmres.rendezvous.protocol.planner.preemption import Notice
 from lmres.rendezvous.protocol.rounds import Inputs, Leave
 from lmres.store.api import Txn, TxnResult

@@ -2,8 +2,8 @@
 
 import pytest
 
-from lmres.rendezvous.agent import fencing
-from lmres.rendezvous.agent.fencing import LeaseFence
+from lmres.rendezvous.agent import driver
+from lmres.rendezvous.agent.driver import LeaseFence
 
 
 class Clock:
@@ -11,7 +11,7 @@ class Clock:
         self.now_s = 100.0
         self.probes_ms: list[int] = []
         self.ends_s: list[float] = []
-        monkeypatch.setattr(fencing.time, "monotonic", lambda: self.now_s)
+        monkeypatch.setattr(driver.time, "monotonic", lambda: self.now_s)
 
         def probe(timeout_ms: int) -> bool:
             self.probes_ms.append(timeout_ms)

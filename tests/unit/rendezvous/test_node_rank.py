@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from torch.distributed.run import parse_args
 
-from lmres.rendezvous.torchrun_args import given_node_rank, host_index, node_rank_in
+from lmres.rendezvous.torch_agent import given_node_rank, host_index, node_rank_in
 from lmres.store.tcp.engine import StoreEngine
 from tests.unit.rendezvous.kit import Node, let
 

@@ -124,16 +124,13 @@ class Coverage:
             step = worker_group.step if self._has_stepped else None
             self._report(exposure.look(now_ms, step, keeping, own, is_explained=is_explained))
             self._publish()
-            if keeping is not None and keeping is not self._seen and step is not None and not exposure.reason:
-                self._describe(keeping, range(plan.recovery_step + 1, step + 1))
-
-    def _describe(self, keeping: VaultSummary, made: range) -> None:
-        """Pass on a new status of the vault, if its safe step is among those that these workers have ``made``."""
-        if keeping.safe_step is not None and keeping.safe_step in made:
-            self._seen, view = keeping, self._context.agent.view
-            epoch = view.get(Epoch) if self._context.is_replica else None
-            standbys = None if self._context.agent.settings.config.is_large else len(candidates(view))
-            self._line.safe(keeping.safe_step, keeping, standbys=standbys, replicas=len(epoch.slots) if epoch else 1)
+            if keeping is None or keeping is self._seen or step is None or exposure.reason:
+                return
+            if plan.recovery_step < (safe := keeping.safe_step or 0) <= step:  # these workers have made that step
+                self._seen, view = keeping, self._context.agent.view
+                epoch = view.get(Epoch) if self._context.is_replica else None
+                standbys = None if self._context.agent.settings.config.is_large else len(candidates(view))
+                self._line.safe(safe, keeping, standbys=standbys, replicas=len(epoch.slots) if epoch else 1)
 
     def _absent(self, worker_group: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:
         """Return the ranks whose steps can not be seen: the process has not attached, or it does not import torch."""

@@ -10,11 +10,14 @@ has at most four lines, and a recovery five, however many workers there are. All
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
 from msgspec.structs import asdict
 
+from lmres.gemini.files.damage import Damage, skipped
 from lmres.gemini.protocol.pace import MAX_LOSS_S
 from lmres.link import messages
 from lmres.rendezvous.agent.context import AgentContext, now_ms
@@ -22,7 +25,6 @@ from lmres.rendezvous.agent.reporting.coverage import Coverage
 from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.agent.reporting.protection import UnsoughtReporter
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
-from lmres.rendezvous.agent.reporting.skipped_files import SkippedFiles
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.plan import Plan, plain_text
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
@@ -70,7 +72,6 @@ class AgentReporter:
         self._standing = ""
         self._started_reported = self._warm_reported = 0
         self._said: set[object] = set()
-        """What is reported only once."""
 
     @property
     def facts(self) -> tuple[object, ...]:
@@ -102,7 +103,7 @@ class AgentReporter:
         elif plan is not None and plan.action == "stop":
             self._skipped.follow(plan)
         self._coverage.look(worker_group, keeping, now_ms())
-        if outcome.end is not None and outcome.end.run_over and self._is_new("end"):
+        if outcome.end is not None and outcome.end.run_over and self.is_new("end"):
             self._report_end(outcome.end)
         if plan is not None and self._warm_reported != plan.generation and warm >= self._context.local_world_size:
             started = worker_group.generation == plan.generation and worker_group.started_ms is not None
@@ -110,17 +111,18 @@ class AgentReporter:
                 self._warm_reported = plan.generation
                 self._events.emit("warm_workers_ready", plan.generation, workers=warm)
 
-    def _is_new(self, what: object) -> bool:
-        is_new = what not in self._said
+    def is_new(self, what: object) -> bool:
+        """Return whether this is asked for the first time."""
+        is_known = what in self._said
         self._said.add(what)
-        return is_new
+        return not is_known
 
     def _report_declined(self) -> None:
         """Report each rehearsal and each rollback that does not take place, unless it was before this agent's time."""
         view = self._agent.view
         found: list[tuple[Stored, Declined | RollbackDeclined]] = [*view.under(Declined), *view.under(RollbackDeclined)]
         for stored, record in found:
-            if self._is_new(record) and stored.revision > view.revision_of(Member, self._agent.me.node_id):
+            if self.is_new(record) and stored.revision > view.revision_of(Member, self._agent.me.node_id):
                 event = "rehearsal_declined" if isinstance(record, Declined) else "rollback_declined"
                 log.warning("no %s, training continues: %s", event.removesuffix("_declined"), plain_text(record.reason))
                 self._events.emit(event, view.generation, reason=record.reason)
@@ -261,7 +263,7 @@ class AgentReporter:
             emit("checkpoint_saved", generation, **{name: fields.get(name) for name in ("step", "origin", "problem")})
         elif kind == "not_kept":
             log.warning(NOT_KEPT, fields["step"])
-        elif kind == "overdue" and self._is_new(kind):
+        elif kind == "overdue" and self.is_new(kind):
             log.warning(OVERDUE, MAX_LOSS_S, fields["rank"], fields["steps"], fields["work_s"])
         elif kind == "covered":
             self._covered_note(fields, generation)
@@ -282,3 +284,44 @@ class AgentReporter:
             reason = f"{what} not compared on {ranks(alone)}: {why}"
             log.debug("vault: %s", reason)
             self._events.emit("protection_off", generation, adapter="vault", parts=["corruption"], reason=reason)
+
+
+class SkippedFiles:
+    """Logs each file that the vault cannot use, once it is known which step is used instead. Any thread may call it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._listed: list[Damage] = []  # by the newest listing
+        self._read: list[Damage] = []  # by restores, since the last message
+        self._told: set[Damage] = set()
+        self._restored = 0
+
+    def vault_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+        with self._lock:
+            if kind == "listed":
+                self._listed = msgspec.convert(fields.get("damage", ()), list[Damage])
+            elif kind == "damaged":
+                self._read.append(msgspec.convert(fields, Damage))
+
+    def explains(self, problem: str) -> bool:
+        """Return whether this problem of the vault is a file that will be logged here."""
+        with self._lock:
+            return any(damage.file in problem for damage in self._read)
+
+    def follow(self, plan: Plan) -> None:
+        """Log what this plan does without. While a run ends, files are still being written."""
+        with self._lock:
+            is_end = plan.action == "stop"
+            self._restored = 0 if is_end else plan.recovery_step
+            self._tell([] if is_end else self._listed)
+
+    def stepped(self) -> None:
+        """Log the files for which the restore has found other copies."""
+        with self._lock:
+            self._tell([])
+
+    def _tell(self, listed: list[Damage]) -> None:
+        found, self._read = [*self._read, *listed], []
+        for line in skipped((damage for damage in found if damage not in self._told), self._restored):
+            log.warning("%s", plain_text(line))
+        self._told.update(damage for damage in found if damage.kind != "missing" or damage.step > self._restored)
