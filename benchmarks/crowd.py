@@ -52,8 +52,7 @@ from lmres.cli.text import table
 from lmres.drill.cluster import free_port, wait_until
 from lmres.errors import StoreError, StoreLost
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.agent import store_watch
-from lmres.rendezvous.agent.driver import Driver
+from lmres.rendezvous.agent.driver import WATCH_MS, Driver, StoreWatch
 from lmres.rendezvous.phases import PHASES
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.codec import decode
@@ -129,7 +128,7 @@ class Crowded:
     host: Inputs = field(default_factory=lambda: Inputs(now_ms=0, waiting=True, master_port=20_000))
     _crashes_in: int = -1
     _agent: Agent = field(init=False)
-    _watch: store_watch.StoreWatch = field(init=False)
+    _watch: StoreWatch = field(init=False)
     _woken: threading.Event = field(default_factory=threading.Event)
 
     def __post_init__(self) -> None:
@@ -157,7 +156,7 @@ class Crowded:
         )
         self._agent = Agent(settings=settings, new_incarnation=lambda: "again", process_is_dead=lambda _: False)
         watched = Counted(self, self.stores[1])
-        self._watch = store_watch.StoreWatch(watched, self._agent, wake=self._woken.set, retry_s=self.beat_s)
+        self._watch = StoreWatch(watched, self._agent, wake=self._woken.set, retry_s=self.beat_s)
 
     def start(self) -> tuple[threading.Thread, ...]:
         threads = tuple(
@@ -311,7 +310,7 @@ def _in_one_process(hosts: int, watch_ms: int) -> Iterator[None]:
         _counted_traffic(),
         # Records never change, so the agents can share them. None is read during the heartbeats that are measured.
         mock.patch("lmres.rendezvous.protocol.view.decode", lru_cache(maxsize=4 * hosts)(decode)),
-        mock.patch.object(store_watch, "WATCH_MS", watch_ms),
+        mock.patch("lmres.rendezvous.agent.driver.WATCH_MS", watch_ms),
         mock.patch.object(changes, "LATE_MS", REQUEST_MS),
         mock.patch("lmres.rendezvous.protocol.timing.REPORT_MS", REQUEST_MS),
     ):
@@ -324,7 +323,7 @@ def heartbeats(
     """Yield the cost of a heartbeat after each of these numbers of recoveries."""
     slowed, began_s = max(1.0, hosts / REAL_HOSTS), time.monotonic()
     with (
-        _in_one_process(hosts, round(store_watch.WATCH_MS * slowed)),
+        _in_one_process(hosts, round(WATCH_MS * slowed)),
         formed(address, hosts, REAL_BEAT_S * slowed, _KEPT) as crowd,
     ):
         print(f"{hosts} hosts have formed a group in {time.monotonic() - began_s:.0f} s", file=sys.stderr, flush=True)

@@ -10,6 +10,7 @@ A worker imports this module only after torch, or when it fails, because it need
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import operator
@@ -326,13 +327,10 @@ class LinkReader:
         """Return the messages that ``data`` completes, in order."""
         *lines, rest = (self._rest + data).split(b"\n")
         self._rest = rest[: LINE_BYTES + 1]  # enough to know later that the line is too long
-        messages = [message for message in map(_decode, lines) if message is not None]
+        messages: list[LinkMessage] = []
+        for line in lines:
+            with contextlib.suppress(ValueError, RecursionError, msgspec.ValidationError):
+                if len(line) <= LINE_BYTES:
+                    messages.append(msgspec.convert(json.loads(line), _ANY_MESSAGE))
         self.junk += len(lines) - len(messages)
         return messages
-
-
-def _decode(line: bytes) -> LinkMessage | None:
-    try:
-        return msgspec.convert(json.loads(line), _ANY_MESSAGE) if len(line) <= LINE_BYTES else None
-    except (ValueError, RecursionError, msgspec.ValidationError):
-        return None

@@ -26,8 +26,8 @@ from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.context import Extensions
 from lmres.rendezvous.agent.node import AgentNode
+from lmres.rendezvous.agent.reporting.coverage import warn_if_off
 from lmres.rendezvous.agent.reporting.log_output import report_dropped, when_dropped
-from lmres.rendezvous.agent.reporting.protection import warn_if_off
 from lmres.rendezvous.options import BACKEND, AgentOptions
 from lmres.rendezvous.protocol.rounds import End
 from lmres.system.container import leave_code

@@ -178,6 +178,10 @@ def parse_options(
         reader.add("--nnodes", f"{min_nodes}:{max_nodes}", "MIN:MAX with 1 <= MIN <= MAX")
     read_timeout_s = reader.seconds("read_timeout", 60.0)
     store = reader.store(endpoint, run_id, max_nodes, read_timeout_s)
+    policy, alias = (reader.path(key, to_read=True) for key in ("lm_resiliency_worker_config", "policy"))
+    if policy is not None and alias is not None and policy != alias:
+        found = f"found {shown(policy)}, while its alias policy has {shown(alias)}"
+        reader.problems.append(f"lm_resiliency_worker_config: {found}; give one of the two")
     options = AgentOptions(
         endpoint=reader.file_endpoint or endpoint,
         store=store,
@@ -187,7 +191,7 @@ def parse_options(
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         local_addr=local_addr or None,  # PET_LOCAL_ADDR may be empty
-        policy_path=reader.policy_path(),
+        policy_path=policy or alias,
         restart_context_path=reader.path("lm_resiliency_restart_context_path"),
         state_dir=reader.path("state_dir"),
         node_id=reader.text("node_id"),
@@ -418,15 +422,6 @@ class _OptionReader:
     def path(self, key: str, *, to_read: bool = False) -> str | None:
         value = self.text(key)
         return value and (self.attempt(lambda: local_path(value, what=key, to_read=to_read)) or value)
-
-    def policy_path(self) -> str | None:
-        name, alias = (self.path(key, to_read=True) for key in ("lm_resiliency_worker_config", "policy"))
-        if name is not None and alias is not None and name != alias:
-            self.problems.append(
-                f"lm_resiliency_worker_config: found {shown(name)}, while its alias policy has "
-                f"{shown(alias)}; give one of the two"
-            )
-        return name if name is not None else alias
 
     def flag(self, key: str) -> bool | None:
         value = self.config.get(key)

@@ -127,7 +127,6 @@ def test_without_pidfd_only_the_latency_changes(monkeypatch: pytest.MonkeyPatch)
     try:
         watched.open = False
         worker = watched.python("raise SystemExit(4)")
-        assert worker.pidfd == -1
         assert watched.exit()[1] == 4
         assert worker.poll() is None
         assert worker.wait(BOUND_S) == 4
@@ -198,7 +197,7 @@ def test_a_worker_gets_its_environment_generation_and_place(tmp_path: Path) -> N
         assert worker.wait(BOUND_S) == 0
         watched.monitor.set_generation(6, {})
         assert watched.monitor.workers() == ()
-        until(lambda: worker.pidfd == -1, "the descriptors of a reaped worker are given back")
+        until(lambda: worker.pipe.channel.fileno() == -1, "the descriptors of a reaped worker are given back")
         assert worker.exit_status() == 0
         assert worker.progress.step == 0
     finally:

@@ -117,10 +117,8 @@ class CompilerCaches:
             text = base64.b64encode(zlib.compress(path.read_bytes(), 1)).decode()
             index[name] = _Entry(me, len(text))
             if len(index) > MAX_BUNDLES or sum(each.chars for each in index.values()) > MAX_CHARS:
-                log.warning(
-                    "the store has no room for %d KiB more of compiled code: a standby has to compile it",
-                    len(text) >> 10,
-                )
+                warning = "the store has no room for %d KiB more of compiled code: a standby has to compile it"
+                log.warning(warning, len(text) >> 10)
             else:
                 unchanged = Compare(key=f"{self._prefix}index", mod_revision=revision)
                 pieces = ((f"{name}/{at}", text[at : at + PIECE_CHARS]) for at in range(0, len(text), PIECE_CHARS))

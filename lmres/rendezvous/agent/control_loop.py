@@ -32,7 +32,7 @@ from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.connect import StoreConnection, new_incarnation
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.detectors.detectors import Detectors
-from lmres.rendezvous.agent.driver import LEAVE_S, Driver, LeaseFence
+from lmres.rendezvous.agent.driver import LEAVE_S, Driver, LeaseFence, StoreWatch
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
 from lmres.rendezvous.agent.master_port import MasterPort
@@ -40,7 +40,6 @@ from lmres.rendezvous.agent.peer_monitor import PeerMonitor
 from lmres.rendezvous.agent.readiness import Readiness
 from lmres.rendezvous.agent.registration import make_member, make_settings, process_is_dead
 from lmres.rendezvous.agent.reporting.reporter import AgentReporter
-from lmres.rendezvous.agent.store_watch import StoreWatch
 from lmres.rendezvous.agent.vault_controller import VaultController, worker_settings
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.options import AgentOptions

@@ -1,4 +1,4 @@
-"""Run the protocol's rounds against a store that may not answer.
+"""Run the protocol's rounds against a store that may not answer, and wake the agent when the store changes.
 
 If a request gets no answer, the whole round is repeated after a random pause. A write of the failed round may have
 arrived; the next round then reads it. The store counts as lost when it is unreachable for ``read_timeout``, or when its
@@ -13,11 +13,12 @@ from __future__ import annotations
 import logging
 import math
 import random
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
+from lmres.errors import StoreError, StoreLost, StoreRefused, StoreUnavailable
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from lmres.store.api import Store
@@ -35,6 +36,7 @@ JOIN_REQUEST_MS, JOIN_RETRY_S = 16_000, 4.0
 """The longest request and the longest pause of an agent that joins a large run."""
 ASK_SHARE, PROBE_SHARE = 0.7, 0.1
 LEAST_REQUEST_MS = 100
+WATCH_MS = 10_000
 
 
 @dataclass(slots=True, kw_only=True)
@@ -161,3 +163,64 @@ class Driver:
             return outcome
         finally:
             steps.close()
+
+
+class StoreWatch:
+    """Waits for changes of the store on a connection of its own, and then calls ``wake``.
+
+    Two rules keep its requests few when hundreds of agents join at once. After a change there is a pause, which grows
+    with the run, and merges a burst of records into one wake-up. And the store is asked again only after the agent has
+    read the last change, or a slow store would get more requests than a fast one.
+
+    ``retry_s``: the pause after an error, and how long the agent may take to read a change.
+    """
+
+    def __init__(self, store: Store, agent: Agent, *, wake: Callable[[], None], retry_s: float) -> None:
+        self._store = store
+        self._keys = agent.keys
+        self._wake = wake
+        self._retry_s = retry_s
+        self._read = threading.Condition()
+        self._revision = 0
+        self._members = 0
+        self._decides: bool | None = None if agent.settings.config.is_large else True
+        """None until the first round has shown the part of this agent in a large run."""
+        self._is_over = False
+
+    def follow(self, agent: Agent) -> None:
+        """Note what the agent has read. Call it after each round."""
+        with self._read:
+            is_decider = agent.cache.decider_index() is not None
+            self._decides = (is_decider and agent.cache.registered) or not agent.settings.config.is_large
+            self._members, self._revision = len(agent.view.live_members()), agent.view.revision
+            self._read.notify_all()
+
+    def stop(self) -> None:
+        """End ``run``, and close the store, which ends the current request."""
+        with self._read:
+            self._is_over = True
+            self._read.notify_all()
+        self._store.close()
+
+    def run(self) -> None:
+        with self._read:
+            self._read.wait_for(lambda: self._is_over or self._decides is not None)
+        while not self._is_over:
+            # Registrations and evidence wake only the agents that decide. The others read them with their next
+            # heartbeat. So does an agent that joins a large run, or etcd would send each registration to each of them.
+            prefixes = (self._keys.ctl, self._keys.reg, self._keys.reports) if self._decides else (self._keys.ctl,)
+            revision = self._revision
+            try:
+                changed = self._store.wait(prefixes, after_revision=revision, timeout_ms=WATCH_MS)
+            except StoreError:
+                self._pause(self._retry_s)
+                continue
+            if changed:
+                self._wake()
+                self._pause(min(0.1, 0.004 * max(2, self._members)))
+                with self._read:
+                    self._read.wait_for(lambda: self._is_over or self._revision > revision, self._retry_s)  # noqa: B023
+
+    def _pause(self, seconds: float) -> None:
+        with self._read:
+            self._read.wait_for(lambda: self._is_over, seconds)

@@ -137,22 +137,29 @@ class AgentNode:
 
         False: continue. True: call ``next_group`` again, since the old workers are gone. ``End``: end the agent.
         """
-        if self._loop.workers.unkillable:
-            return self._unkillable_end()
-        ended, outcome = self._loop.ending(), self._loop.outcome
-        if ended is not None and (ended.exit_code != 0 or (outcome is not None and self._must_stop(outcome))):
-            self._loop.workers.stop()
-            if self._loop.workers.alive:
+        workers, ended, outcome = self._loop.workers, self._loop.ending(), self._loop.outcome
+        if workers.unkillable:
+            pids = ", ".join(map(str, workers.unkillable))
+            reason = f"worker processes on this node can not be killed (pid {pids}), so the node is unfit"
+            plan = outcome.plan if outcome is not None else None  # may be newer than the workers
+            cause = self._loop.context.cause("node_unhealthy", reason)
+            workers.faults.add(cause, generation=plan.generation if plan is not None else None, fit=False)
+            return End(exit_code=int(ExitCode.QUARANTINED), reason=reason)
+        order = outcome.order(StopWorkers) if outcome is not None else None
+        must_stop = order is not None and order.generation == workers.generation
+        if ended is not None and (ended.exit_code != 0 or must_stop):
+            workers.stop()
+            if workers.alive:
                 return False
-            self._loop.workers.hand_back()  # the workers are gone, so torch has nothing to stop
+            workers.hand_back()  # the workers are gone, so torch has nothing to stop
             return ended
-        if outcome is None or ended is not None or not self._must_stop(outcome) or self._loop.workers.alive:
+        if outcome is None or not must_stop or workers.alive:
             return False
         if outcome.standing == "ended":  # the run is over, but this agent still writes its state
             return False
-        self._loop.workers.hand_back()
+        workers.hand_back()
         # The charged node returns False: torch then sees the failure itself and uses up a restart.
-        return not (outcome.charged and self._loop.workers.has_failure)
+        return not (outcome.charged and workers.has_failure)
 
     def leave_on_signal(self, name: str) -> bool:
         """Return True if this agent saves its state first and then ends by itself. Safe in a signal handler."""
@@ -166,10 +173,6 @@ class AgentNode:
             self._extensions.notifier.settle()
         self._loop.close(torch_state)
         run_each(lambda: self._metrics.close() if self._metrics is not None else None, self.events.close)
-
-    def _must_stop(self, outcome: Outcome) -> bool:
-        order = outcome.order(StopWorkers)
-        return order is not None and order.generation == self._loop.workers.generation
 
     def _enter(self, plan: Plan, formed: Formed, slot: int) -> RendezvousInfo:
         """Prepare everything for the workers of this plan, which torch starts next. ``slot``: within its group."""
@@ -226,8 +229,8 @@ class AgentNode:
 
         torch does so when the workers are functions instead of a command, because lmres does not start those.
         """
-        outcome, generation = self._loop.outcome, self._loop.workers.generation
-        if outcome is None or outcome.plan is None or generation == 0 or outcome.plan.generation != generation:
+        outcome = self._loop.outcome
+        if outcome is None or outcome.plan is None or outcome.plan.generation != self.generation:
             return
         if outcome.order(StopWorkers) is not None or outcome.end is not None:
             return
@@ -235,14 +238,6 @@ class AgentNode:
         cause = context.cause("process_crash", "torch found a failed worker and restarts the group")
         rank = context.first_rank(outcome.plan) + (outcome.slot or 0) * context.local_world_size
         self._loop.workers.faults.add(replace(cause, rank=rank, local_rank=0))
-
-    def _unkillable_end(self) -> End:
-        pids = ", ".join(map(str, self._loop.workers.unkillable))
-        reason = f"worker processes on this node can not be killed (pid {pids}), so the node is unfit"
-        plan = self._loop.outcome.plan if self._loop.outcome is not None else None  # may be newer than the workers
-        cause = self._loop.context.cause("node_unhealthy", reason)
-        self._loop.workers.faults.add(cause, generation=plan.generation if plan is not None else None, fit=False)
-        return End(exit_code=int(ExitCode.QUARANTINED), reason=reason)
 
 
 def usable_agents(view: View) -> tuple[str, ...]:

@@ -83,7 +83,9 @@ def move_torn(paths: Iterable[str], *, moves_folders: bool = True, unchanged_sin
     for path in dict.fromkeys(paths):
         try:
             torn = _torn(Path(path))
-            if torn is not None and (moves_folders or not torn.is_dir()) and _changed(torn) < unchanged_since:
+            if torn is None or (torn.is_dir() and not moves_folders):
+                continue
+            if max(each.stat().st_mtime for each in (torn, *torn.rglob("*"))) < unchanged_since:
                 moved.append(str(_move(torn)))
                 log.warning("the program's checkpoint %s is incomplete, and was moved to %s", torn, moved[-1])
         except FileNotFoundError:  # another agent has moved it
@@ -126,11 +128,6 @@ def _ends_early(path: Path) -> bool:
             return bool(size < 8 + length + max(ends, default=0))
         except (ValueError, LookupError, TypeError):  # it is of another format
             return False
-
-
-def _changed(path: Path) -> float:
-    paths: list[Path] = [path, *(path.rglob("*") if path.is_dir() else ())]
-    return max(each.stat().st_mtime for each in paths)
 
 
 def _move(path: Path) -> Path:

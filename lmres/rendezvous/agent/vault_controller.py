@@ -81,9 +81,7 @@ class VaultController:
         self._step = step
         self._context = context
         self._on_event = on_event
-        self._supervisor = VaultSupervisor(
-            context, on_event=self._on_vault_event, on_gone=self._on_vault_death, why_killed=why_killed
-        )
+        self._supervisor = VaultSupervisor(context, self._on_vault_event, why_killed)
         self._reported: Holdings | None = None
         self._reported_vault: Vault | None = None
         self._had_state = False  # whether any vault of this agent has held a state
@@ -206,24 +204,19 @@ class VaultController:
             self._orders.put(lambda: self._save(order))
 
     def close(self, *, hurry: bool = False) -> None:
-        """End the vault; its snapshots are lost. ``hurry``: this agent will be killed in a moment."""
+        """End the vault, once it has written a state that is set aside. ``hurry``: this agent is killed in a moment."""
         self._orders.put(None)
         if self._thread.is_alive():
             self._thread.join(HURRY_S if hurry else CLOSE_S)
-        if not hurry:
-            self._await_rescue()
+        began_s, places = time.monotonic(), len(aside_directories(self._context.policy, ""))
+        while not hurry and (status := self._supervisor.ask()) is not None and status["is_rescuing"]:
+            if time.monotonic() - began_s > places * write_limit_s(status["memory_bytes"]):
+                log.warning("the last state was not written to files in time, and is lost")
+                break
+            time.sleep(RESCUE_POLL_S)
         self._supervisor.end(HURRY_S if hurry else END_S)
         with contextlib.suppress(OSError):  # a vault that was killed has not removed it
             (self._context.state_dir / SOCKET_NAME).unlink()
-
-    def _await_rescue(self) -> None:
-        """Wait, for a limited time, while the vault writes a state that is set aside."""
-        began_s, places = time.monotonic(), len(aside_directories(self._context.policy, ""))
-        while (status := self._supervisor.ask()) is not None and status["is_rescuing"]:
-            if time.monotonic() - began_s > places * write_limit_s(status["memory_bytes"]):
-                log.warning("the last state was not written to files in time, and is lost")
-                return
-            time.sleep(RESCUE_POLL_S)
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
@@ -249,6 +242,9 @@ class VaultController:
         order = self._save_order
         if kind == "saved" and order is not None and (order.step, order.origin) == (fields["step"], fields["origin"]):
             self._report_saved(str(fields["problem"]))  # an earlier order may finish late
+        elif kind == "died":
+            self._report_saved("the vault has died and its snapshots are lost")
+            self._orders.put(self._check)
         elif kind == "set_aside":
             self._report_set_aside(fields)
         elif kind == "listed":
@@ -256,11 +252,6 @@ class VaultController:
         elif kind == "safe":  # the first one, for which the log waits
             self._orders.put(self._check)
         self._on_event(kind, fields)
-
-    def _on_vault_death(self) -> None:
-        """Handle the death of the vault, in the vault's thread."""
-        self._report_saved("the vault has died and its snapshots are lost")
-        self._orders.put(self._check)
 
     def _start(self) -> None:
         """Start a vault if it is time to, and give it the orders of the last one."""
@@ -414,7 +405,7 @@ class VaultController:
             return
         step, status = self._step(), self._supervisor.ask()
         if status is None:
-            return  # ``ask`` has killed it, which leads to ``_on_vault_death``
+            return  # ``ask`` has killed it, which leads to the event ``died``
         copies, durable, safe = status["copies"], status["durable"], status["safe"]
         newest, verified, local = durable.get("newest"), status.get("verified"), status["ranks"].values()
         budget, lag = status.get("budget") or {}, status.get("lag") or {}

@@ -37,8 +37,7 @@ class VaultSupervisor:
 
     context: AgentContext
     on_event: Callable[[str, Mapping[str, Any]], None]
-    """Is called in the vault's thread, like ``on_gone``."""
-    on_gone: Callable[[], None]
+    """Is called in the vault's thread. It also gets ``died`` for each vault that dies."""
     why_killed: Callable[[int], str]
     """Returns the evidence that the kernel killed a process to free memory, or an empty string."""
 
@@ -129,7 +128,7 @@ class VaultSupervisor:
             self._report_loss(1, f"{why or fields['reason']}. A new vault is started and training continues")
             if self._retry.is_hopeless(now_ms()):
                 self._report_loss(2, f"{self._retry.starts} vaults have died in a row. {STAYS_OFF}")
-            self.on_gone()
+            self.on_event("died", fields)
             return
         if kind == "safe" and self._reported_loss:
             self._reported_loss = 0

@@ -50,6 +50,28 @@ class Settled(LinkMessage, frozen=True):
     """It is known which process trains, or the wait for that is over. It comes once."""
 
 
+class ExitWatch:
+    """Calls ``check`` in the loop when a process has ended. On a kernel without pidfds it calls it again and again."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, pid: int, check: Callable[[], None]) -> None:
+        self._loop, self._check, self._pidfd = loop, check, open_pidfd(pid)
+        if self._pidfd >= 0:
+            loop.add_reader(self._pidfd, check)
+        else:
+            self._timer = loop.call_soon(self._look)
+
+    def _look(self) -> None:
+        self._timer = self._loop.call_later(_POLL_S, self._look)
+        self._check()
+
+    def close(self) -> None:
+        if self._pidfd >= 0:
+            self._loop.remove_reader(self._pidfd)
+            os.close(self._pidfd)
+        else:
+            self._timer.cancel()
+
+
 class Admission:
     """Serves the entrance of one worker."""
 
@@ -71,8 +93,7 @@ class Admission:
         self._read_reports, self._report, self._on_failure = read_reports, report, on_failure
         self._began_s = time.monotonic()
         self._waiting: set[socket.socket] = set()
-        self._pidfd = -1
-        self._followed: AttachedProcess | None = None
+        self._exit: ExitWatch | None = None  # of the attached process
         self._command = ""
         """That of the process that was attached last."""
         self._is_itself = False
@@ -157,13 +178,9 @@ class Admission:
                 worker.hand_to(None)
             self._settle()
             return list(worker.pipe.worker_fds)
-        self._followed = attached = AttachedProcess(process)
+        attached = AttachedProcess(process)
         worker.hand_to(attached)
-        self._pidfd = open_pidfd(pid)
-        if self._pidfd >= 0:
-            self._loop.add_reader(self._pidfd, self._check_end)
-        else:
-            self._loop.call_soon(self._poll, attached)
+        self._exit = ExitWatch(self._loop, pid, self._check_end)
         self._report(AttachedBelow(self._command))
         return [*worker.pipe.worker_fds, attached.note]
 
@@ -183,22 +200,14 @@ class Admission:
 
     # -- the end of the attached process ------------------------------------------------------------------------------
 
-    def _poll(self, attached: AttachedProcess) -> None:
-        """Check for the end again and again, on a kernel without pidfds."""
-        if self._followed is attached:
-            self._loop.call_later(_POLL_S, self._poll, attached)
-            self._check_end()
-
     def _unfollow(self) -> None:
-        self._followed = None
-        if self._pidfd >= 0:
-            self._loop.remove_reader(self._pidfd)
-            os.close(self._pidfd)
-            self._pidfd = -1
+        if self._exit is not None:
+            self._exit.close()
+        self._exit = None
 
     def _check_end(self, *, may_wait: bool = True) -> None:
-        attached = self._followed
-        if attached is None or not attached.has_ended:
+        attached = self._worker.attached
+        if self._exit is None or attached is None or not attached.has_ended:
             return
         self._unfollow()
         self._read_reports()

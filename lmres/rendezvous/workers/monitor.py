@@ -25,14 +25,13 @@ from pathlib import Path
 from lmres.errors import ConfigError
 from lmres.link.environment import REPLICA_VARIABLE, TOKEN_VARIABLE
 from lmres.link.messages import LinkMessage, LinkReader
-from lmres.rendezvous.workers.admission import Admission
+from lmres.rendezvous.workers.admission import Admission, ExitWatch
 from lmres.rendezvous.workers.process import ExitFilter, Stream, WorkerPlace, WorkerProcess, start_cold
 from lmres.rendezvous.workers.warm_start import ForkServer
 from lmres.system.torch_names import unsupported
 
 log = logging.getLogger(__name__)
 
-_POLL_S = 0.02
 _READ_BYTES = 256 * 1024
 _JOIN_S = 5.0
 _EXPECTED = ("self", "args", "env")
@@ -63,7 +62,7 @@ class WorkerMonitor:
         self._generation = 0
         self._extra_env: dict[str, str] = {}
         self._workers: list[WorkerProcess] = []
-        self._watched: dict[WorkerProcess, LinkReader] = {}
+        self._watched: dict[WorkerProcess, tuple[LinkReader, ExitWatch]] = {}
         self._admissions: dict[WorkerProcess, Admission] = {}
         self._exited: set[WorkerProcess] = set()
         self._closing = False
@@ -86,6 +85,8 @@ class WorkerMonitor:
         if not self._thread.is_alive():
             for admission in self._admissions.values():
                 admission.close()
+            for _, exit_watch in self._watched.values():
+                exit_watch.close()
             self._loop.close()
         for worker in self.workers():
             worker.close()
@@ -151,7 +152,7 @@ class WorkerMonitor:
         self.on_error(error)
 
     def _watch(self, worker: WorkerProcess) -> None:
-        self._watched[worker] = LinkReader()
+        self._watched[worker] = LinkReader(), ExitWatch(self._loop, worker.pid, lambda: self._ended(worker))
         self._loop.add_reader(worker.pipe.channel, self._read_reports, worker)
         if worker.pipe.entrance is not None:
             self._admissions[worker] = Admission(
@@ -163,16 +164,6 @@ class WorkerMonitor:
                 report=lambda message: self.on_report(worker, message),
                 on_failure=lambda: self._report_exit(worker, worker.failure, time.monotonic_ns() // 1_000_000),
             )
-        if worker.pidfd >= 0:
-            self._loop.add_reader(worker.pidfd, self._ended, worker)
-        else:
-            self._poll(worker)
-
-    def _poll(self, worker: WorkerProcess) -> None:
-        """Check for the exit again and again, on a kernel without pidfds."""
-        if worker in self._watched:
-            self._loop.call_later(_POLL_S, self._poll, worker)
-            self._ended(worker)
 
     def _forget(self, worker: WorkerProcess) -> None:
         if worker in self._watched:  # its exit was not noticed yet
@@ -186,9 +177,8 @@ class WorkerMonitor:
             return
         self._read_reports(worker)
         self._loop.remove_reader(worker.pipe.channel)
-        if worker.pidfd >= 0:
-            self._loop.remove_reader(worker.pidfd)
-        del self._watched[worker]
+        _, exit_watch = self._watched.pop(worker)
+        exit_watch.close()
         if (admission := self._admissions.pop(worker, None)) is not None:
             admission.close()
             if (failed := worker.failed_process()) is not None and failed.exception is not None:
@@ -202,7 +192,7 @@ class WorkerMonitor:
             self.on_exit(worker, status, at_ms)
 
     def _read_reports(self, worker: WorkerProcess) -> None:
-        reader = self._watched[worker]
+        reader, _ = self._watched[worker]
         for _ in range(4):  # bounded, so that one busy worker cannot block the reports of the others
             try:
                 data = worker.pipe.channel.recv(_READ_BYTES)

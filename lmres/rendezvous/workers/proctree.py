@@ -113,21 +113,17 @@ def wait_gone(processes: list[Process], timeout_s: float) -> list[Process]:
     """Wait until all processes have ended, for at most ``timeout_s``. Return those that still run."""
     end = time.monotonic() + timeout_s
     for process in processes:
-        _await_end(process, end)
-    return [process for process in processes if still_alive(process)]
-
-
-def _await_end(process: Process, end: float) -> None:
-    poller, descriptor = select.poll(), open_pidfd(process.pid)
-    if descriptor >= 0:
-        poller.register(descriptor, select.POLLIN)
-    try:
-        # Checked after the pidfd is open, because another process may have had the pid by then.
-        while still_alive(process) and (left_s := end - time.monotonic()) > 0:
-            poller.poll(max(1, int(1000 * (left_s if descriptor >= 0 else min(left_s, _POLL_S)))))
-    finally:
+        poller, descriptor = select.poll(), open_pidfd(process.pid)
         if descriptor >= 0:
-            os.close(descriptor)
+            poller.register(descriptor, select.POLLIN)
+        try:
+            # Checked after the pidfd is open, because another process may have had the pid by then.
+            while still_alive(process) and (left_s := end - time.monotonic()) > 0:
+                poller.poll(max(1, int(1000 * (left_s if descriptor >= 0 else min(left_s, _POLL_S)))))
+        finally:
+            if descriptor >= 0:
+                os.close(descriptor)
+    return [process for process in processes if still_alive(process)]
 
 
 class Family:
@@ -175,16 +171,11 @@ class Family:
             return False
         if self._seen.get(process.pid) == process.started:
             return True
-        if any(self._leads(leader, table) for leader in {process.session, process.group}):
-            return True
+        # A root's session or group keeps its number after the root's end, until another process gets the pid.
+        for leader in self._roots.keys() & {process.session, process.group}:
+            if leader not in table or table[leader].started == self._roots[leader]:
+                return True
         return any(carries(process.pid, marker) for marker in self._markers)
-
-    def _leads(self, leader: int, table: dict[int, Process]) -> bool:
-        """Return whether ``leader`` is the number of a root's session or group. It remains so after the root's end,
-        until another process gets the pid."""
-        started = self._roots.get(leader)
-        holder = table.get(leader)
-        return started is not None and (holder is None or holder.started == started)
 
 
 def with_descendants(pids: set[int], table: dict[int, Process]) -> set[int]:

@@ -17,6 +17,7 @@ import contextlib
 import os
 import re
 import struct
+import sys
 import threading
 import time
 from dataclasses import dataclass
@@ -161,6 +162,10 @@ class ProgressPage:
                 os.close(fd)
 
 
+def _word(data: bytes, at: int) -> int:
+    return int.from_bytes(data[at : at + page.NOTE.size], sys.byteorder)
+
+
 def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
     """Return the contents of a page from two reads of it, of which ``before`` is the earlier one. Raises ValueError if
     the data is not a page or another process has written it."""
@@ -172,26 +177,20 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
     if pid is not None and writer != pid:
         raise ValueError(f"the page was written by process {writer}, expected {pid}")
     step, step_ns = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)
-    (first_ns,) = page.FIRST.unpack_from(data, page.FIRST_AT)
     events, event_ns, phase, phase_ns = page.EVENT_PHASE.unpack_from(data, page.EVENT_AT)
     waiting, loader, files = page.TIMES.unpack_from(data, page.TIMES_AT)
-    (armed,) = page.ARMED.unpack_from(data, page.ARMED_AT)
-    (groups,) = page.GROUPS.unpack_from(data, page.GROUPS_AT)
+    armed, groups = _word(data, page.ARMED_AT), _word(data, page.GROUPS_AT)
     if phase >= len(PHASES) or groups > page.MAX_GROUPS or armed > 1:
         raise ValueError(
             f"the page has phase {phase} and {groups} groups, which are invalid: other code has written to it"
         )
-    in_loop, first_batch, saves, saved_ns, returned = (
-        page.NOTE.unpack_from(data, at)[0]
-        for at in (page.IN_LOOP_AT, page.FIRST_BATCH_AT, page.SAVES_AT, page.SAVED_AT, page.RETURNED_AT)
-    )
     pace = page.PACE.unpack_from(data, page.PACE_AT)
     exchanged_at, *partners = page.PARTNERS.unpack_from(data, page.PARTNERS_AT)
     return PageView(
         pid=writer,
         step=step,
         step_ns=step_ns,
-        first_ns=first_ns,
+        first_ns=_word(data, page.FIRST_AT),
         event_count=events,
         event_ns=max(event_ns, step_ns),
         phase=PHASES[phase],
@@ -201,11 +200,11 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         io_ns=files,
         armed=bool(armed),
         groups=tuple(g for index in range(groups) if (g := _group(data, before, index)) is not None),
-        in_loop=bool(in_loop),
-        first_batch=bool(first_batch),
-        saves=saves,
-        saved_ns=saved_ns,
-        in_exit_handlers=returned == step + 1 and PHASES[phase] != "end",
+        in_loop=bool(_word(data, page.IN_LOOP_AT)),
+        first_batch=bool(_word(data, page.FIRST_BATCH_AT)),
+        saves=_word(data, page.SAVES_AT),
+        saved_ns=_word(data, page.SAVED_AT),
+        in_exit_handlers=_word(data, page.RETURNED_AT) == step + 1 and PHASES[phase] != "end",
         device=_device(data),
         device_pace=pace if pace[0] else (),
         partners=tuple(sorted(set(partners) - {0})) if step - exchanged_at <= page.PARTNERS_WITHIN_STEPS else (),
@@ -213,7 +212,7 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
 
 
 def _device(data: bytes) -> DeviceObservation | None:
-    (queued,) = page.NOTE.unpack_from(data, page.QUEUED_AT)
+    queued = _word(data, page.QUEUED_AT)
     if not queued:
         return None
     passed, moved_ns, polled_ns, stall_ns = page.DEVICE.unpack_from(data, page.DEVICE_AT)
@@ -239,7 +238,7 @@ def _group(data: bytes, before: bytes, index: int) -> GroupObservation | None:
         first, number, step, op, shape, last = page.OP.unpack(data[entry])
         if first == place == last and data[entry] == before[entry] and _text(op):  # else the worker was writing it
             marks.append(OpMark(number=number, op=_text(op), shape=_text(shape), step=step))
-    (started,) = page.NOTE.unpack_from(data, at + page.STARTED_AT)
+    started = _word(data, at + page.STARTED_AT)
     return GroupObservation(
         name=_text(name),
         ranks=parse_ranks(_text(ranks)),

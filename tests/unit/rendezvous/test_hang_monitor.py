@@ -18,9 +18,8 @@ from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Member
-from lmres.rendezvous.workers.process import WorkerPlace, WorkerProcess
+from lmres.rendezvous.workers.process import Reported, WorkerPlace, WorkerProcess
 from lmres.rendezvous.workers.progress import PageView
-from lmres.rendezvous.workers.reports import Reported
 from lmres.scout.hangs.report import (
     DevicePace,
     GroupObservation,

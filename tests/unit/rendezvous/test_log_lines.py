@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from lmres.policy.load import parse_policy
+from lmres.rendezvous.agent.reporting.coverage import ProtectionLine, warn_if_off
 from lmres.rendezvous.agent.reporting.log_output import OneRankForAll, of_rank
-from lmres.rendezvous.agent.reporting.protection import ProtectionLine, warn_if_off
 from lmres.rendezvous.protocol.records import VaultSummary
 from tests.messages import mentions
 

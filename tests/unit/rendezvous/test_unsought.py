@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from lmres.link.messages import CannotSeek
 from lmres.policy.schema import Policy
-from lmres.rendezvous.agent.reporting.protection import MAX_LOGGED, UnsoughtReporter
+from lmres.rendezvous.agent.reporting.coverage import MAX_LOGGED, UnsoughtReporter
 
 CONTINUES = "after a failure the run continues at the level state: "
 

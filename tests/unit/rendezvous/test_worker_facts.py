@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from lmres.cli.status import render_status
 from lmres.link.messages import WorkerFact
 from lmres.rendezvous.agent.worker_group import WorkerGroup
-from lmres.rendezvous.workers.reports import FACT_CHARS, MAX_FACTS, Reported
+from lmres.rendezvous.workers.process import FACT_CHARS, MAX_FACTS, Reported
 from tests.unit.observer.kit import RUN, Run
 
 

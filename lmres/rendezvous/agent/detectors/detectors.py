@@ -18,8 +18,7 @@ from typing import Any
 
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor
-from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor
-from lmres.rendezvous.agent.detectors.pair_checks import PairChecks
+from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor, PairChecks
 from lmres.rendezvous.agent.detectors.stragglers import RoundTrips, SlowReplicas
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.plan import Plan

@@ -2,6 +2,17 @@
 
 The agent waits for the first round, for a limited time, so that an unhealthy host is known before it gets a slot. If
 the watch itself fails, this is reported once, the last verdict stays, and the next generation starts the watch again.
+
+``PairChecks`` decides when this host is checked with others (``lmres.scout.health.pairs``), and reports the verdict.
+
+- A standby asks two hosts to be its partners, at once and then now and then. Their GPUs train, so they use gloo. If it
+  fails, it is unhealthy until it passes.
+- A node that gets a slot and has not passed does the same before it is ready.
+- In a plan with ``checks_hosts`` all nodes form one ring, and use their GPUs. Fewer than three each ask for partners.
+- In ``mode: quorum`` the workers outlive a broken link, and connect again and again. Then each node asks for partners.
+
+A node that fails with a slot reports that as evidence, and does not become ready. But if only its links have failed,
+and the run can not do without it, its workers try again: the link may be back by then.
 """
 
 from __future__ import annotations
@@ -10,11 +21,18 @@ import contextlib
 import logging
 import threading
 import time
+import zlib
 
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.worker_group import WorkerGroup
-from lmres.rendezvous.protocol.records import HostHealth
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.network import CHECK_MS
+from lmres.rendezvous.protocol.planner.vacancies import candidates
+from lmres.rendezvous.protocol.records import Epoch, HostHealth
+from lmres.rendezvous.protocol.rounds import Checked, Outcome
 from lmres.scout.health import rdma
+from lmres.scout.health.pairs import PairCheck
+from lmres.scout.health.probes.ring import RingCheck
 from lmres.scout.health.probes.run import CheckedHost, Checks
 from lmres.scout.health.verdict import HealthMessage, HealthVerdict, Judge, Reading
 
@@ -22,6 +40,15 @@ log = logging.getLogger("lmres")
 
 FIRST_S = 10.0
 CLOSE_S = 2.0
+OF_PLAN = "+plan"
+"""Stands for the node that has asked, in the ring of a plan. No node has such an id."""
+INTERVALS = {True: 120, False: 12}
+"""Health intervals between two checks of a standby, by whether it has passed the last."""
+NEWCOMER_MS = 60_000
+"""A node takes its slot unchecked after this time, which is less than the others wait for it."""
+RECONNECTS = 2
+MAX_SERVED = 4
+"""Checks of other nodes in which this one takes part at the same time."""
 
 
 class HealthMonitor:
@@ -149,3 +176,186 @@ class HealthMonitor:
 
     def _emit(self, event: str, **fields: object) -> None:
         self._context.events.emit(event, self._worker_group.generation, **fields)
+
+
+class PairChecks:
+    """The checks with other hosts in which this one takes part. Only the control thread uses it."""
+
+    def __init__(self, context: AgentContext, workers: WorkerGroup, health: HealthMonitor) -> None:
+        self._context = context
+        self._agent = context.agent
+        self._workers = workers
+        self._health = health
+        self._host = health.host
+        self._own: RingCheck | None = None
+        self._records: dict[str, RingCheck] = {}
+        """The last check in which this host has taken part, by the node that has asked for it."""
+        self._count = 0
+        self._due_ms = 0
+        self._is_trusted = False
+        self._cleared = 0
+        self._holding = (0, 0)
+        """The generation for which the own check runs, and until when it may."""
+        self._failed_in = 0
+        self._stalled: tuple[object, int] = (None, 0)
+        """The replicas and this node's step, and the epoch since which both are the same."""
+
+    @property
+    def facts(self) -> tuple[PairCheck, ...]:
+        return tuple(check.record for check in self._records.values())
+
+    @property
+    def state(self) -> Checked:
+        running = [check for check in self._records.values() if not check.record.is_done]
+        wanted = tuple((check.record.node_id, name) for check in running for name in check.partners)
+        return Checked(is_trusted=self._is_trusted, generation=self._cleared, wanted=wanted)
+
+    def follow(self, outcome: Outcome) -> None:
+        view, plan = self._agent.view, outcome.plan
+        if plan is None or outcome.standing == "ended":
+            self.close(0)
+            return
+        self._serve_others()
+        own = self._own
+        is_open = (
+            own is not None and own.record.ring and not own.record.is_done
+        )  # the ring of a plan ends with that plan
+        if own is not None and is_open and len(view.live_among(own.partners)) < len(own.partners):
+            self._drop_own()  # a node that was asked is gone
+        if outcome.slot is not None and plan.generation not in (self._cleared, self._failed_in):
+            self._before_start(plan)
+        elif outcome.slot is not None:
+            self._beside_workers(plan.generation)
+        else:
+            self._as_standby(is_standby=outcome.standing == "standby")
+        for asker, check in self._records.items():
+            check.see(view.get(PairCheck, asker, name) for name in check.partners)
+
+    def close(self, wait_s: float = CLOSE_S) -> None:
+        for check in self._records.values():
+            check.cancel(wait_s)
+
+    def _serve_others(self) -> None:
+        view, me = self._agent.view, self._agent.me.node_id
+        asking = view.derived("pair checks", self._asking)
+        for asker in self._records.keys() - {me, OF_PLAN}:
+            if asker not in asking or asking[asker].token != self._records[asker].record.token:
+                self._records.pop(asker).cancel()
+        served = sum(not check.record.is_done for check in self._records.values())
+        for asker in sorted(asking.keys() - self._records.keys())[: max(0, MAX_SERVED - served)]:
+            record = PairCheck(node_id=asker, by=me, token=asking[asker].token)
+            self._records[asker] = RingCheck(record, asking[asker].ring, self._host, gpus=None, poke=self._context.poke)
+
+    def _asking(self) -> dict[str, PairCheck]:
+        """Return the open requests of other nodes for this one as their partner."""
+        view, me = self._agent.view, self._agent.me.node_id
+        found = (each for _, each in view.under(PairCheck) if each.by != me and me in each.ring and not each.is_done)
+        begun = (each for each in found if each.partner or each.results)  # its product may take long
+        return {each.node_id: each for each in begun if view.live_among([each.node_id])}
+
+    def _as_standby(self, *, is_standby: bool) -> None:
+        own = self._own
+        if own is not None and own.record.node_id == OF_PLAN:
+            self._drop_own()
+        elif own is not None and own.record.is_done:
+            self._conclude(own)
+            if own.fault is not None:
+                self._health.set_pair_fault(own.fault)
+            interval_s = self._context.policy.detection.health.interval_s
+            self._due_ms = now_ms() + round(1000 * interval_s * INTERVALS[own.fault == ""])
+        if self._own is None and is_standby and now_ms() >= self._due_ms:
+            self._ask_for_partners()
+
+    def _before_start(self, plan: Plan) -> None:
+        generation = plan.generation
+        self._is_trusted = self._is_trusted or not plan.from_generation  # nothing is checked before the first start
+        if self.state.allows(plan):
+            self._clear(generation)
+            return
+        if self._holding[0] != generation:
+            self._holding = generation, now_ms() + (CHECK_MS - NEWCOMER_MS if plan.checks_hosts else NEWCOMER_MS)
+            if plan.checks_hosts or (self._own is not None and self._own.record.node_id == OF_PLAN):
+                self._drop_own()
+        if now_ms() >= self._holding[1]:
+            self._clear(generation)
+        elif self._own is not None and self._own.record.is_done:
+            may_shrink = self._context.is_replica or self._context.policy.recovery.on_no_standby == "shrink"
+            can_be_spared = may_shrink or candidates(self._agent.own)
+            is_needed = self._is_trusted and not self._own.record.product and not can_be_spared
+            fault = self._conclude(self._own) or ""
+            if fault and not is_needed:
+                self._report(fault, generation)
+            else:
+                self._clear(generation, fault)
+        elif self._own is None and not self._workers.alive:
+            if plan.checks_hosts and len(plan.active) > 2:
+                self._begin(OF_PLAN, plan.plan_id, tuple(node.node_id for node in plan.active))
+            else:
+                self._ask_for_partners()
+
+    def _beside_workers(self, generation: int) -> None:
+        """Check this host if the same replicas keep connecting without a step."""
+        epoch, own = self._agent.view.get(Epoch), self._own
+        if epoch is None or generation == self._failed_in:
+            return
+        state = tuple(member.life for member in epoch.members), self._workers.step
+        if state != self._stalled[0] or own is not None:
+            self._stalled = state, epoch.number
+        if own is not None and own.record.is_done and (fault := self._conclude(own)):
+            self._report(fault, generation)
+        elif epoch.number >= self._stalled[1] + RECONNECTS and self._workers.alive:
+            if self._health.port_fault and candidates(self._agent.own):  # no step comes after which it could leave
+                self._report(self._health.port_fault, generation)
+            else:
+                self._ask_for_partners()
+
+    def _report(self, fault: str, generation: int) -> None:
+        self._failed_in = generation
+        self._workers.faults.add(self._context.cause("node_unhealthy", fault), generation=generation, fit=False)
+
+    def _clear(self, generation: int, fault: str = "") -> None:
+        """Let the workers start. The next time that this node is a standby, it is checked at once."""
+        self._drop_own()
+        self._cleared, self._is_trusted, self._due_ms = generation, True, 0
+        self._health.set_pair_fault(fault)
+        self._context.poke()
+
+    def _conclude(self, own: RingCheck) -> str | None:
+        self._own, self._is_trusted = None, not own.fault
+        pairs = [
+            {"partner": name, "backend": "nccl" if each.devices else "gloo"}
+            | {"bytes_per_s": each.bytes_per_s, "error": each.error}
+            for name, each in own.record.results.items()
+        ]
+        verdict = "inconclusive" if own.fault is None else "failed" if own.fault else "passed"
+        generation = self._agent.generation
+        self._context.events.emit("host_checked", generation, verdict=verdict, reason=own.fault or "", pairs=pairs)
+        self._context.poke()
+        return own.fault
+
+    def _drop_own(self) -> None:
+        if self._own is not None:
+            self._own.cancel()
+        self._own = None
+
+    def _ask_for_partners(self) -> None:
+        """Only deciders read such a request. Nodes with a slot come first, since their links are known to work."""
+        view, me, plan = self._agent.view, self._agent.me, self._agent.view.newest_plan()
+        self._count += 1
+        token = f"{me.incarnation}.{self._count}"
+        active = {node.node_id for node in plan.active} if plan is not None else set()
+        others = (n for n in self._agent.cache.deciders() if n != me.node_id)
+        usable = [n for n in others if view.unfit_reason(n) is None and view.quarantine_reason(n) is None]
+        usable.sort(key=lambda n: (n not in active, zlib.crc32(f"{n} {token}".encode())))
+        self._begin(me.node_id, token, (me.node_id, *usable[:2]))
+
+    def _begin(self, asker: str, token: str, ring: tuple[str, ...]) -> None:
+        record = PairCheck(node_id=asker, by=self._agent.me.node_id, token=token, ring=() if asker == OF_PLAN else ring)
+        self._own = self._records[asker] = RingCheck(
+            record,
+            ring,
+            self._host,
+            gpus=0 if self._workers.alive else self._context.local_world_size,
+            shares_gpus=asker == OF_PLAN,
+            poke=self._context.poke,
+        )

@@ -59,7 +59,13 @@ class WatchedWorker:
         attached = worker.attached
         self.ended = self.ended or worker.exit_status() is not None or (attached is not None and attached.has_ended)
         self.excused = excused
-        self._look_at_process()
+        process = read_process(self._pid)
+        raw = "Z" if self.ended else process.state if process is not None else ""
+        if raw in _SURE_STATES or raw == self._raw_state:
+            self.state = raw
+        elif not self.state or self.state in _SURE_STATES:
+            self.state = "S"
+        self._raw_state = raw
         view = worker.progress.look(self._pid)
         if view is None:
             self.problem = worker.progress.blind or "its page can not be read"
@@ -122,15 +128,6 @@ class WatchedWorker:
             return 0
         return max(1, self.view.step - self._first.step + 1)
 
-    def _look_at_process(self) -> None:
-        process = read_process(self._pid)
-        raw = "Z" if self.ended else process.state if process is not None else ""
-        if raw in _SURE_STATES or raw == self._raw_state:
-            self.state = raw
-        elif not self.state or self.state in _SURE_STATES:
-            self.state = "S"
-        self._raw_state = raw
-
     @property
     def watched(self) -> bool:
         """Whether a lack of progress would count as a hang."""
@@ -161,18 +158,25 @@ class WatchedWorker:
         first, now = self._first, self.view
         if first is None or now is None or not now.armed:
             return None
-        if now.device_pace:
-            return _on_device(self.worker.place.rank, now.device_pace, now.partners)
-        waiting = now.collective_ns - first.collective_ns
-        data = now.loader_ns - first.loader_ns
-        files = now.io_ns - first.io_ns
-        busy = now.event_ns - first.event_ns - waiting - data - files
+        if now.device_pace:  # events on the device have measured it
+            waiting, kernels, *phases = (ns // 1000 for ns in now.device_pace[1:])
+            count = len(WORK_PHASES)
+            stream, host, held = (tuple(phases[at : at + count]) for at in range(0, len(phases), count))
+            data = stream[WORK_PHASES.index("loader")]
+            steps, busy = now.device_pace[0] - 1, sum(stream) - data
+            device = DevicePace(kernels_us=kernels, stream_us=stream, host_us=host, held_us=held)
+        else:
+            waiting, data = now.collective_ns - first.collective_ns, now.loader_ns - first.loader_ns
+            busy = now.event_ns - first.event_ns - waiting - data - (now.io_ns - first.io_ns)
+            busy, data, waiting = (max(0, ns) // 1000 for ns in (busy, data, waiting))
+            steps, device = now.step - first.step, None
         return RankPace(
             rank=self.worker.place.rank,
-            steps=now.step - first.step,
-            busy_us=max(0, busy) // 1000,
-            input_us=max(0, data) // 1000,
-            waiting_us=max(0, waiting) // 1000,
+            steps=steps,
+            busy_us=busy,
+            input_us=data,
+            waiting_us=waiting,
+            device=device,
             partners=now.partners,
         )
 
@@ -201,23 +205,6 @@ class WatchedWorker:
         """Return the stack of the process that trains; empty if it can not write it in this time."""
         channel = self.worker.reported.stacks
         return read_stacks(self._pid, *channel, timeout_s) if channel and not self.ended and timeout_s > 0 else ()
-
-
-def _on_device(rank: int, words: tuple[int, ...], partners: tuple[int, ...] = ()) -> RankPace:
-    """Return the pace that events on the rank's device have measured."""
-    waiting, kernels, *phases = (ns // 1000 for ns in words[1:])
-    count = len(WORK_PHASES)
-    stream, host, held = (tuple(phases[at : at + count]) for at in range(0, len(phases), count))
-    data = stream[WORK_PHASES.index("loader")]
-    return RankPace(
-        rank=rank,
-        steps=words[0] - 1,
-        busy_us=sum(stream) - data,
-        input_us=data,
-        waiting_us=waiting,
-        device=DevicePace(kernels_us=kernels, stream_us=stream, host_us=host, held_us=held),
-        partners=partners,
-    )
 
 
 def _count(view: PageView) -> int:

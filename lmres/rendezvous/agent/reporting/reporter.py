@@ -3,7 +3,7 @@
 The control thread calls it after each round, the monitor of the workers with each of their reports. Nothing is decided
 here. ``recoveries.py`` reports how each recovery went, and ``coverage.py`` when training goes on without protection.
 
-The log says whether the run is protected (``protection.py``), what happened, and what a person must do. A healthy start
+The log says whether the run is protected, what happened, and what a person must do. A healthy start
 has at most four lines, and a recovery five, however many workers there are. All else is at ``debug``.
 """
 
@@ -21,9 +21,8 @@ from lmres.gemini.files.damage import Damage, skipped
 from lmres.gemini.protocol.pace import MAX_LOSS_S
 from lmres.link import messages
 from lmres.rendezvous.agent.context import AgentContext, now_ms
-from lmres.rendezvous.agent.reporting.coverage import Coverage
+from lmres.rendezvous.agent.reporting.coverage import Coverage, UnsoughtReporter
 from lmres.rendezvous.agent.reporting.log_output import of_rank
-from lmres.rendezvous.agent.reporting.protection import UnsoughtReporter
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.plan import Plan, plain_text
