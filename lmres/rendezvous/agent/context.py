@@ -123,6 +123,11 @@ def now_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
+def of_rank(generation: int, rank: int) -> dict[str, tuple[int, int]]:
+    """Return the ``extra`` of a log line that each rank may cause, for ``log_output.OneRankForAll``."""
+    return {"worker": (generation, rank)}
+
+
 def start_thread(name: str, body: Callable[[], object], on_error: Callable[[BaseException], None]) -> threading.Thread:
     """Run ``body`` in a daemon thread. ``on_error`` gets the error that ends it, or that keeps it from starting."""
 

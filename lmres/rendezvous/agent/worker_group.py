@@ -25,11 +25,10 @@ from enum import IntEnum, auto
 from lmres.gemini.protocol.inventory import Key
 from lmres.link import messages
 from lmres.link.environment import bootstrap_env
-from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
+from lmres.rendezvous.agent.context import AgentContext, now_ms, of_rank, start_thread
 from lmres.rendezvous.agent.faults import MemoryWatch, NodeFaults
 from lmres.rendezvous.agent.own_checkpoints import OwnCheckpointWatch
 from lmres.rendezvous.agent.pause import PauseCoordinator
-from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.protocol.plan import plain_text
 from lmres.rendezvous.protocol.records import Signalled
 from lmres.rendezvous.torch_agent import given_shutdown_timeout_s

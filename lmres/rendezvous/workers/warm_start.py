@@ -338,7 +338,8 @@ class ForkServer:
             self._changed.notify_all()
 
     def _give_up(self, reason: str, *, for_good: bool) -> None:
-        self._log_change("spawn", f"no warm workers{'' if for_good else ' for now'}: {reason}")
+        topic, what = ("stop", "no warm workers") if for_good else ("spawn", "no warm workers for now")
+        self._log_change(topic, f"{what}: {reason}")
         self._is_hopeless = for_good
         self._want(False)
 

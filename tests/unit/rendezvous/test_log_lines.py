@@ -6,8 +6,9 @@ from dataclasses import replace
 import pytest
 
 from lmres.policy.load import parse_policy
+from lmres.rendezvous.agent.context import of_rank
 from lmres.rendezvous.agent.reporting.coverage import ProtectionLine, warn_if_off
-from lmres.rendezvous.agent.reporting.log_output import OneRankForAll, of_rank
+from lmres.rendezvous.agent.reporting.log_output import OneRankForAll
 from lmres.rendezvous.protocol.records import VaultSummary
 from tests.messages import mentions
 

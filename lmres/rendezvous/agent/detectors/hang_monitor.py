@@ -24,10 +24,9 @@ import time
 from collections.abc import Mapping
 from dataclasses import replace
 
-from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
+from lmres.rendezvous.agent.context import AgentContext, now_ms, of_rank, start_thread
 from lmres.rendezvous.agent.detectors.stragglers import SlowRanks
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
-from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Plan

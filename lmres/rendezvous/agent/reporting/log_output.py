@@ -140,11 +140,6 @@ def _to_new_line(descriptor: int) -> bytes:
     return b""
 
 
-def of_rank(generation: int, rank: int) -> dict[str, tuple[int, int]]:
-    """Return the ``extra`` of a log line that each rank may cause."""
-    return {"worker": (generation, rank)}
-
-
 class OneRankForAll(logging.Filter):
     """Drops a line that differs only in numbers from a recent one about another rank of the same generation."""
 

@@ -20,9 +20,8 @@ from msgspec.structs import asdict
 from lmres.gemini.files.damage import Damage, skipped
 from lmres.gemini.protocol.pace import MAX_LOSS_S
 from lmres.link import messages
-from lmres.rendezvous.agent.context import AgentContext, now_ms
+from lmres.rendezvous.agent.context import AgentContext, now_ms, of_rank
 from lmres.rendezvous.agent.reporting.coverage import Coverage, UnsoughtReporter
-from lmres.rendezvous.agent.reporting.log_output import of_rank
 from lmres.rendezvous.agent.reporting.recoveries import Recoveries
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.plan import Plan, plain_text
