@@ -11,7 +11,7 @@ import msgspec
 
 from lmres.adapters.capture.layout import META
 from lmres.adapters.capture.state import FORMAT
-from lmres.adapters.snapshots import contents
+from lmres.adapters.snapshots.captured import FIRST_RNG, GRAPH
 from lmres.adapters.variables import nodes
 from tests.e2e.running import clean_end, running
 from tests.stored.make import HERE, PROGRAMS, RANKS, STEP, settings
@@ -76,7 +76,7 @@ def structure(manifest: Path) -> dict[str, Any]:
 
     items, fields = dict(meta["extra_tensors"]), json.loads(manifest.read_bytes())
     notes = json.loads(meta["extra"])
-    graph = nodes.decode(item(items[contents.GRAPH]))
+    graph = nodes.decode(item(items[GRAPH]), nodes.Graph)
     return {
         "versions": (meta["format"], fields["version"]),
         "manifest": _types(fields, 3),
@@ -87,7 +87,7 @@ def structure(manifest: Path) -> dict[str, Any]:
         "nodes": sorted({(int(node.kind), node.kind.name) for node in graph}),
         "data of passes": [_types(node.data, 1) for node in graph if node.kind is nodes.Kind.PASS][:1],
         "generators": [
-            _types(msgspec.msgpack.decode(item(name)), 2) for name in (items[contents.FIRST_RNG], meta["rng"]["cpu"])
+            _types(msgspec.msgpack.decode(item(name)), 2) for name in (items[FIRST_RNG], meta["rng"]["cpu"])
         ],
     }
 

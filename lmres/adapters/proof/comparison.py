@@ -60,13 +60,8 @@ class StepComparison:
         self._hashes.begin_anew()
 
     def compare(self, step: int, found: Mapping[Subject, Number], batches: Iterable[Number]) -> ComparedStep:
-        """Compare a step, and leave a lesson for the next attempt if it differs.
-
-        Args:
-            step: The step that was just made.
-            found: The hashes of its results.
-            batches: The hashes of its batches. The earlier process may have died before the last one.
-        """
+        """Compare the hashes of the step that was just made, and leave a lesson for the next attempt if it differs.
+        Any of its ``batches`` may match, since the earlier process may have died before the last one."""
         then = {subject: self._expected.get(subject, {}).get(step, 0) for subject in SUBJECTS}
         now = {subject: awaited(found.get(subject, 0)) if then[subject] else 0 for subject in SUBJECTS}
         known_batches = list(filter(None, map(awaited, batches))) if then["batches"] else []

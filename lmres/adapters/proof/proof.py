@@ -19,6 +19,7 @@ ordinary checkpoint would change both.
 
 from __future__ import annotations
 
+import functools
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -26,13 +27,13 @@ from typing import Literal, NamedTuple
 
 import torch
 
-from lmres.adapters.capture.fingerprint import Late
+from lmres.adapters.capture.arriving import Arriving
+from lmres.adapters.capture.fingerprint import Late, sampled
 from lmres.adapters.capture.restore import IN_PART
-from lmres.adapters.proof import ranks
+from lmres.adapters.proof import ranks, step_hashes
 from lmres.adapters.proof.comparison import PROOF_STEPS, ComparedStep, StepComparison
-from lmres.adapters.proof.lessons import READS_AGAIN
 from lmres.adapters.proof.ranks import as_text
-from lmres.adapters.proof.step_hashes import Losses, Moved, Number, StepHashes, Subject, awaited
+from lmres.adapters.proof.step_hashes import READS_AGAIN, LateHash, Number, StepHashes, Subject, awaited
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.spi.engine import Memory
 from lmres.errors import NotExact, ResumeError, Unproved
@@ -41,6 +42,7 @@ from lmres.system.log_output import say
 
 MAX_SHOWN = 6
 MAX_BATCHES = 16
+MAX_LOSSES = 8
 PROOF = "how the resume was proved"
 UNREPEATABLE = "the program does not repeat itself"
 """Keys of ``learned``."""
@@ -110,7 +112,7 @@ class ResumeProof:
         self._level: Literal["exact", "state"] | None = None
         self._after_step: Callable[[], None] | None = None
         self._batches: deque[Number] = deque(maxlen=MAX_BATCHES)
-        self._losses = Losses()
+        self._losses: list[Arriving] = []
         self._sample: tuple[int, int | Late] = (0, 0)
         """The last step with a sample of its weights, and that sample."""
 
@@ -139,10 +141,9 @@ class ResumeProof:
             self._comparison.expect(process)
 
     def restored(self, step: int, sample: int | Late, way: str = "writing back", can_read_again: bool = False) -> None:
-        """Judge a restore after each of the next steps.
+        """Judge the restore of this step after each of the next steps.
 
         Args:
-            step: The restored step.
             sample: The fingerprint of the restored weights.
             way: How this process has come to its step, for the user.
             can_read_again: Whether another attempt could take the data from their beginning instead.
@@ -172,11 +173,14 @@ class ResumeProof:
     def note_batch(self, step: int, number: Number) -> None:
         """Keep the hash of a batch. With several optimizers a step has several, and the last one is kept."""
         self._batches.append(number)
-        self._losses = Losses()
+        self._losses = []
         self._keep("batches", step, number)
 
     def note_loss(self, tensors: Sequence[torch.Tensor]) -> None:
-        self._losses.add(tensors)
+        """Keep the first numbers on a device from which this step begins a backward."""
+        for each in tensors[: MAX_LOSSES - len(self._losses)]:
+            if isinstance(each, torch.Tensor) and each.is_cuda and each.numel() == 1 and each.is_floating_point():
+                self._losses.append(Arriving(sampled(each)))
 
     def note_step(self, step: int, sample: int | Late) -> None:
         """Keep the hashes of a step, and compare them with those of the earlier process."""
@@ -184,9 +188,10 @@ class ResumeProof:
         self._sample = step, sample
         found: dict[Subject, Number] = {"weights": sample}
         if isinstance(sample, Late):
-            found["losses"], self._losses = self._losses, Losses()
+            found["losses"] = LateHash(self._losses, functools.partial(step_hashes.sum_of_losses, self._losses))
+            self._losses = []
             if isinstance(last, Late) and last_step == step - 1:
-                found["moved"] = Moved(last, sample)
+                found["moved"] = LateHash((last, sample), functools.partial(step_hashes.moved, last, sample))
         if self._proving is not None:
             self._proving.last = self._comparison.compare(step, found, self._batches)
             if self._proving.last.has_other_batch:
@@ -247,7 +252,11 @@ class ResumeProof:
         vote = self._vote(proving, unseen)
         proving.last = ComparedStep()
         if not self.is_alone:
-            vote = _of_any_rank(vote, self._engine.steps)
+            try:
+                vote = _Vote(*ranks.first_texts(vote, f"level {self._engine.steps}"))
+            except RuntimeError as error:  # a rank has died, which the agents handle
+                say(f"lmres: the ranks could not agree on the level of the restore: {error}")
+                vote = vote._replace(has_next="", explained=as_text(True))
         if vote.deviation and not (vote.differences or vote.doubts or vote.explained):
             self._fail(Unproved(f"the resume has not continued the same training: {vote.deviation}"))
         if vote.explained == UNREPEATABLE:
@@ -297,11 +306,3 @@ def _reasons_against_exact(vote: _Vote, *, is_proved: bool) -> list[str]:
         if not (is_proved or may_yet_be_proved):
             reasons.append(vote.unseen)
     return list(filter(None, reasons))
-
-
-def _of_any_rank(vote: _Vote, step: int) -> _Vote:
-    try:
-        return _Vote(*ranks.first_texts(vote, f"level {step}"))
-    except RuntimeError as error:  # a rank has died, which the agents handle
-        say(f"lmres: the ranks could not agree on the level of the restore: {error}")
-        return vote._replace(has_next="", explained=as_text(True))

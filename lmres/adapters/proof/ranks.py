@@ -77,7 +77,7 @@ def told_names() -> list[str]:
 def first_texts(texts: Sequence[str], subject: str, *, is_patient: bool = False) -> list[str]:
     """Return for each place the first text that any rank gives there, or an empty one. All ranks call this, once for
     each subject. Raises RuntimeError if a rank does not do so in time. ``is_patient``: see ``ask``."""
-    if _rank() is None or torch.distributed.get_world_size() == 1:
+    if not has_others():
         return list(texts)
     store, agreed = _store(), f"lmres/{subject}"
     keys = [f"{agreed}/{at}" for at in range(len(texts))]
@@ -107,6 +107,4 @@ def _rank() -> int | None:
 
 
 def _store() -> torch.distributed.Store:
-    from torch.distributed.distributed_c10d import _get_default_store
-
-    return _get_default_store()
+    return torch.distributed.distributed_c10d._get_default_store()

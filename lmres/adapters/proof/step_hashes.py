@@ -4,15 +4,17 @@ For ``STEPS`` steps after a snapshot, the arguments of the step's first forward 
 parameters and buffers after it. On a device the loss is kept too, and which of these tensors have changed, and which
 of the variables that the loop updates in place. All that lies in memory of the rank's vault, which outlives
 the worker. It is no part of a snapshot, and does not leave the host. No step waits for a device: its samples are hashed
-when they have arrived.
+when they have arrived. The ``Lessons`` of a failed attempt lie in the same memory.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import struct
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
@@ -21,13 +23,11 @@ import xxhash
 from lmres.adapters.capture.arriving import Arriving
 from lmres.adapters.capture.fingerprint import Late, sampled
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.proof.lessons import LESSONS_BYTES, Lessons
 from lmres.adapters.variables.baseline import leaves
 from lmres.errors import CaptureError
 
 STEPS = 4
 MAX_TENSORS = 8
-MAX_LOSSES = 8
 Subject = Literal["batches", "weights", "losses", "moved", "saved"]
 """``saved``: the parameters at the moment of a checkpoint of the program."""
 SUBJECTS: tuple[Subject, ...] = ("batches", "weights", "losses", "moved")
@@ -37,74 +37,48 @@ _ENTRY = struct.Struct("<QQQ")
 _ENTRIES = 1024
 _ANY_PROCESS = 1
 _MARK_BITS = 16
+LESSONS_BYTES = 1024
+READS_AGAIN, SKIPS_ROUNDS = "a resume reads the data again", "a resume runs no round"
+"""Keys of ``learned``: the lessons that a resume has taken. They are stored with the snapshot."""
 
 
-class LateBatch:
-    """The hash of a batch whose sample has not arrived from a device yet."""
+@dataclass(frozen=True, slots=True)
+class LateHash:
+    """A hash of samples that may not have arrived from a device yet. ``number`` waits for them."""
 
-    def __init__(self, samples: list[torch.Tensor], seed: int) -> None:
-        self._parts = [Arriving(each) if each.is_cuda else each.clone() for each in samples]
-        self._seed = seed
-
-    @property
-    def is_there(self) -> bool:
-        return all(each.is_there for each in self._parts if isinstance(each, Arriving))
-
-    def number(self) -> int:
-        parts = (each.wait() if isinstance(each, Arriving) else each for each in self._parts)
-        return xxhash.xxh3_64_intdigest(b"".join(map(as_bytes, parts)), seed=self._seed)
-
-
-class Losses:
-    """The sum of the first numbers on a device from which a step has begun a backward."""
-
-    def __init__(self) -> None:
-        self._parts: list[Arriving] = []
-
-    def add(self, tensors: Sequence[torch.Tensor]) -> None:
-        for each in tensors[: MAX_LOSSES - len(self._parts)]:
-            if isinstance(each, torch.Tensor) and each.is_cuda and each.numel() == 1 and each.is_floating_point():
-                self._parts.append(Arriving(sampled(each)))
+    samples: Sequence[Arriving | Late]
+    number: Callable[[], int]
 
     @property
     def is_there(self) -> bool:
-        return all(each.is_there for each in self._parts)
+        return all(each.is_there for each in self.samples)
 
-    def number(self) -> int:
-        """Return the bits of the sum, which ``as_loss`` reads. 0 if there is none."""
-        total = sum(float(each.wait()) for each in self._parts)
-        bits = int.from_bytes(struct.pack("<d", total), "little")
-        return bits | 1 if self._parts else 0  # so a loss of 0.0 is not taken for none
+
+Number = int | Late | LateHash
+
+
+def sum_of_losses(losses: Sequence[Arriving]) -> int:
+    """Return the bits of the sum, which ``as_loss`` reads. 0 if there is none."""
+    bits = int.from_bytes(struct.pack("<d", sum(float(each.wait()) for each in losses)), "little")
+    return bits | 1 if losses else 0  # so a loss of 0.0 is not taken for none
 
 
 def as_loss(number: int) -> float:
     return float(struct.unpack("<d", number.to_bytes(8, "little"))[0])
 
 
-class Moved:
-    """Has a bit for each tensor that has changed in place between two samples, above a mark of the chosen ones."""
-
-    def __init__(self, before: Late, after: Late) -> None:
-        self._before, self._after = before, after
-
-    @property
-    def is_there(self) -> bool:
-        return self._before.is_there and self._after.is_there
-
-    def number(self) -> int:
-        before, after = self._before.pieces(), self._after.pieces()
-        bits = sum((before.get(key, now) != now) << (_MARK_BITS + key[0]) for key, now in after.items())
-        if self._before.seed != self._after.seed:  # the samples are of other tensors
-            return 0
-        return bits | self._after.seed % (1 << _MARK_BITS) | 1
+def moved(before: Late, after: Late) -> int:
+    """Return a bit for each tensor that has changed in place between two samples, above a mark of the chosen ones."""
+    then = before.pieces()
+    bits = sum((then.get(key, now) != now) << (_MARK_BITS + key[0]) for key, now in after.pieces().items())
+    if before.seed != after.seed:  # the samples are of other tensors
+        return 0
+    return bits | after.seed % (1 << _MARK_BITS) | 1
 
 
 def standing(then: int, now: int) -> int:
-    """Return the bits of the tensors that have changed in one ``Moved`` and not in the other."""
+    """Return the bits of the tensors that have changed in one result of ``moved`` and not in the other."""
     return then & ~now if (then ^ now) % (1 << _MARK_BITS) == 0 else 0
-
-
-Number = int | Late | LateBatch | Losses | Moved
 
 
 def awaited(number: Number) -> int:
@@ -121,12 +95,43 @@ def hash_of_batch(arguments: tuple[Sequence[object], Mapping[str, object]]) -> N
         return 0
     if not samples:
         return 0
-    late = LateBatch(samples, xxhash.xxh3_64_intdigest(repr([list(each.shape) for each in tensors]).encode()))
-    return late if any(each.is_cuda for each in samples) else late.number()
+    seed = xxhash.xxh3_64_intdigest(repr([list(each.shape) for each in tensors]).encode())
+    parts = [Arriving(each) if each.is_cuda else each.clone() for each in samples]
+
+    def number() -> int:
+        arrived = (each.wait() if isinstance(each, Arriving) else each for each in parts)
+        return xxhash.xxh3_64_intdigest(b"".join(map(as_bytes, arrived)), seed=seed)
+
+    late = [each for each in parts if isinstance(each, Arriving)]
+    return LateHash(late, number) if late else number()
 
 
 def _new_process() -> int:
     return int.from_bytes(os.urandom(6), "little") + 2
+
+
+class Lessons:
+    """What an attempt to resume leaves for the next one on its host. ``before`` has those of the earlier processes:
+
+    - ``in_round``: it has ended in a round that it ran for the resume.
+    - ``hides``: its set-up has not seen the program's checkpoints. False: it has failed all the same.
+    - ``other_structure``: its rounds have given another structure.
+    - ``other_data``: a data loader that it had set to its place has failed, or has given another batch.
+    - ``result``: the step that it could not repeat, and what it has computed there.
+    """
+
+    def __init__(self, memory: memoryview) -> None:
+        self._memory = memory
+        self.before: dict[str, Any] = json.loads(bytes(memory).rstrip(b"\0") or b"{}")
+        self._now = dict(self.before)
+
+    def keep(self, **lessons: object) -> None:
+        self._now |= lessons
+        self._memory[:] = json.dumps(self._now).encode().ljust(len(self._memory), b"\0")
+
+    def forget(self) -> None:
+        self._now = {}
+        self.keep()
 
 
 class StepHashes:
@@ -139,7 +144,7 @@ class StepHashes:
         """The last step that is hashed."""
         self._memory = memory[len(memory) - len(_SUBJECTS) * _ENTRIES * _ENTRY.size :]
         self.lessons = Lessons(memory[: len(memory) - len(self._memory)][-LESSONS_BYTES:])
-        self._late: deque[tuple[Any, Subject, int]] = deque()
+        self._late: deque[tuple[Number, Subject, int]] = deque()
 
     def follow(self, step: int) -> None:
         """Hash the steps after this one, which was captured or restored."""
@@ -162,12 +167,9 @@ class StepHashes:
     def poll(self, *, waits: bool = False) -> None:
         while self._late and (isinstance(self._late[0][0], int) or waits or self._late[0][0].is_there):
             number, subject, step = self._late.popleft()
-            self._write(subject, step, awaited(number))
-
-    def _write(self, subject: Subject, step: int, number: int) -> None:
-        process = _ANY_PROCESS if subject == "saved" else self.process
-        entry = _SUBJECTS.index(subject) * _ENTRIES + step % _ENTRIES
-        _ENTRY.pack_into(self._memory, entry * _ENTRY.size, process, step, number)
+            process = _ANY_PROCESS if subject == "saved" else self.process
+            entry = _SUBJECTS.index(subject) * _ENTRIES + step % _ENTRIES
+            _ENTRY.pack_into(self._memory, entry * _ENTRY.size, process, step, awaited(number))
 
     def of(self, process: int, subject: Subject) -> dict[int, int]:
         """Return the hashes that this process has left, by step."""

@@ -14,7 +14,7 @@ from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.capture.tensors import memory_of
 from lmres.adapters.program.engine import Arguments
 from lmres.adapters.program.route import Route
-from lmres.adapters.snapshots.contents import FIRST_GRAPH, FIRST_RNG, GRAPH
+from lmres.adapters.snapshots.captured import FIRST_GRAPH, FIRST_RNG, GRAPH
 from lmres.gemini.client.mapped import Restored
 
 LEAST_TENSOR_BYTES = 1 << 14

@@ -197,7 +197,7 @@ class ReplicaEngine:
     def start_replays(self, every: int, tell: Callable[..., None]) -> TimedPlayer:
         """Replay a part of the model after each so many steps. ``tell`` gets the fields of a ``Replayed``."""
         player = TimedPlayer(every, learns=False, tell=tell, covered=self.report.replays)
-        self._parts.checkpointer.replay_with(player)
+        self._parts.checkpointer.replays.use(player)
         return player
 
     # -- to the step of the others -------------------------------------------------------------------------------------

@@ -332,7 +332,7 @@ class Newcomer:
         if loop is not None and (problem := writer.take_items(frame, loop)):
             differences.append(problem)
         written = writer.write(frame, arguments, moves=True)
-        if self._uneven and writer.stretch != 1:
+        if self._uneven and writer.mover.stretch != 1:
             raise ResumeError(self._uneven)
         found = restore.counterparts(captured, written, objects, searches=True, is_taken=writer.has_taken)
         self._parts.checkpointer.forget()

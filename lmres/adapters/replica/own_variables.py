@@ -28,8 +28,8 @@ import xxhash
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.replica.donor import is_as_before
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.snapshots.captured import Captured
-from lmres.adapters.snapshots.contents import GRAPH, ProgramContents
+from lmres.adapters.snapshots.captured import GRAPH, Captured
+from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
 from lmres.adapters.variables import compare, nodes, views
 from lmres.adapters.variables.frames import MISSING
@@ -183,7 +183,7 @@ class OwnVariables:
         """Restore the variables, once the donor's state is in place. ``own_step``: that of this rank's own snapshot,
         if it was restored before, else 0."""
         own, walk = self._own, self._walk(frame)
-        graph = nodes.decode(donor.note(GRAPH))  # the write has changed ``donor.graph``
+        graph = nodes.decode(donor.note(GRAPH), Graph)  # the write has changed ``donor.graph``
         changed = {key for key, each in _variables(graph, donor.first).items() if each.is_changed}
         digests = {key: _digest(value) for key, value in self._values(walk).items() if key in changed}
         taken_at, taken = donor.notes.learned.get(_TAKEN, (0, {}))

@@ -14,32 +14,31 @@ from lmres.adapters.capture import rng
 from lmres.adapters.capture.restore import IN_PART
 from lmres.adapters.program import tuning
 from lmres.adapters.program.engine import Arguments
+from lmres.adapters.program.loaders.mover import Mover
 from lmres.adapters.program.structure import Stretch
 from lmres.adapters.proof import ranks
 from lmres.adapters.proof.proof import sentence
 from lmres.adapters.resume import resizing, restore
 from lmres.adapters.resume.attempt import VARIABLES, ResumeAttempt, VariableWriter
 from lmres.adapters.snapshots import self_stop
-from lmres.adapters.snapshots.contents import FIRST_GRAPH, GRAPH, LEFT
+from lmres.adapters.snapshots.captured import FIRST_GRAPH, GRAPH
+from lmres.adapters.snapshots.contents import LEFT
 from lmres.adapters.spi.registry import misfits
 from lmres.adapters.variables.scopes import scopes
 from lmres.system.log_output import say
 
 
 class Arrival:
-    """The restore of one attempt. Create it at the end of the set-up.
+    """The restore of one attempt. Create it at the end of the set-up, which has built ``schedules``.
 
-    Args:
-        attempt: The attempt.
-        writer: Writes the variables. None if it could not be made.
-        schedules: The optimizers and schedulers as the set-up has built them.
-        own_step: That of the checkpoint which the program has loaded, or 0.
+    ``writer``: None if it could not be made. ``own_step``: that of the checkpoint which the program has loaded, or 0.
     """
 
     def __init__(
         self, attempt: ResumeAttempt, writer: VariableWriter | None, schedules: tuning.Tuning, own_step: int
     ) -> None:
-        self.writer, self.own_step = writer or VariableWriter(attempt.captured), own_step
+        self.writer = writer or VariableWriter(attempt.captured, Mover(attempt.contents.passes, []))
+        self.own_step = own_step
         self._attempt, self._schedules, self._has_variables = attempt, schedules, writer is not None
         self._own_flags: self_stop.Places | None = None
 
@@ -50,36 +49,20 @@ class Arrival:
 
     def put_models(self, written: Mapping[str, object], left_out: list[str], *, searches: bool) -> restore.Found:
         """Restore the models, optimizers, schedulers and scalers, and return them. See ``restore.counterparts``."""
-        attempt, objects = self._attempt, self._attempt.engine.objects
+        attempt, captured, objects = self._attempt, self._attempt.captured, self._attempt.engine.objects
+        is_taken, resharding = self.writer.has_taken, attempt.resharding
         found = restore.counterparts(
-            attempt.captured,
-            written,
-            objects,
-            searches=searches,
-            may_unwrap=attempt.resharding is not None,
-            is_taken=self.writer.has_taken,
+            captured, written, objects, searches=searches, may_unwrap=resharding is not None, is_taken=is_taken
         )
-        restore.put(
-            attempt.captured,
-            found,
-            attempt.contents,
-            objects,
-            tensors=self.writer.shards,
-            left_out=left_out,
-            resharding=attempt.resharding,
-            before_copy=attempt.unread.overwritten,
-        )
+        shards, overwritten = self.writer.shards, attempt.unread.overwritten
+        restore.put(captured, found, attempt.contents, objects, shards, left_out, resharding, overwritten)
         attempt.unread.end()
         return found
 
     def restore(self, frame: FrameType, arguments: Arguments | None, *, moves: bool, has_rounds: bool) -> list[int]:
         """Restore everything, and return the numbers of the optimizers that have made the restored step.
 
-        Args:
-            frame: The innermost one of the program.
-            arguments: Those of the forward that begins; None at the head of a loop.
-            moves: False if the program's iterators stay where they are.
-            has_rounds: Whether this attempt was to run rounds for what they build.
+        ``has_rounds``: this attempt was to run rounds for what they build. See ``VariableWriter.write`` for the rest.
         """
         attempt, writer = self._attempt, self.writer
         engine, findings = attempt.engine, attempt.proof.findings
@@ -109,9 +92,8 @@ class Arrival:
         self._note_findings(is_unsought=arguments is not None and moves)
         numbers = {id(each): number for number, _, each in engine.objects.optimizers.all()}
         stepped = [numbers.get(id(found["optimizers"][at]), 0) for at in writer.stepped if at >= 0]
-        if writer.stepped and not stepped:  # the program has dropped them since, and no optimizer has the number 0
-            return [0]
-        return stepped
+        # If the program has dropped them since, 0 stands for them. No optimizer has that number.
+        return [0] if writer.stepped and not stepped else stepped
 
     def _write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> Mapping[str, object]:
         attempt = self._attempt
@@ -152,7 +134,7 @@ class Arrival:
         if progress is not None and progress.stretch is not None:
             self._schedules.apply(built, progress.stretch, has_total=progress.has_total)
         elif built or (attempt.settings.is_new_job and self.writer.has_new_settings):
-            self._schedules.apply(built, tuning.EpochChange(1, self.writer.stretch))
+            self._schedules.apply(built, tuning.EpochChange(1, self.writer.mover.stretch))
 
     def _note_findings(self, *, is_unsought: bool) -> None:
         attempt, notes = self._attempt, self._attempt.captured.notes

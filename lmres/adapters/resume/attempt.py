@@ -17,6 +17,7 @@ import torch
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.restore import OUT_OF_MEMORY
 from lmres.adapters.program.engine import Arguments, ProgramEngine
+from lmres.adapters.program.loaders.mover import Mover
 from lmres.adapters.proof import ranks
 from lmres.adapters.proof.proof import ResumeProof
 from lmres.adapters.proof.step_hashes import StepHashes
@@ -35,6 +36,7 @@ from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import TooShort
 from lmres.errors import ResumeError, VaultError
+from lmres.gemini.client.mapped import Restored
 from lmres.link.settings import ResumeSettings
 from lmres.system.torch_names import describe
 
@@ -57,6 +59,7 @@ class ResumeAttempt:
     report: Reporter
     sandbox: Sandbox
     unread: UnreadTensors
+    restored: Restored
     captured: Captured
     writer_class: type[VariableWriter]
     resharding: Resharding | None
@@ -83,13 +86,10 @@ class ResumeAttempt:
 
     @contextlib.contextmanager
     def part(self, what: str, *, is_needed: bool = False) -> Iterator[None]:
-        """Go on without a part of the restore that fails, at the level ``state``.
+        """Go on at the level ``state`` if the part of the restore fails that the user knows as ``what``.
 
         Errors that the next attempt may not have are raised: it may have more memory, or reach other ranks' shards.
-
-        Args:
-            what: The name of the part, for the user.
-            is_needed: The loop would begin again without this part, so only the last attempt goes on.
+        ``is_needed``: the loop would begin again without this part, so only the last attempt goes on.
         """
         try:
             yield
@@ -110,7 +110,7 @@ class VariableWriter:
     HAS_OTHER_WAYS: ClassVar[bool] = False
     """Whether a later attempt would write in another way. The last attempt (``direct``) never has one."""
 
-    def __init__(self, captured: Captured) -> None:
+    def __init__(self, captured: Captured, mover: Mover) -> None:
         self.at_set_up: Sequence[VariableDifference] = ()
         """How the variables after this process's set-up differ from the captured ones."""
         self.has_new_settings = False
@@ -122,6 +122,9 @@ class VariableWriter:
         """Another attempt could read the data up to their place, which this one has set."""
         self.stepped = captured.notes.stepped
         """See ``SnapshotNotes.stepped``."""
+        self.shards: dict[str, torch.Tensor] = {}
+        """The tensors in the variables that are filled together with the models, by name."""
+        self.mover = mover
 
     # -- during the set-up ---------------------------------------------------------------------------------------------
 
@@ -137,7 +140,7 @@ class VariableWriter:
     @classmethod
     def after_set_up(cls, attempt: ResumeAttempt, frame: FrameType, fresh: Walk, changes: Changes) -> VariableWriter:
         """Return the writer. ``fresh``: the walk at the end of this process's set-up. Raises StateMismatch."""
-        return cls(attempt.captured)
+        return cls(attempt.captured, Mover(attempt.contents.passes, []))
 
     # -- until the arrival ---------------------------------------------------------------------------------------------
 
@@ -160,33 +163,15 @@ class VariableWriter:
         return []
 
     def read_again(self, frame: FrameType, own_step: int, alive: Callable[[], None]) -> None:
-        """Take the items that lie between the counted sources and their places.
-
-        Args:
-            frame: That of the innermost loop.
-            own_step: That of the checkpoint which the program has loaded, or 0.
-            alive: Called after each item.
-        """
+        """Take the items that lie between the counted sources and their places, and call ``alive`` after each.
+        ``own_step``: that of the checkpoint which the program has loaded, or 0."""
 
     def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
         """Write the variables, and return what stands in the place of each root of the snapshot.
 
-        Args:
-            frame: The innermost one of the program.
-            arguments: Those of the forward that begins; None at the head of a loop.
-            moves: False if the program's iterators stay where they are.
-        """
+        ``frame`` is the innermost one of the program. ``arguments``: those of the forward that begins; None at the head
+        of a loop. ``moves``: False if the program's iterators stay where they are."""
         return {LEFT: []}
-
-    @property
-    def shards(self) -> Mapping[str, torch.Tensor]:
-        """The tensors in the variables that are filled together with the models, by name."""
-        return {}
-
-    @property
-    def stretch(self) -> float:
-        """How many batches a pass over the data has now for each that it had."""
-        return 1
 
     def has_taken(self, thing: object) -> bool:
         """Return whether this object of the program already stands for a captured one."""
@@ -200,3 +185,4 @@ class VariableWriter:
 
     def release(self) -> None:
         """Drop the references to the program's objects."""
+        self.shards = {}

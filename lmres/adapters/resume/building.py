@@ -1,76 +1,79 @@
-"""Decide which rounds a resume runs for what they build, and lead the program to each.
+"""Decide which rounds a resume runs for what they build, lead the program to each, and bring it back.
 
 Nobody can know all that a first step does once, so the first round always runs, as it does after any start. If the
 captured round has a model of its own, as each fold of a cross-validation has, the first round of that model runs. If
 the process then lacks a change of the structure, the stretches run in which the loop has made its changes.
 
-A round has collectives, so all ranks run the same ones.
+The steps of a round count for nothing: the restore overwrites what they compute.
+
+1. A round has collectives, so all ranks run the same ones.
+2. It ends when its loop is about to begin the next one, or to be left. So the end of an epoch does not run.
+3. From there the program goes on at the head of that loop. Or it begins its outermost loop again: an exception ends the
+   functions that this loop has called, and a jump leads to the loop's first line.
+4. An evaluation in a round is cut short after a few forwards. All ranks count them alike.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
+import operator
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from types import FrameType
+import warnings
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator, Sequence
+from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
 import torch
 
-from lmres.adapters.program import structure
-from lmres.adapters.program.engine import ROUND_BEGAN, Arguments
-from lmres.adapters.program.route import Running, Site
+from lmres.adapters.interpose.patches import untraced
+from lmres.adapters.program import loop_end, structure
+from lmres.adapters.program.engine import ROUND_BEGAN, Arguments, ProgramEngine
+from lmres.adapters.program.route import WITHIN_A_STEP, Route, Running, Site
+from lmres.adapters.program.source import SourceLoop, function_of
 from lmres.adapters.program.structure import Stretch
 from lmres.adapters.proof import ranks
-from lmres.adapters.proof.lessons import SKIPS_ROUNDS
 from lmres.adapters.proof.proof import NO_ROUND
+from lmres.adapters.proof.step_hashes import SKIPS_ROUNDS
 from lmres.adapters.resume.attempt import ResumeAttempt
 from lmres.adapters.resume.program_writer import ProgramWriter
-from lmres.adapters.resume.rounds import RoundRunner
-from lmres.adapters.resume.seeker import Seeker
+from lmres.adapters.resume.sandbox import NOTHING, nothing_for, wrap_call
+from lmres.adapters.resume.seeker import Seeker, is_loop
 from lmres.adapters.snapshots.captured import Captured
-from lmres.adapters.variables import nodes
+from lmres.adapters.variables import frames, nodes
 from lmres.adapters.variables.baseline import leaves
-from lmres.adapters.variables.nodes import BESIDE, Kind
+from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.nodes import BESIDE, Graph, Kind
+from lmres.adapters.variables.scopes import stack
 from lmres.adapters.variables.walk import Walk
+from lmres.errors import ResumeError
 
 KEPT_BYTES = 256 << 20
 """So much of the set-up's arrays is put back after the rounds. An array has no counter that would show a change."""
 
 
 _Failing = Callable[[], contextlib.AbstractContextManager[None]]
-
-
-def plan(
-    attempt: ResumeAttempt, seeker: Seeker, writer: ProgramWriter, failing: _Failing, fresh: Walk, own_step: int
-) -> Builder | None:
-    """Return what runs the rounds, unless a rank has a reason against them. All ranks call it.
-
-    Args:
-        writer: Writes the variables of the snapshot.
-        failing: Surrounds our code, and ends the process if that raises.
-        fresh: The walk at the end of the set-up.
-        own_step: That of the checkpoint which the program has loaded, or 0.
-    """
-    learned, settings, lessons = attempt.engine.learned, attempt.settings, attempt.hashes.lessons.before
-    builder = Builder(attempt, seeker, writer, failing, own_step)
-    builder.keep_arrays(fresh)
-    has_failed = bool(settings.failures and (lessons.get("in_round") or lessons.get("other_structure")))
-    is_at_step = own_step == attempt.captured.step
-    may_train_on = not is_at_step and (settings.failures or writer.has_new_settings)
-    is_finished = bool(attempt.captured.route.exit) and not may_train_on and attempt.stop.cause != "clock"
-    reasons = [has_failed or SKIPS_ROUNDS in learned, is_at_step and writer.counts_items, is_finished]
-    have_failed, would_pass_place, are_finished = ranks.of_any_rank(reasons, "rounds")
-    if have_failed:
-        learned[SKIPS_ROUNDS] = True
-    if (have_failed or would_pass_place) and not are_finished:
-        attempt.proof.findings.unseen.append(NO_ROUND)
-    return None if have_failed or would_pass_place or are_finished else builder
+EVALUATIONS = 3
+"""So many forwards without gradients of one trained model in a row are an evaluation."""
+FEW_ITEMS = 4
+"""A loop with no more items left is not cut: it may be the one over the names of the evaluations."""
+SPARE_STEPS = 64
+"""A round may have further steps, of other optimizers."""
+Loops = Sequence[tuple[FrameType, Running]]
+"""The loops of the last step, each with its frame."""
+_Generator = Generator[object, object, object]
 
 
 class Builder:
-    """Runs the rounds of one attempt. ``final`` writes the variables of its snapshot; ``plan`` explains the rest."""
+    """Runs the rounds of one attempt, if the ranks ``agree`` on that.
+
+    Args:
+        final: Writes the variables of the snapshot.
+        failing: Surrounds our code, and ends the process if that raises.
+        own_step: That of the checkpoint which the program has loaded, or 0.
+    """
 
     def __init__(
         self, attempt: ResumeAttempt, seeker: Seeker, final: ProgramWriter, failing: _Failing, own_step: int
@@ -80,10 +83,10 @@ class Builder:
         """Writes the snapshot to which the seeker leads now."""
         self.steps = 0
         """The steps that the rounds have made."""
-        self._engine, self._contents, self._captured, self._seeker = engine, attempt.contents, captured, seeker
-        self._sandbox, self._lessons = attempt.sandbox, attempt.hashes.lessons
+        self._attempt, self._engine, self._captured, self._seeker = attempt, engine, captured, seeker
+        self._contents, self._sandbox = attempt.contents, attempt.sandbox
         self._final, self._failing, self._own_step = final, failing, own_step
-        self._rounds = RoundRunner(engine, seeker, captured.route, self._go_on)
+        self.rounds = RoundRunner(engine, seeker, captured.route, self._go_on)
         self._stretch: Stretch | None = None
         self._later: list[Stretch] | None = None
         """None until the first round is over."""
@@ -92,23 +95,30 @@ class Builder:
         self._batches: list[Any] = []
         self._compiling = contextlib.ExitStack()
 
-    @property
-    def is_running(self) -> bool:
-        return self._seeker.is_running
-
-    def keep_arrays(self, fresh: Walk) -> None:
-        """Call it before any rank begins a round, since ranks may share a mapped file."""
+    def agree(self, fresh: Walk) -> bool:
+        """Return False if a rank has a reason against rounds. All ranks call it, with the walk after their set-up."""
         room, numpy = KEPT_BYTES, sys.modules.get("numpy")
-        if numpy is None:
-            return
-        for each in fresh.objects:
-            if type(each) in (numpy.ndarray, numpy.memmap) and each.flags.writeable and each.nbytes <= room:
+        for each in fresh.objects:  # before any rank begins a round, since ranks may share a mapped file
+            if numpy and type(each) in (numpy.ndarray, numpy.memmap) and each.flags.writeable and each.nbytes <= room:
                 room -= each.nbytes
                 self._arrays.append((each, numpy.array(each)))
+        attempt, final, lessons = self._attempt, self._final, self._attempt.hashes.lessons.before
+        learned, failures = self._engine.learned, attempt.settings.failures
+        has_failed = bool(failures and (lessons.get("in_round") or lessons.get("other_structure")))
+        is_at_step = self._own_step == self._captured.step
+        may_train_on = not is_at_step and (failures or final.has_new_settings)
+        is_finished = bool(self._captured.route.exit) and not may_train_on and attempt.stop.cause != "clock"
+        reasons = [has_failed or SKIPS_ROUNDS in learned, is_at_step and final.counts_items, is_finished]
+        have_failed, would_pass_place, are_finished = ranks.of_any_rank(reasons, "rounds")
+        if have_failed:
+            learned[SKIPS_ROUNDS] = True
+        if (have_failed or would_pass_place) and not are_finished:
+            attempt.proof.findings.unseen.append(NO_ROUND)
+        return not (have_failed or would_pass_place or are_finished)
 
     def begin(self) -> None:
         """Call it at the first loop."""
-        self._seeker.show_loops(self._rounds.guard_call)
+        self._seeker.show_loops(self.rounds.guard_call)
         if not self._has_own_model:
             self._run()
 
@@ -120,20 +130,17 @@ class Builder:
             self._run(stretch.end_step - stretch.step, stretch.end.running[-1])
         elif self._later is None and not self._captured.route.exit:
             self._run()
-        return self.is_running
+        return self._seeker.is_running
 
     def _run(self, steps: int = 1, until: Site | None = None) -> None:
-        self._lessons.keep(in_round=True)
+        self._attempt.hashes.lessons.keep(in_round=True)
         self._sandbox.begin_round()
         if (compiler := sys.modules.get("torch._dynamo.callback")) is not None and self._later is None:
-            self._untrace_compiler(compiler.callback_handler)
-        self._rounds.begin(steps, until)
-
-    def _untrace_compiler(self, callbacks: Any) -> None:
-        """A traced compiler takes several times as long."""
-        begin, end = (lambda *_: self._engine.ours.__enter__()), (lambda *_: self._engine.ours.__exit__())
-        self._compiling.callback(callbacks.remove_start_callback, callbacks.register_start_callback(begin))
-        self._compiling.callback(callbacks.remove_end_callback, callbacks.register_end_callback(end))
+            ours, callbacks = self._engine.ours, compiler.callback_handler  # a traced compiler is several times slower
+            begin, end = (lambda *_: ours.__enter__()), (lambda *_: ours.__exit__())
+            self._compiling.callback(callbacks.remove_start_callback, callbacks.register_start_callback(begin))
+            self._compiling.callback(callbacks.remove_end_callback, callbacks.register_end_callback(end))
+        self.rounds.begin(steps, until)
 
     def stop(self) -> None:
         self._engine.ours.watch(None)
@@ -141,9 +148,6 @@ class Builder:
             self._compiling.close()
 
     # -- in a round ----------------------------------------------------------------------------------------------------
-
-    def before_module(self, module: torch.nn.Module, frame: FrameType) -> None:
-        self._rounds.before_module(module, frame)
 
     def at_forward(self, frame: FrameType, arguments: Arguments) -> None:
         self._sandbox.note_forward()
@@ -153,13 +157,13 @@ class Builder:
 
     def stepped(self) -> None:
         self.steps = self._engine.rounds.count
-        self._rounds.stepped()
+        self.rounds.stepped()
 
     def may_leave(self, site: Site) -> bool:
         """Return whether the program may leave this loop without arriving: it looks for its first step."""
-        return self.is_running and bool(self.steps or site != self._captured.route.running[0])
+        return self._seeker.is_running and bool(self.steps or site != self._captured.route.running[0])
 
-    def _go_on(self, running: Sequence[tuple[FrameType, Running]]) -> bool:
+    def _go_on(self, running: Loops) -> bool:
         """See ``RoundRunner``."""
         with self._failing():
             self._sandbox.end_round()
@@ -186,7 +190,7 @@ class Builder:
                     self._final.take_items(frame, each.loop)
             return is_same_round
 
-    def _is_in_captured_round(self, running: Sequence[tuple[FrameType, Running]], made: int) -> bool:
+    def _is_in_captured_round(self, running: Loops, made: int) -> bool:
         """Return whether all outer loops are in their captured rounds. ``made``: the step before the last one that
         has run. The variable of a ``for`` loop shows that best."""
         has_begun = self._captured.notes.learned.get(ROUND_BEGAN, made + 1) <= made
@@ -206,7 +210,7 @@ class Builder:
         return [each for each in structure.unpack(packed) if each.step >= since]
 
     def _finish(self) -> None:
-        self._lessons.keep(in_round=False)
+        self._attempt.hashes.lessons.keep(in_round=False)
         for array, before in self._arrays:
             if array.shape == before.shape and array.tobytes() != before.tobytes():
                 array[...] = before
@@ -254,7 +258,172 @@ class _Earlier(Captured):
     def __init__(self, later: Captured, stretch: Stretch) -> None:
         self.step, self.loaded = stretch.step, later.loaded
         self.notes = dataclasses.replace(later.notes, route=stretch.route, settings={}, taken=())
-        self.graph, self.first = nodes.decode(stretch.graph), nodes.decode(stretch.first)
+        self.graph, self.first = nodes.decode(stretch.graph, Graph), nodes.decode(stretch.first, Graph)
 
     def tensors(self) -> tuple[dict[str, torch.Tensor], dict[str, list[int]]]:
         return {}, {}
+
+
+class _Back(BaseException):
+    """Ends the functions between the outermost loop and the innermost one."""
+
+
+class RoundRunner:
+    """Runs rounds in the seeker's sandbox. ``on_over`` sets the seeker's route, and returns whether the next head is
+    in the present round of all outer loops."""
+
+    def __init__(self, engine: ProgramEngine, seeker: Seeker, route: Route, on_over: Callable[[Loops], bool]) -> None:
+        self._sites = (*route.running, *route.ended)
+        self._engine, self._seeker, self._on_over = engine, seeker, on_over
+        self._last_step = 0
+        self._until: Site | None = None
+        self._loops: Sequence[Running] = ()
+        self._outermost: Running | None = None
+        """Set while the program returns to this loop."""
+        self._evaluations: Counter[int] = Counter()
+        untraced(RoundRunner._catching.__code__)
+
+    def begin(self, steps: int = 1, until: Site | None = None) -> None:
+        """Let the program make so many steps. With ``until`` it then runs on to the head of that loop."""
+        self._last_step, self._until, self._loops = self._engine.rounds.count + steps, until, ()
+        self._engine.ours.watch(self._seeker.keep_tracing)
+        self._seeker.let_run(self._follow)
+
+    def stepped(self) -> None:
+        """Note an optimizer step in a loop. Raises ResumeError."""
+        beyond = self._engine.rounds.count - self._last_step
+        if beyond > SPARE_STEPS:
+            raise ResumeError(
+                "the program has not come back to the head of its loop after the round that it had to run"
+            )
+        self._loops = self._engine.loops.training if beyond >= 0 else ()
+
+    # -- going back ----------------------------------------------------------------------------------------------------
+
+    def _follow(self, frame: FrameType) -> None:
+        """Handle the beginning of a line in a function on the route."""
+        if self._outermost is None and self._loops and self._is_over(frame):
+            loops = self._loops if self._until is None else self._engine.loops.place(frame).loops
+            by_code = {each.f_code: each for each in stack(frame)}
+            running = [(by_code[each.code], each) for each in loops if each.code in by_code]
+            if self._on_over(running) and running[-1][0] is frame and running[-1][1].loop.has(frame.f_lineno):
+                loop = running[-1][1].loop
+                if frame.f_lasti != loop.head and _head_line(frame, loop) > loop.statement.last:
+                    _jump(frame, _head_line(frame, loop))
+                self._seeker.seek_again(frame, loop, is_at_head=True)
+                return
+            self._outermost = running[0][1]
+        if self._outermost is None:
+            return
+        if frame.f_code is not self._outermost.code:
+            raise _Back
+        loop = self._outermost.loop
+        if loop.has(frame.f_lineno):  # else it was the loop's last round
+            for line in (_head_line(frame, loop), loop.statement.first):  # a direct jump could end behind the loop
+                if not _is_between_statements(frame):
+                    return  # the next line tries again
+                _jump(frame, line)
+        self._outermost = None
+        self._seeker.seek_again(frame, loop, is_at_head=False)
+
+    def _is_over(self, frame: FrameType) -> bool:
+        if self._until is not None:
+            heads = (loop for loop in function_of(frame).loops if loop.head == frame.f_lasti)
+            return any(is_loop(self._until, frame, loop) for loop in heads)
+        *outer, inner = self._loops
+        if frame.f_code is not inner.code:
+            return any(frame.f_code is each.code for each in outer)
+        is_in_body = inner.loop.statement.last < frame.f_lineno <= inner.loop.end and frame.f_lasti != inner.loop.head
+        return not is_in_body or loop_end.leaves_at(frame, inner.loop)
+
+    def guard_call(self, frame: FrameType) -> None:
+        """If this frame of a loop is about to make a call, let the return to the loop end that call."""
+        wrap_call(frame, functools.partial(self._catching, frame.f_code))
+
+    def _catching(self, code: CodeType, called: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+        try:
+            result = called(*args, **kwargs)
+        except _Back as back:
+            self._come_back(code, back)
+            return nothing_for(sys._getframe())
+        if type(result) is GeneratorType:
+            flow = flow_of(sys._getframe(1).f_code)
+            following = flow.instructions[flow.index(sys._getframe(1).f_lasti) + 1 :][:2]
+            if any(each.opname == "GET_YIELD_FROM_ITER" for each in following):
+                return self._delegating(code, result)
+        return result
+
+    def _delegating(self, code: CodeType, generator: _Generator) -> _Generator:
+        try:
+            return (yield from generator)
+        except _Back as back:
+            self._come_back(code, back)
+            return NOTHING
+
+    def _come_back(self, code: CodeType, back: _Back) -> None:
+        if self._outermost is None or self._outermost.code is not code:
+            raise back
+        self._seeker.keep_tracing()  # Python has dropped the trace function that has raised
+
+    # -- evaluations ---------------------------------------------------------------------------------------------------
+
+    def before_module(self, module: torch.nn.Module, frame: FrameType) -> None:
+        """End the loops of an evaluation with their present rounds."""
+        if torch.is_grad_enabled():
+            self._evaluations.clear()
+            return
+        self._evaluations[id(module)] += 1
+        if self._evaluations[id(module)] < EVALUATIONS or not any(each.requires_grad for each in module.parameters()):
+            return
+        is_in_training = False
+        for each in stack(frame):
+            loops, flow = function_of(each).running(each), flow_of(each.f_code)
+            of_training = (at for at, loop in enumerate(loops, 1) for site in self._sites if is_loop(site, each, loop))
+            outer = max(of_training, default=0)
+            is_in_training |= outer > 0
+            if not is_in_training or each.f_code in WITHIN_A_STEP:
+                continue
+            is_asking = flow.instructions[flow.index(each.f_lasti)].opname in ("FOR_ITER", "SEND")
+            slots = flow.iterators(each.f_lasti)[sum(loop.target is not None for loop in loops[:outer]) :]
+            for slot in slots[:-1] if is_asking else slots:  # a running instruction has taken the last one
+                if operator.length_hint(frames.on_stack(each, slot), FEW_ITEMS + 1) > FEW_ITEMS:
+                    frames.put_on_stack(each, slot, iter(()))
+            for loop in (loop for loop in loops[outer:] if loop.target is None):
+                self._seeker.end_loop(each, loop)
+
+
+def _head_line(frame: FrameType, loop: SourceLoop) -> int:
+    flow = flow_of(frame.f_code)
+    return flow.lines[flow.index(loop.head)]
+
+
+def _open_blocks(frame: FrameType) -> dict[int, Callable[..., object]]:
+    """Return the ``__exit__`` of each ``with`` block that this frame is in, by its slot on the stack."""
+    flow, found = flow_of(frame.f_code), {}
+    held = [frames.on_stack(frame, slot) for slot in range(flow.depths[flow.index(frame.f_lasti)])]
+    for at, each in enumerate(held):
+        if getattr(each, "__name__", "") == "__exit__":  # since Python 3.14 its object has a slot of its own
+            found[at] = each if hasattr(each, "__self__") else functools.partial(each, held[at + 1])
+    return found
+
+
+def _is_between_statements(frame: FrameType) -> bool:
+    """Return whether the stack has only what loops and unfinished ``with`` blocks keep there. From other places Python
+    3.10 jumps with a wrong stack, and 3.12 to the end of the loop."""
+    flow, blocks = flow_of(frame.f_code), _open_blocks(frame)
+    depth = flow.depths[flow.index(frame.f_lasti)]
+    kept = len(flow.iterators(frame.f_lasti)) + len(blocks) * (2 if sys.version_info >= (3, 14) else 1)
+    is_leaving_block = any(slot >= flow.depths[flow.lines.index(frame.f_lineno)] for slot in blocks)
+    return depth <= kept and not is_leaving_block
+
+
+def _jump(frame: FrameType, line: int) -> None:
+    """Jump to a line, and leave the ``with`` blocks on the way. Of the places of a line, Python takes the one with the
+    deepest stack that fits."""
+    flow, blocks = flow_of(frame.f_code), _open_blocks(frame)
+    with warnings.catch_warnings(), contextlib.suppress(ValueError):  # the seeker then finds the next head, or fails
+        warnings.simplefilter("ignore")  # of variables that are not assigned yet
+        frame.f_lineno = line  # type: ignore[misc]
+    for slot, leave in reversed(blocks.items()):
+        if slot >= flow.depths[flow.index(frame.f_lasti)]:
+            leave(None, None, None)

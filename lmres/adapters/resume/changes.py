@@ -12,15 +12,16 @@ kind        value                                                               
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import re
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from lmres.adapters.program.process import CLOCKS
-from lmres.adapters.snapshots.notes import SetUpNotes
+from lmres.adapters.snapshots.captured import SetUpNotes
 from lmres.adapters.variables.compare import Description, VariableDifference
 from lmres.adapters.variables.frames import MISSING
 
@@ -31,7 +32,7 @@ _AT_A_FRESH_START = (None, 0, -1, math.inf, -math.inf)
 MIN_TELLING = 4
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Changes:
     """Sorts the differences between the earlier set-up (``then``) and this one (``now``). ``before_load``: the plain
     variables when the program began to load a checkpoint, each with its name; None if it has loaded none."""
@@ -40,7 +41,6 @@ class Changes:
     now: SetUpNotes
     before_load: Collection[tuple[str, object]] | None
     is_new_job: bool
-    exists: Callable[[str], bool] = os.path.lexists
 
     @property
     def lives(self) -> list[tuple[Any, Any]]:
@@ -53,11 +53,7 @@ class Changes:
     def typed(self) -> list[VariableDifference]:
         """The numbers of the command line that differ."""
         then, now = self.then.numbers, self.now.numbers
-        return [
-            VariableDifference(key, then.get(key, MISSING), value)
-            for key, value in now.items()
-            if then.get(key) != value
-        ]
+        return [VariableDifference(key, then.get(key, MISSING), now[key]) for key in now if then.get(key) != now[key]]
 
     def has_read_step(self, found: Collection[VariableDifference]) -> bool:
         """Return whether the program holds the step to resume at. It may start its loop there, like one that loads."""
@@ -70,7 +66,7 @@ class Changes:
         if type(b) in (int, float) and any(b == each.now for each in self.typed):
             return "setting"
         is_text = type(a) is type(b) is str
-        if is_text and ("/" in a or self.exists(a) or self.exists(b) or (_STAMP.search(a) and _STAMP.search(b))):
+        if is_text and ("/" in a or any(map(os.path.lexists, (a, b))) or (_STAMP.search(a) and _STAMP.search(b))):
             return "process" if (a, b) in self.lives else "name"
         if not found.is_own or self._is_of_process(found):
             return "process"
@@ -96,7 +92,9 @@ class Changes:
                 return is_array or (each.is_own and each.then == each.now)
             if each.path.startswith("the length of"):
                 return self.sort(each) == "setting"
-            return self.sort(each) == "name" and _was_there(each.now, job_began_s)
+            with contextlib.suppress(OSError, ValueError):
+                return self.sort(each) == "name" and os.stat(each.now).st_mtime < job_began_s  # noqa: PTH116
+            return False
 
         return [each for each in found if each.is_settled and is_data(each)]
 
@@ -132,10 +130,3 @@ class Changes:
         if type(now) is int and re.search(r"(?i)life|generation|restart|attempt|pid|port|rank|world", str(name)):
             return False
         return not self.is_new_job or then in _AT_A_FRESH_START
-
-
-def _was_there(path: str, since_s: float) -> bool:
-    try:
-        return os.stat(path).st_mtime < since_s  # noqa: PTH116
-    except (OSError, ValueError):
-        return False

@@ -69,17 +69,11 @@ class OtherRank:
                 if is_node(node.items[0]) and is_node(here.items[0]):
                     _keep_offset(graph[node.items[0][0]], present.graph[here.items[0][0]])
             elif places := set(self._own_parts(index, here, live)):
-                places &= here.parts().keys()
-                node.values = [
-                    [stays] if name in places else each for name, each in zip(node.names, node.values, strict=True)
-                ]
-                node.items = [
-                    [stays] if at in places else each for at, each in zip(node.places(), node.items, strict=True)
-                ]
+                node.set_parts(places & here.parts().keys(), [stays])
         return own
 
     def _is_own(self, node: GraphNode, here: GraphNode, live: object) -> bool:
-        if node.kind is Kind.STATE and _is_random(live):
+        if node.kind is Kind.STATE and (isinstance(live, torch.Generator) or rng.is_generator(live)):
             if node.first is not None and here.first is not None:
                 node, here = self._captured.first[node.first], self._contents.baseline.graph[here.first]
             return _origin(node) != _origin(here)
@@ -107,15 +101,8 @@ def is_made_data(node: GraphNode) -> bool:
     if node.kind not in (Kind.TENSOR, Kind.ARRAY) or node.first is not None:
         return False
     described = Described(*node.data)
-    return (
-        described.holds != ValueSource.KEPT
-        and bool(described.shape)
-        and not (described.is_parameter or described.is_sharded)
-    )
-
-
-def _is_random(value: object) -> bool:
-    return isinstance(value, torch.Generator) or rng.is_generator(value)
+    is_of_model = described.holds == ValueSource.KEPT or described.is_parameter or described.is_sharded
+    return bool(described.shape) and not is_of_model
 
 
 def _origin(node: GraphNode) -> str:

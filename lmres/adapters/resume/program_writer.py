@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import copy
+import functools
 import itertools
 import types
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Any
 
@@ -20,9 +21,8 @@ from lmres.adapters.program.loaders.sources import SourceCount
 from lmres.adapters.program.outputs import bars, places
 from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, function_of, stored_names
 from lmres.adapters.proof import ranks
-from lmres.adapters.proof.lessons import READS_AGAIN
 from lmres.adapters.proof.proof import ResumeProof, sentence
-from lmres.adapters.proof.step_hashes import awaited, hash_of_batch
+from lmres.adapters.proof.step_hashes import READS_AGAIN, awaited, hash_of_batch
 from lmres.adapters.resume import restore
 from lmres.adapters.resume.attempt import MAX_ITEMS_A_STEP, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.changes import Changes
@@ -39,7 +39,7 @@ from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, GraphNode, Kind
 from lmres.adapters.variables.opaque import hides
-from lmres.adapters.variables.scopes import is_own_module, scope_of, scopes
+from lmres.adapters.variables.scopes import scope_of, scopes
 from lmres.adapters.variables.walk import Walk
 from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
@@ -60,7 +60,6 @@ class ProgramWriter(VariableWriter):
         other: The rules for the snapshot of another rank; None for this rank's own.
         is_last_try: No further attempt follows, so no object of a library is made without its constructor.
         names_of_rank_0: The new names of the outputs of rank 0.
-        reads_again: No state of a stream, a loader or a counted source is trusted.
     """
 
     HAS_OTHER_WAYS = True
@@ -74,18 +73,19 @@ class ProgramWriter(VariableWriter):
         changes: Changes,
         proof: ResumeProof,
         other: OtherRank | None,
-        *,
         is_last_try: bool = False,
         names_of_rank_0: Sequence[str] = (),
-        reads_again: bool = False,
     ) -> None:
-        super().__init__(captured)
-        self._fresh, self._reads_again = fresh, reads_again
+        self._reads_again = READS_AGAIN in engine.learned
+        """No state of a stream, a loader or a counted source is trusted."""
+        has_loaded = changes.before_load is not None
+        mover = Mover(contents.passes, captured.graph, reads_again=self._reads_again, has_loaded=has_loaded)
+        super().__init__(captured, other.mover if other is not None else mover)
         self._taken = (captured.notes.taken or ()) if other is None else ()
         self.written: dict[str, Any] = {}
         """What the last write has returned."""
-        self.at_set_up = list(compare.differences(captured.graph, captured.first, fresh.graph, is_own_module))
-        self._captured, self._contents, self._changes = captured, contents, changes
+        self.at_set_up = list(compare.differences(captured.graph, captured.first, fresh.graph))
+        self._captured, self._contents, self._changes, self._fresh = captured, contents, changes, fresh
         self._findings, self._other = proof.findings, other
         settings = changes.settled(self.at_set_up, "setting")
         self._has_read_step = changes.has_read_step(self.at_set_up)
@@ -97,20 +97,18 @@ class ProgramWriter(VariableWriter):
         if self.renames and changes.is_new_job:
             renamed = [each for each in names if each.then in self.renames]
             say(f"lmres: this job continues with other names: {sentence(renamed)}")
-        has_loaded = changes.before_load is not None
-        mover = Mover(contents.passes, captured.graph, reads_again=reads_again, has_loaded=has_loaded)
-        self._mover = other.mover if other is not None else mover
         self._rules = WriteRules(
             renames=self.renames,
             replaced=[*changes.lives, *((each.then, each.now) for each in settings)],
             overrules=changes.overrules,
             has_new_length=(changes.is_new_job or not has_loaded) and (other is None or other.may_end_elsewhere),
-            move_pass=self._mover,
+            move_pass=self.mover,
             makes_objects=not is_last_try,
             is_switched_off=changes.is_new_job and any(each.now in (None, MISSING, 0) for each in settings),
             is_same_start=not changes.is_new_job and other is None and not changes.typed,
         )
         self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: proof.differs(_CROSSED))
+        self.shards = self._tensors.shards
         self._writer = GraphWriter(captured.graph, self._tensors, self._rules, captured.first, fresh)
 
     @classmethod
@@ -121,18 +119,9 @@ class ProgramWriter(VariableWriter):
     def after_set_up(cls, attempt: ResumeAttempt, frame: FrameType, fresh: Walk, changes: Changes) -> ProgramWriter:
         if attempt.settings.is_new_job:
             restore.check_model(attempt.captured, fresh.graph)
-        return cls(
-            attempt.engine,
-            attempt.captured,
-            attempt.contents,
-            fresh,
-            changes,
-            attempt.proof,
-            attempt.old_rank,
-            is_last_try=attempt.settings.direct,
-            names_of_rank_0=ranks.told_names() if attempt.asks_rank_0 else (),
-            reads_again=READS_AGAIN in attempt.engine.learned,
-        )
+        captured, names = attempt.captured, ranks.told_names() if attempt.asks_rank_0 else ()
+        engine, contents, other, is_last = attempt.engine, attempt.contents, attempt.old_rank, attempt.settings.direct
+        return cls(engine, captured, contents, fresh, changes, attempt.proof, other, is_last, names)
 
     def compare_jobs(self, job_began_s: float) -> Sequence[compare.VariableDifference]:
         modules = (each for each in self._fresh.objects if issubclass(type(each), torch.nn.Module))
@@ -144,14 +133,6 @@ class ProgramWriter(VariableWriter):
         if not (data or self.has_new_settings):
             return ()
         return [*data, *self._changes.settled(self.at_set_up, "setting")] or self._changes.typed
-
-    @property
-    def shards(self) -> Mapping[str, torch.Tensor]:
-        return self._tensors.shards
-
-    @property
-    def stretch(self) -> float:
-        return self._mover.stretch
 
     @property
     def counts_items(self) -> bool:
@@ -170,9 +151,9 @@ class ProgramWriter(VariableWriter):
         stays |= {at for at, node in enumerate(graph) if "training" in node.names or "param_groups" in node.names}
         stays |= {at for at, node in enumerate(graph) if node.kind is Kind.PASS and not PassPlace(*node.data).length}
         made.written, made._captured, made._other, made._taken = {}, earlier, None, ()
-        made._mover = Mover(self._contents.passes, graph, reads_again=True)
+        made.mover = Mover(self._contents.passes, graph, reads_again=True)
         made._rules = WriteRules(
-            own=stays, overrules=self._changes.overrules, move_pass=made._mover, makes_objects=False
+            own=stays, overrules=self._changes.overrules, move_pass=made.mover, makes_objects=False
         )
         made._writer = GraphWriter(graph, TensorWriter({}), made._rules, earlier.first, self._fresh)
         return made
@@ -186,7 +167,7 @@ class ProgramWriter(VariableWriter):
 
     def release(self) -> None:
         """Drop all references at once. They are in circles, and the program may need the memory before Python looks."""
-        for each in (self._writer, self._tensors, self._mover, self._rules, self):
+        for each in (self._writer, self._tensors, self.mover, self._rules, self):
             vars(each).clear()
 
     def _roots(self, frame: FrameType, arguments: Arguments | None = None) -> dict[str, object]:
@@ -243,10 +224,8 @@ class ProgramWriter(VariableWriter):
     def replace_nothing(self, frame: FrameType) -> None:
         """Give the variables that a refused call has filled their captured values."""
         scope, node = scope_of(frame), self._scope(frame)
-        if node is None:
-            return
         for name, value in scope.variables().items():
-            if value is NOTHING and name in node.names:
+            if value is NOTHING and node is not None and name in node.names:
                 made = self._writer.make(node.parts()[name])
                 if made is not MISSING:
                     scope.assign(name, made)
@@ -313,12 +292,26 @@ class ProgramWriter(VariableWriter):
             self._rules.own, self.has_read = {*self._rules.own, then.node}, True
 
     def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
-        graph, rules = self._captured.graph, self._rules
-        rules.is_at_forward = arguments is not None
+        self._rules.is_at_forward = arguments is not None
         process.put(self._captured.notes.settings)
-        present = self._contents.walk(self._roots(frame, arguments))
+        self._adapt_to(self._contents.walk(self._roots(frame, arguments)), frame, moves=moves)
+        self.written = self._writer.write(self._roots(frame, arguments))
+        # The program may wait for a thread later, so a variable in which the loop had put an inert object must exist.
+        graph, held = self._captured.graph, self._captured.graph[0].parts()
+        for name, scope in scopes(frame).items():
+            present = scope.variables()
+            for variable, part in graph[held[name][0]].parts().items() if name in held else ():
+                is_inert = type(part) is list and graph[part[0]].kind is Kind.INERT
+                if is_inert and type(variable) is str and variable not in present:
+                    scope.assign(variable, NOTHING)
+        return self.written
+
+    def _adapt_to(self, present: Walk, frame: FrameType, *, moves: bool) -> None:
+        """Fit the graph and the rules to what this process has now."""
+        graph, first, rules = self._captured.graph, self._captured.first, self._rules
+        clocked = functools.cache(lambda: Clocked(frame, present))  # needed only if some value could be a time
         then, is_new_job = self._captured.notes.lifetime, self._changes.is_new_job
-        process.move_clocks(graph, self._captured.first, then, Clocked(frame, present).unit, is_new_job=is_new_job)
+        process.move_clocks(graph, first, then, lambda name: clocked().unit(name), is_new_job=is_new_job)
         twins = compare.pairs(graph, present.graph)
         if not moves:
             rules.own = {*rules.own, *(at for at, node in enumerate(graph) if node.kind in _MOVED)}
@@ -329,39 +322,28 @@ class ProgramWriter(VariableWriter):
             if is_waiting and type(each := present.objects[twin]) is types.GeneratorType and not views.yield_of(each):
                 next(each, None)
         bars.accept_old_tasks(present.objects)
-        del present
-        self.written = self._writer.write(self._roots(frame, arguments))
-        self._fill_gaps(frame)
-        return self.written
 
     def write_states(self, frame: FrameType, arguments: Arguments | None, optimizers: Sequence[object]) -> None:
         with self._contents.shown():
             pairs = [pair for at, each in enumerate(optimizers) if each is not MISSING for pair in states_of(each, at)]
             self._writer.write_states(self._roots(frame, arguments), {where: each for each, where in pairs})
 
-    def _fill_gaps(self, frame: FrameType) -> None:
-        """Give ``NOTHING`` to variables in which the loop had put an inert object: it may wait for a thread later."""
-        graph, held = self._captured.graph, self._captured.graph[0].parts()
-        for name, scope in scopes(frame).items():
-            present = scope.variables()
-            for variable, part in graph[held[name][0]].parts().items() if name in held else ():
-                is_inert = type(part) is list and graph[part[0]].kind is Kind.INERT
-                if is_inert and type(variable) is str and variable not in present:
-                    scope.assign(variable, NOTHING)
-
     def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
-        captured, findings, changes, mover = self._captured, self._findings, self._changes, self._mover
+        captured, findings, changes, mover = self._captured, self._findings, self._changes, self.mover
         if self._other is not None:  # much follows from the number of ranks
             return
         with self._contents.shown():
             now = self._contents.walk(self._roots(frame, arguments))
         graphs = captured.graph, captured.first, now.graph
-        found = list(compare.differences(*graphs, is_own_module, self._rules.own, self._writer.lost, findings.unseen))
+        found = list(compare.differences(*graphs, self._rules.own, self._writer.lost, findings.unseen))
         updated = captured.notes.updated
         twins = compare.pairs(captured.graph, now.graph) if self._taken or updated else {}
         self._contents.note_updated(now, {key: twins[at] for key, at in updated if at in twins})
         if moves and arguments is None:
-            self._check_sources(now, twins)
+            placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]
+            misplaced = (each for each in self._taken if each.node not in placed)
+            findings.faults.extend(f"{self._name(each)} is not at its place" for each in misplaced)
+            self._contents.sources.go_on(now, twins, self._taken, placed)
         settings = changes.settled(found, "setting")
         changed = (each for each in found if not each.is_settled and (each.then, each.now) not in self._rules.replaced)
         lost = [each for each in changed if not self._is_renamed(each)]
@@ -379,13 +361,6 @@ class ProgramWriter(VariableWriter):
         self.has_read |= mover.has_read
         is_set = mover.has_set or not all(map(self._must_read, self._taken))
         self.can_read_again = is_set and not self._reads_again
-
-    def _check_sources(self, now: Walk, twins: Mapping[int, int]) -> None:
-        placed = [each.node for each in self._taken if each.node in self._rules.own or not self._must_read(each)]
-        for each in self._taken:
-            if each.node not in placed:
-                self._findings.faults.append(f"{self._name(each)} is not at its place")
-        self._contents.sources.go_on(now, twins, self._taken, placed)
 
     def _is_renamed(self, found: compare.VariableDifference) -> bool:
         return type(found.then) is str and any(found.then.replace(*pair) == found.now for pair in self.renames.items())

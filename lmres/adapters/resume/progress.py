@@ -57,6 +57,12 @@ class _Number(NamedTuple):
     first: Any
     is_own: bool
 
+    def set(self, value: int) -> None:
+        self.node.set_parts([self.place], value)
+
+    def is_as_captured(self) -> bool:
+        return bool(self.node.parts()[self.place] == self.value)
+
 
 class _Rounds(NamedTuple):
     """A loop over a range: ``done`` of ``length`` rounds. It is ``whole`` now. ``ratio``: new rounds for an old one."""
@@ -104,7 +110,7 @@ class Progress:
         if stretch is None:
             return
         longest = self._keep_totals(numbers, stretch, has_scheduler=any(map(is_schedule, present.objects)))
-        if len(self.heads) != 1 or self.has_total:  # else the number of the batch may be that of the step
+        if stretch.done and (len(self.heads) != 1 or self.has_total):  # else a batch's number may be that of the step
             self._move_with_epoch(numbers, stretch)
         self._convert_counters(numbers, stretch, longest)
         self._extend_trainers(numbers, stretch, fresh)
@@ -136,12 +142,8 @@ class Progress:
                 place, loader = PassPlace(*node.data), present.objects[twin]
                 mine = pass_of(present.objects[twins[index]]) if index in twins else None
                 ahead = mine.delivered if mine is not None and mine.loader() is loader and not mine.is_over else 0
-                if (
-                    place.length
-                    and (ahead or not place.is_over)
-                    and isinstance(loader, DataLoader)
-                    and length_of(loader)
-                ):
+                is_running = place.length and (ahead or not place.is_over)
+                if is_running and isinstance(loader, DataLoader) and length_of(loader):
                     running.append((node, place, loader, ahead))
         if not running:
             return None, 0
@@ -177,7 +179,7 @@ class Progress:
         if ratio != 1 or step != whole.step:
             node.data = [whole[new_done] + whole.step, whole.stop, whole.step]
             for name in [name for name in head.loop.names if head.scope.parts().get(name) == start - step][-1:]:
-                _set(head.scope, name, whole[new_done])
+                head.scope.set_parts([name], whole[new_done])
                 if head is self.heads[0] and done != new_done:
                     self.counters.append(compare.VariableDifference(name, start - step, whole[new_done]))
         return EpochChange(length, len(whole), done, new_done)
@@ -188,10 +190,8 @@ class Progress:
         if inner is not None and (len(ranges) == 1 or outer is not None):
             then = range(*outer[0].data) if outer is not None else range(0)
             now = range(then.start, outer[1].stop, then.step) if outer is not None else then
-            self.left = (
-                round((len(then) + 1) * inner.length) - inner.done,
-                round((len(now) + 1) * inner.new_length) - inner.new_done,
-            )
+            left_then = round((len(then) + 1) * inner.length) - inner.done
+            self.left = left_then, round((len(now) + 1) * inner.new_length) - inner.new_done
 
     def _keep_totals(self, numbers: Sequence[_Number], stretch: EpochChange, *, has_scheduler: bool) -> int:
         """Keep this process's lengths, also in inner functions. Return the largest old total that the loop needs."""
@@ -201,7 +201,7 @@ class Progress:
             is_setting = each.name not in (each.node.data or ()) if is_of_function else each.value == each.first
             has_followed = type(each.mine) is int and each.value and _is_near(each.mine / each.value, stretch.ratio)
             if is_setting and has_followed and _TOTAL.search(each.name):
-                _set(each.node, each.place, each.mine)
+                each.set(each.mine)
                 if each.is_own and not (each.value == stretch.length and "epoch" in each.name.lower()):
                     totals[each.name] = each.value
         self.has_total = bool(totals)
@@ -211,13 +211,11 @@ class Progress:
         return max((value for name, value in totals.items() if name in read or not has_scheduler), default=0)
 
     def _move_with_epoch(self, numbers: Sequence[_Number], stretch: EpochChange) -> None:
-        if not stretch.done:
-            return
         moving = [each for each in numbers if type(each.mine) is int and each.value - each.mine == stretch.done]
-        for each in filter(_is_as_captured, moving):
+        for each in filter(_Number.is_as_captured, moving):
             may_count_steps = each.first is not None and (each.is_own or _COUNTER.search(each.name))
             if not may_count_steps or self._head_of(each) is not None:
-                _set(each.node, each.place, each.mine + stretch.new_done)
+                each.set(each.mine + stretch.new_done)
 
     def _convert_counters(self, numbers: Sequence[_Number], stretch: EpochChange, longest: int) -> None:
         for each in numbers:
@@ -227,11 +225,11 @@ class Progress:
             count, head = stretch.count(each.value), self._head_of(each)
             chain = _wrapped(self._captured.graph, head.iterator) if head and head is self.heads[0] else ()
             counting = [node for node in chain if node.label == "builtins:enumerate"][:1]
-            if count != each.value and _is_as_captured(each) and (head is None or counting):
-                _set(each.node, each.place, count)
+            if count != each.value and each.is_as_captured() and (head is None or counting):
+                each.set(count)
                 self.counters.append(compare.VariableDifference(each.name, each.value, count))
                 for node in counting:
-                    _set(node, 1, count + 1)
+                    node.set_parts([1], count + 1)
 
     def _extend_trainers(self, numbers: Sequence[_Number], stretch: EpochChange, fresh: Graph) -> None:
         pairs = compare.pairs(self._captured.first, fresh)
@@ -240,7 +238,7 @@ class Progress:
                 made, now = each.node.parts().get("global_step"), fresh[pairs[each.node.first]].parts().get(each.place)
                 if type(made) is type(now) is int and each.first > 0 and _is_near(now / each.first, stretch.ratio):
                     left = now - stretch.count(each.first - (each.value - made))
-                    _set(each.node, each.place, max(now, made + left))
+                    each.set(max(now, made + left))
 
     def _head_of(self, number: _Number) -> Head | None:
         """Return the loop whose variable this is."""
@@ -271,15 +269,6 @@ def _range_of(graph: Graph, twins: Mapping[int, int], now: Graph, part: Any) -> 
     if sum(len(node.items) for node in chain if node.kind is Kind.GENERATOR) > 1:  # it has loops of its own
         return None
     return chain[-1], range(*now[twin].data)
-
-
-def _set(node: GraphNode, place: object, value: int) -> None:
-    node.values = [value if name == place else each for name, each in zip(node.names, node.values, strict=True)]
-    node.items = [value if at == place else each for at, each in zip(node.places(), node.items, strict=True)]
-
-
-def _is_as_captured(number: _Number) -> bool:
-    return bool(number.node.parts()[number.place] == number.value)
 
 
 def _numbers(captured: Captured, twins: Mapping[int, int], now: Graph) -> Iterator[_Number]:

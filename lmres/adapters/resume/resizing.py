@@ -14,7 +14,7 @@ import torch
 
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.program.registry import ProgramObjects
-from lmres.adapters.proof.proof import ResumeFindings, sentence
+from lmres.adapters.proof.proof import ResumeProof, sentence
 from lmres.adapters.resume.other_rank import OtherRank
 from lmres.adapters.resume.progress import Head, Progress
 from lmres.adapters.runtime.interrupts import pass_on
@@ -75,22 +75,15 @@ def _rate(objects: ProgramObjects) -> str:
     return next((f"{float(rate):.4g}" for rate in rates if isinstance(rate, (int, float, torch.Tensor))), "")
 
 
-def old_rank(
-    captured: Captured, contents: ProgramContents, resharded: Resharding | None, findings: ResumeFindings
-) -> OldRank | None:
-    """Return the rules for the graph of a resharded snapshot, None if there is no such graph."""
-    return OldRank(captured, contents, resharded, findings) if resharded is not None and captured.has_graph else None
-
-
 class OldRank(OtherRank):
     """The rules for the snapshot of a rank from before the change."""
 
     def __init__(
-        self, captured: Captured, contents: ProgramContents, resharded: Resharding, findings: ResumeFindings
+        self, captured: Captured, contents: ProgramContents, resharded: Resharding, proof: ResumeProof
     ) -> None:
         super().__init__(captured, contents)
         self.progress = Progress(captured, resharded.old_count / resharded.count)
-        self._resharded, self._differences = resharded, findings.differences
+        self._resharded, self._differences = resharded, proof.findings.differences
 
     def at_head(self, head: Head) -> None:
         self.progress.heads.append(head)
@@ -108,10 +101,8 @@ class OldRank(OtherRank):
         whole = {tuple(each.shape) for each in trained if each.is_leaf}
         for index, twin in twins.items():
             node = captured.graph[index]
-            if (
-                node.kind in (Kind.TENSOR, Kind.ARRAY)
-                and (described := Described(*node.data)).holds == ValueSource.STORED
-            ):
+            if node.kind in (Kind.TENSOR, Kind.ARRAY) and node.data[0] == ValueSource.STORED:
+                described = Described(*node.data)
                 item = items.get(described.where[0], "")
                 is_shard = has_moved and node.first is not None and item and resharded.is_like_parameter(item)
                 if is_shard and (shape := tuple(described.shape)) == present.objects[twin].shape and shape in whole:

@@ -36,18 +36,15 @@ def check_model(captured: Captured, fresh: Graph) -> None:
     """Raise StateMismatch if the set-up has made a parameter in another shape than the earlier one did."""
     twins = compare.pairs(captured.first, fresh)
     for path, node in nodes.below(captured.graph, [0]):
-        if (
-            node.kind is Kind.TENSOR
-            and node.first in twins
-            and (then := Described(*node.data)).holds == ValueSource.KEPT
-        ):
-            first, now = captured.first[node.first].data, fresh[twins[node.first]].data
-            had_shape_from_set_up = then.is_parameter and then.shape and first and first[2] == then.shape
-            if had_shape_from_set_up and now and now[2] not in (then.shape, [0]):  # ZeRO-3 shows a parameter as empty
-                name = path.partition(".")[2] or path
-                raise StateMismatch(
-                    f"parameter '{name}' was captured with the shape {then.shape}, but here it has {now[2]}"
-                )
+        if node.kind is not Kind.TENSOR or node.first not in twins or node.data[0] != ValueSource.KEPT:
+            continue
+        then, first, now = Described(*node.data), captured.first[node.first].data, fresh[twins[node.first]].data
+        had_shape_from_set_up = then.is_parameter and then.shape and first and first[2] == then.shape
+        if had_shape_from_set_up and now and now[2] not in (then.shape, [0]):  # ZeRO-3 shows a parameter as empty
+            name = path.partition(".")[2] or path
+            raise StateMismatch(
+                f"parameter '{name}' was captured with the shape {then.shape}, but here it has {now[2]}"
+            )
 
 
 def counterparts(
@@ -59,48 +56,40 @@ def counterparts(
     may_unwrap: bool = False,
     is_taken: Callable[[object], bool] = lambda _: False,
 ) -> Found:
-    """Return the program's objects. ``written``: what a ``Writer`` has returned. ``searches``: look for the models that
+    """Return the program's objects. ``written``: what a writer has returned. ``searches``: look for the models that
     no variable has shown among all objects of the process. ``is_taken``: whether one stands for another captured
     one. ``may_unwrap``: a model may stand for its missing wrapper too, as when one rank needs no DDP."""
     meta = captured.loaded.meta
     found = {kind: [written.get(f"{BESIDE}{kind} {at}", MISSING) for at in range(len(meta[kind]))] for kind in KINDS}
     for kind in KINDS[1:]:  # one of another class is named by the restore
-        others = [
-            each
-            for each in getattr(objects, kind)
-            if not any(each is known for known in found[kind]) and not is_taken(each)
-        ]
+        known = set(map(id, found[kind]))
+        others = [each for each in getattr(objects, kind) if id(each) not in known and not is_taken(each)]
         if len(others) == sum(each is MISSING for each in found[kind]):
             found[kind] = [others.pop(0) if each is MISSING else each for each in found[kind]]
     for at, root in enumerate(found["roots"]):
         if root is MISSING and searches:
-            found["roots"][at] = _search(meta["roots"][at], found["roots"], objects, is_taken)
-            if may_unwrap and found["roots"][at] is MISSING:
-                found["roots"][at] = _search(meta["roots"][at], found["roots"], objects)
+            alike = _search(meta["roots"][at], found["roots"], objects)
+            usable = [each for each in alike if not is_taken(each)] or (alike if may_unwrap else [])
+            found["roots"][at] = usable[0] if usable else MISSING
     return found
 
 
 def _search(
-    captured: Mapping[str, Any],
-    taken: Sequence[torch.nn.Module],
-    objects: ProgramObjects,
-    is_taken: Callable[[object], bool] = lambda _: False,
-) -> torch.nn.Module:
-    """Return the outermost module with these parameters; rather one that was called, or that an optimizer trains."""
+    captured: Mapping[str, Any], taken: Sequence[torch.nn.Module], objects: ProgramObjects
+) -> list[torch.nn.Module]:
+    """Return the modules with these parameters. First come those that were called, that an optimizer trains, and the
+    outermost ones."""
     wanted = {restore.unwrapped(name) for name, _ in captured["parameters"]}
-    trained = {
-        id(each) for optimizer in objects.optimizers for group in optimizer.param_groups for each in group["params"]
-    }
+    groups = (group for optimizer in objects.optimizers for group in optimizer.param_groups)
+    trained = {id(each) for group in groups for each in group["params"]}
     used = {id(module) for root in taken if root is not MISSING for _, module in walk(root)}
     found = []
     for module in (each for each in gc.get_objects() if issubclass(type(each), torch.nn.Module)):
-        parts = (
-            list(walk(module)) if "_modules" in vars(module) and id(module) not in used and not is_taken(module) else []
-        )
+        parts = list(walk(module)) if "_modules" in vars(module) and id(module) not in used else []
         named = {prefix + name: p for prefix, part in parts for name, p in part._parameters.items() if p is not None}
         if named and set(map(restore.unwrapped, named)) == wanted:
             found.append((module in objects.roots, not trained.isdisjoint(map(id, named.values())), len(parts), module))
-    return max(found, key=lambda each: each[:3])[3] if found else MISSING
+    return [each[3] for each in sorted(found, key=lambda each: each[:3], reverse=True)]
 
 
 def put(
@@ -108,10 +97,9 @@ def put(
     found: Found,
     contents: ProgramContents,
     objects: ProgramObjects,
-    *,
     tensors: Mapping[str, torch.Tensor],
-    left_out: list[str] | None,
-    resharding: Resharding | None,
+    left_out: list[str],
+    resharding: Resharding | None = None,
     before_copy: Callable[[Sequence[torch.Tensor]], None] = lambda tensors: None,
 ) -> None:
     """Restore the snapshot into these objects, which become the program's known ones, and the process's generators.
@@ -119,11 +107,8 @@ def put(
     ``tensors``: further ones to fill, by name. ``left_out``, ``before_copy``: see ``restore.apply``. Raises
     StateMismatch."""
     loaded = captured.loaded
-    meta = {
-        **loaded.meta,
-        "generators": [],
-        "extra_tensors": [pair for pair in loaded.meta["extra_tensors"] if pair[0] in tensors],
-    }
+    wanted = [pair for pair in loaded.meta["extra_tensors"] if pair[0] in tensors]
+    meta = {**loaded.meta, "generators": [], "extra_tensors": wanted}
     for kind in KINDS:
         used = captured.notes.used[kind]
         # Objects that were not in use may have been garbage that Python had not collected.
@@ -136,7 +121,7 @@ def put(
             problem = f"the number of {what} was {len(kept) + len(lacking)}, but is {len(kept)} here"
             if resharding is not None and kind == "optimizers":  # such as one that is sharded only now
                 raise ReshardRefused(f"{resharding.change}, and the optimizers are others than before")
-            if left_out is None or (kind == "roots" and not kept):
+            if kind == "roots" and not kept:
                 raise StateMismatch(problem)
             left_out.append(problem)
         for key in (kind, *_PARALLEL_LISTS.get(kind, ())):

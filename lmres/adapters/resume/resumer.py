@@ -32,15 +32,15 @@ from lmres.adapters.program.route import Route, Site
 from lmres.adapters.program.source import SourceLoop
 from lmres.adapters.program.tuning import Tuning
 from lmres.adapters.proof import ranks
-from lmres.adapters.proof.lessons import READS_AGAIN
 from lmres.adapters.proof.proof import ResumeProof, sentence
-from lmres.adapters.proof.step_hashes import StepHashes
+from lmres.adapters.proof.step_hashes import READS_AGAIN, StepHashes
 from lmres.adapters.resume import building, resizing, restore
 from lmres.adapters.resume.arrival import Arrival
 from lmres.adapters.resume.attempt import VARIABLES, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.changes import Changes
 from lmres.adapters.resume.old.writer import OldWriter
 from lmres.adapters.resume.program_writer import ProgramWriter
+from lmres.adapters.resume.resizing import OldRank
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.resume.unread import UnreadTensors
@@ -70,7 +70,6 @@ class _SetUp:
     """The state while the program runs its set-up."""
 
     attempt: ResumeAttempt
-    restored: Restored
 
 
 @dataclass(slots=True)
@@ -78,7 +77,6 @@ class _Seeking:
     """The state from the end of the set-up until the arrival."""
 
     attempt: ResumeAttempt
-    restored: Restored
     arrival: Arrival
     builder: building.Builder | None = None
     """None if no rounds run."""
@@ -137,9 +135,9 @@ class Resumer:
             raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
         resharding = resizing.resharding(captured, restored.other, settings, report) if restored.other else None
         is_borrowed = restored.source == "replica" and restored.origin < 0  # in quorum mode; no vault has given it
-        self._sandbox = sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine))
-        clearing.spare(engine, lambda: sandbox.is_in_set_up)
         unread = UnreadTensors(lambda: self._seeker.sees_calls, self._failing)
+        self._sandbox = sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine), unread.at_c_call)
+        clearing.spare(engine, lambda: sandbox.is_in_set_up)
         attempt = ResumeAttempt(
             engine=engine,
             contents=contents,
@@ -150,32 +148,26 @@ class Resumer:
             report=report,
             sandbox=sandbox,
             unread=unread,
+            restored=restored,
             captured=captured,
             writer_class=ProgramWriter if captured.has_graph else OldWriter,
             resharding=resharding,
-            old_rank=resizing.old_rank(captured, contents, resharding, proof.findings),
+            old_rank=OldRank(captured, contents, resharding, proof) if resharding and captured.has_graph else None,
             is_shared=is_borrowed or bool(resharding and resharding.shares_donor),
         )
-        self._state: _SetUp | _Seeking | None = _SetUp(attempt, restored)
+        self._state: _SetUp | _Seeking | None = _SetUp(attempt)
         """None once the program trains."""
         with attempt.part("the notes of the state"):
             _recall(attempt)
         self._hide_checkpoints()
         # A snapshot from the end of the loop always needs its route, since no forward may follow.
         is_sought = (self._moves and not settings.direct and captured.route.running) or captured.route.exit
-        self._seeker: Seeker = Seeker(
-            captured.route if is_sought else Route((), ()),
-            self,
-            sandbox,
-            unread,
-            is_loose=settings.failures > 0,
-            after_refusal=self._replace_nothing,
-        )
+        route, is_loose = captured.route if is_sought else Route((), ()), settings.failures > 0
+        self._seeker: Seeker = Seeker(route, self, sandbox, unread, is_loose=is_loose, after_refusal=self._mend)
         own.before_save.append(sandbox.before_save)
         contents.passes.report_errors(functools.partial(hashes.lessons.keep, other_data=True))
         if not settings.failures:  # else a late read may have been the failure
             own.before_save.append(lambda _: unread.read_all())
-            sandbox.show_c_calls(unread.at_c_call)
             unread.install()
         with attempt.part("the program's loop"):
             attempt.writer_class.prepare(attempt, self._seeker, moves=self._moves)
@@ -261,7 +253,7 @@ class Resumer:
                 if self._builder is not None:
                     self._builder.begin()
 
-    def _replace_nothing(self, frame: FrameType) -> None:
+    def _mend(self, frame: FrameType) -> None:
         with self._failing(), self._attempt.part(VARIABLES):
             if (writer := self._seeking.writer) is not None:
                 writer.replace_nothing(frame)
@@ -329,9 +321,9 @@ class Resumer:
         state = self._state
         if not isinstance(state, _Seeking):
             return
-        if state.builder is not None and state.builder.is_running:
+        if state.builder is not None and self._seeker.is_running:
             with self._failing():
-                state.builder.before_module(module, sys._getframe())
+                state.builder.rounds.before_module(module, sys._getframe())
                 if state.attempt.unread:
                     with contextlib.suppress(StateMismatch), rng.kept_rng():
                         state.arrival.put_models({}, [], searches=True)
@@ -343,7 +335,7 @@ class Resumer:
 
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
         attempt = self._attempt
-        if self._builder is not None and self._builder.is_running and is_in_loop:
+        if self._builder is not None and self._seeker.is_running and is_in_loop:
             with self._failing():
                 self._builder.at_forward(frame, arguments)
         may_be_of_set_up = not is_in_loop and attempt.captured.notes.is_in_loop
@@ -358,7 +350,7 @@ class Resumer:
 
     def stepped_in_loop(self) -> None:
         with self._failing():
-            if self._builder is not None and self._builder.is_running:
+            if self._builder is not None and self._seeker.is_running:
                 self._builder.stepped()
             elif not (isinstance(self._state, _Seeking) and self._state.arrival.writer.may_step()):
                 raise ResumeError(self._not_arrived("has made a step"))
@@ -381,7 +373,7 @@ class Resumer:
         engine.end_set_up()
         self._report.seeks()
         # Before the walk, which takes samples of the other tensors.
-        attempt.unread.keep_only(lambda: _trained(engine), lambda: _of_models(attempt))
+        attempt.unread.keep_only(_restored_tensors(attempt))
         fresh = contents.begin(frame)
         schedules = Tuning(engine.objects, fresh.objects)
         step_of_rank_0 = ranks.ask() if attempt.asks_rank_0 else 0
@@ -389,24 +381,25 @@ class Resumer:
             attempt.own.assume_load()  # this rank may have got its values from there
         writer = None
         with attempt.part(VARIABLES, is_needed=True):
-            changes = Changes(
-                then=then,
-                now=contents.set_up,
-                before_load=attempt.own.before_load,
-                is_new_job=self._settings.is_new_job,
-            )
+            changes = Changes(then, contents.set_up, attempt.own.before_load, self._settings.is_new_job)
             writer = attempt.writer_class.after_set_up(attempt, frame, fresh, changes)
             self._compare_jobs(writer)
         step = step_of_rank_0 or self._step_of_own_checkpoint(writer, fresh)
         arrival = Arrival(attempt, writer, schedules, step if step > 1 else 0)  # 1 stands for any load
-        self._state = state = _Seeking(attempt, self._state.restored, arrival)
+        self._state = state = _Seeking(attempt, arrival)
         if writer is not None:
             with self._sandbox.at_ends():
                 places.complete(engine, writer.renames, then.files, contents.set_up.files)
-        if step > self._step or (step == self._step and writer is not None and self._decides_by_itself(writer)):
+        uses_own, has_left_loop = step > self._step, attempt.captured.route.exit
+        if step == self._step and has_left_loop and writer is not None and self._moves and not attempt.keeps_step:
+            # The program must begin as under plain torchrun if the snapshot would end its loop.
+            is_needed = ranks.decides() and attempt.stop.needs_own_checkpoint(writer.at_set_up)
+            (uses_own,) = ranks.of_any_rank([is_needed], "stop")
+        if uses_own:
             self._use_own_checkpoint(step)
         elif self._seeker.has_route and state.writer is not None and self._moves and not attempt.proof.is_alone:
-            state.builder = building.plan(attempt, self._seeker, state.writer, self._failing, fresh, arrival.own_step)
+            builder = building.Builder(attempt, self._seeker, state.writer, self._failing, arrival.own_step)
+            state.builder = builder if builder.agree(fresh) else None
 
     def _compare_jobs(self, writer: VariableWriter) -> None:
         """Refuse a new job on a finished run if it has other data or settings, and would make no step."""
@@ -441,14 +434,6 @@ class Resumer:
         ranks.tell(step, writer.renames.values() if writer is not None else ())
         return step
 
-    def _decides_by_itself(self, writer: VariableWriter) -> bool:
-        """Return whether the program must begin as under plain torchrun, since the snapshot would end its loop."""
-        attempt = self._attempt
-        if not attempt.captured.route.exit or attempt.keeps_step or not self._moves:
-            return False
-        is_needed = ranks.decides() and attempt.stop.needs_own_checkpoint(writer.at_set_up)
-        return ranks.of_any_rank([is_needed], "stop")[0]
-
     def _leave_if_ahead(self, rounds: int) -> bool:
         """Continue from the program's own checkpoint if its first loop begins so many rounds after the captured one."""
         is_ahead = rounds > 0 and self._attempt.own.before_load is not None and not self._attempt.keeps_step
@@ -467,11 +452,11 @@ class Resumer:
         self.stop(keeps_files=True)
         stepped = state.arrival.restore(frame, arguments, moves=self._moves, has_rounds=state.builder is not None)
         took_ms = (time.perf_counter() - began_s) * 1000
-        self._report.restored(self._step, state.restored.source, state.restored.bytes, took_ms)
+        self._report.restored(self._step, attempt.restored.source, attempt.restored.bytes, took_ms)
         writer, sample = state.arrival.writer, attempt.contents.fingerprint(with_buffers=True)
         attempt.proof.restored(self._step, sample, _way(state.steps, has_read=writer.has_read), writer.can_read_again)
         if attempt.resharding is None:
-            self._on_arrival(state.restored)
+            self._on_arrival(attempt.restored)
         self._leave(self._step, stepped)
 
     def _leave(self, step: int, stepped: list[int]) -> None:
@@ -501,16 +486,13 @@ def _recall(attempt: ResumeAttempt) -> None:
         attempt.contents.seed_as_at_first(attempt.captured.initial_rng)
 
 
-def _trained(engine: ProgramEngine) -> list[torch.Tensor]:
-    """Return the parameters of the optimizers, and their state."""
-    states = (state for each in engine.objects.optimizers for state, _ in states_of(each, 0))
-    return [*engine.objects.parameters(()), *states]
-
-
-def _of_models(attempt: ResumeAttempt) -> list[torch.Tensor]:
-    """Return the parameters that the restore will probably fill, also the frozen ones."""
-    found = restore.counterparts(attempt.captured, {}, attempt.engine.objects, searches=True)["roots"]
-    return [each for root in found if root is not MISSING for each in root.parameters()]
+def _restored_tensors(attempt: ResumeAttempt) -> Iterator[torch.Tensor]:
+    """Yield what the restore will probably fill. Frozen parameters come last, since they must be searched for."""
+    objects = attempt.engine.objects
+    yield from objects.parameters(())
+    yield from (state for each in objects.optimizers for state, _ in states_of(each, 0))
+    found = restore.counterparts(attempt.captured, {}, objects, searches=True)["roots"]
+    yield from (each for root in found if root is not MISSING for each in root.parameters())
 
 
 def _way(steps: int, *, has_read: bool) -> str:

@@ -96,18 +96,20 @@ NOTHING = _Nothing()
 
 class Sandbox:
     """Holds back the outside effects of the program during one resume. Its stages are ``set-up``, ``closed`` (from
-    ``begin`` on) and ``ended``. ``is_of_loop``: whether the loop of an earlier process has written a file."""
+    ``begin`` on) and ``ended``. ``is_of_loop``: whether the loop of an earlier process has written a file.
+    ``on_c_call`` gets each C function that the program calls while the sandbox is closed."""
 
     WATCHED = frozenset({"save", "async_save", "save_file", "open", "sync", *silence.WATCHED})
     """The names of the functions that ``at_call`` looks at."""
 
-    def __init__(self, engine: Position, is_of_loop: Callable[[str], bool]) -> None:
+    def __init__(
+        self, engine: Position, is_of_loop: Callable[[str], bool], on_c_call: Callable[[object], None] = lambda _: None
+    ) -> None:
         self.refused: list[str] = []
         self.excuses = 0
         """Rises with each refusal and each loop that is left out."""
         self._after_refusal: Callable[[], None] = lambda: None
-        self._on_c_call: Callable[[object], None] = lambda _: None
-        self._engine, self._is_of_loop = engine, is_of_loop
+        self._engine, self._is_of_loop, self._on_c_call = engine, is_of_loop, on_c_call
         self._main = threading.get_ident()
         self._since_s = 0.0
         self._stage: Literal["set-up", "closed", "ended"] = "set-up"
@@ -153,10 +155,6 @@ class Sandbox:
         """Call this function after each refused call. Python drops a trace function that has raised."""
         self._after_refusal = trace_again
 
-    def show_c_calls(self, on_c_call: Callable[[object], None]) -> None:
-        """Give this function each C function that the program calls while the sandbox is closed."""
-        self._on_c_call = on_c_call
-
     def excuse(self) -> None:
         """Note that code was left out. An error after that ends only the call around it."""
         self.excuses += 1
@@ -170,7 +168,7 @@ class Sandbox:
 
     def note_forward(self) -> None:
         if self._silence is not None:
-            self._silence.note_forward()
+            self._silence.has_forward = True
 
     def end_round(self, *, waits: bool = True) -> None:
         ending, self._silence = self._silence, None
@@ -237,12 +235,8 @@ class Sandbox:
             return False
 
     def _opened(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        writes = (
-            isinstance(mode, str)
-            and ("r" not in mode or ("+" in mode and self._stage == "closed"))
-            and not isinstance(file, int)
-        )
-        if not writes or self._is_free or len(args) > 5 or kwargs.get("opener"):
+        writes = isinstance(mode, str) and ("r" not in mode or ("+" in mode and self._stage == "closed"))
+        if not writes or isinstance(file, int) or self._is_free or len(args) > 5 or kwargs.get("opener"):
             return self._open(file, mode, *args, **kwargs)
         if self._is_kept(file) and (self._stage == "closed" or "w" in mode or "x" in mode):
             caller = sys._getframe(1)
@@ -274,12 +268,7 @@ class Sandbox:
             self._refuse("a distributed checkpoint")
         elif self._stage == "closed" and module.startswith("fsspec."):
             given = frames.variables(frame)
-            is_remote = (
-                name == "open"
-                and "r" not in str(given.get("mode", "r"))
-                and "file" not in getattr(given.get("self"), "protocol", "file")
-            )
-            if is_remote or (name == "sync" and _changes_remotely(given)):
+            if _changes_remotely(name, given):
                 self._refuse(f"a change of {given.get('path') or 'a bucket'}")
 
     # -- refusing ------------------------------------------------------------------------------------------------------
@@ -311,12 +300,12 @@ class Sandbox:
             is_relative = event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1)
             if not is_relative:
                 self._at_change(event, arguments[: _CHANGES[event]])
-        elif event in _COMMANDS and (running := stack(sys._getframe())) and _is_called_by(running[-1]):
-            self._refuse(f"the command {arguments[0]}")
-        elif (
-            event == "http.client.send" and isinstance(arguments[1], bytes) and (found := _REQUEST.match(arguments[1]))
-        ):
-            self._refuse(f"the request {found[1].decode(errors='replace').partition('?')[0]}")
+        elif event in _COMMANDS and (running := stack(sys._getframe())):
+            is_own = is_program(running[-1].f_code.co_filename)  # libraries ask the machine by commands
+            if is_own and not _is_below(sys._getframe(), ("torch", "platform", "ctypes")):
+                self._refuse(f"the command {arguments[0]}")
+        elif event == "http.client.send" and isinstance(arguments[1], bytes) and (sent := _REQUEST.match(arguments[1])):
+            self._refuse(f"the request {sent[1].decode(errors='replace').partition('?')[0]}")
 
     def _at_change(self, event: str, paths: tuple[Any, ...]) -> None:
         """Refuse to remove, move or replace what is kept. ``paths``: the file, and for a move also its target."""
@@ -352,9 +341,8 @@ class Sandbox:
                 database.execute("pragma query_only = on")
         if self._silence is not None and type(owner) is queue.SimpleQueue and name.startswith("put"):
             self._silence.at_put(frame)
-        is_sent = (isinstance(owner, socket.socket) and name.startswith("send")) or (
-            type(owner).__name__ == "_SSLSocket" and name == "write"
-        )
+        is_sent = isinstance(owner, socket.socket) and name.startswith("send")
+        is_sent |= type(owner).__name__ == "_SSLSocket" and name == "write"
         if is_sent and not _is_below(frame, ("http.client", "multiprocessing", "lmres", "logging")):
             self._refuse("a message to a server")
 
@@ -398,22 +386,18 @@ def nothing_for(frame: FrameType) -> object:
     return (NOTHING,) * following.argval if following.opname == "UNPACK_SEQUENCE" else NOTHING
 
 
-def _changes_remotely(given: dict[str, Any]) -> bool:
-    """Return whether fsspec is about to run a coroutine that does not only read."""
-    name, arguments = getattr(given.get("func"), "__name__", ""), given.get("args", ())
-    return not _READS_REMOTELY.match(str(arguments[0]) if name.startswith("_call") and arguments else name)
+def _changes_remotely(name: str, given: dict[str, Any]) -> bool:
+    """Return whether this function of fsspec writes a remote file, or runs a coroutine that does not only read."""
+    if name == "open":
+        return "r" not in str(given.get("mode", "r")) and "file" not in getattr(given.get("self"), "protocol", "file")
+    called, arguments = getattr(given.get("func"), "__name__", ""), given.get("args", ())
+    operation = str(arguments[0]) if called.startswith("_call") and arguments else called
+    return name == "sync" and not _READS_REMOTELY.match(operation)
 
 
-def _is_called_by(frame: FrameType) -> bool:
-    """Return whether the program's own code starts this command. Libraries ask the machine in that way."""
-    return is_program(frame.f_code.co_filename) and not _is_below(
-        sys._getframe(), ("torch", "platform", "ctypes"), frame
-    )
-
-
-def _is_below(frame: FrameType | None, modules: tuple[str, ...], last: FrameType | None = None) -> bool:
+def _is_below(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
     """Return whether one of these modules has led to this frame, after the last frame of the program or a library."""
-    last = last or next(iter(stack(frame)[-1:]), None)
+    last = next(iter(stack(frame)[-1:]), None)
     while frame is not None and frame is not last:
         if module_of(frame).startswith(modules) and frame.f_globals is not globals():
             return True

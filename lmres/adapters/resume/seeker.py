@@ -3,13 +3,14 @@
 The program runs its set-up. A loop that had ended is left out. Each loop that was running begins its first round as
 usual, and at the head of its body the captured variables are written back. At the head of the last one the process has
 arrived: the iterators of all running loops are set to their places, and tracing ends. So the time does not depend on
-the age of the run. In between the seeker can let the program run, for ``rounds``.
+the age of the run. In between the seeker can let the program run a round (``building``).
 """
 
 from __future__ import annotations
 
 import contextlib
 import sys
+import traceback
 from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Any, Protocol
@@ -125,16 +126,14 @@ class Seeker:
 
     def drop_route(self) -> None:
         self.route, self._names = Route((), ()), set()
-        self._untrace_frames()
+        _untrace_frames()
 
     def start(self) -> None:
         self._before, self._is_on = sys.gettrace(), True
         self._while_on.enter_context(instructions_kept())
         sys._getframe().f_trace_opcodes = True  # Python 3.12 traces no instructions unless a frame has asked before
-        frame = sys._getframe().f_back
-        while frame is not None:
+        for frame, _ in traceback.walk_stack(sys._getframe(1)):
             self._on_call(frame, "", None)
-            frame = frame.f_back
         self._sandbox.after_refusals(self.keep_tracing)
         sys.settrace(self._on_call)
 
@@ -143,15 +142,7 @@ class Seeker:
             self._is_on = False
             sys.settrace(self._before)
             self._while_on.close()
-        self._untrace_frames()
-
-    @staticmethod
-    def _untrace_frames() -> None:
-        frame: FrameType | None = sys._getframe()
-        while frame is not None:
-            if isinstance(frame.f_trace, _Follower):
-                frame.f_trace, frame.f_trace_opcodes = None, False
-            frame = frame.f_back
+        _untrace_frames()
 
     def _on_call(self, frame: FrameType, event: str, _: object) -> _Follower | None:
         code = frame.f_code
@@ -171,19 +162,14 @@ class Seeker:
         count = self._traced[id(frame.f_code)] = self._traced.get(id(frame.f_code), 0) + 1
         return count < MAX_GUARDED
 
-    def _begin(self, frame: FrameType) -> None:
-        self._has_begun = True
-        self._stops.at_first_loop(frame)
-        each: FrameType | None = frame
-        while each is not None and self._is_on:
-            each.f_trace_opcodes = isinstance(each.f_trace, _Follower)
-            each = each.f_back
-
     def enter(self, frame: FrameType, loop: SourceLoop) -> Site | None:
         """Handle the beginning of a loop statement. Return its site if it is on the route."""
         site = self.site_of(frame, loop)
         if site is not None and not self._has_begun:
-            self._begin(frame)
+            self._has_begun = True
+            self._stops.at_first_loop(frame)
+            for each, _ in traceback.walk_stack(frame) if self._is_on else ():
+                each.f_trace_opcodes = isinstance(each.f_trace, _Follower)
         if site is not None and site not in self.route.running and self._is_on and not self.is_running:
             self._stops.at_ended(frame, loop, self.route.ended.index(site))
         return site
@@ -296,6 +282,12 @@ class _Follower:
                     seeker._stops.at_head(frame, loop, is_last=is_last and not line)
         if self._exit is not None and self._exit[0] == frame.f_lineno and seeker._is_on:
             seeker._stops.at_head(frame, self._exit[1], is_last=True)
+
+
+def _untrace_frames() -> None:
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if isinstance(frame.f_trace, _Follower):
+            frame.f_trace, frame.f_trace_opcodes = None, False
 
 
 def is_loop(site: Site, frame: FrameType, loop: SourceLoop) -> bool:

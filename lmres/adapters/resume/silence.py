@@ -38,7 +38,7 @@ class RoundSilence(contextlib.ExitStack):
 
     def __init__(self, refuse: Callable[[str], None], guards: Callable[[FrameType], bool]) -> None:
         super().__init__()
-        self._has_forward = self._has_refused_item = False
+        self.has_forward = self._has_refused_item = False
         self._refuse, self._guards, self._threads = refuse, guards, set(threading.enumerate())
         _flush()
         with contextlib.suppress(OSError), open(os.devnull, "rb+") as nowhere:  # it may have no output
@@ -52,9 +52,6 @@ class RoundSilence(contextlib.ExitStack):
                 self.callback(own.pop, "write", None)
         self.callback(logging.disable, logging.root.manager.disable)
         logging.disable()
-
-    def note_forward(self) -> None:
-        self._has_forward = True
 
     def at_call(self, frame: FrameType) -> None:
         module, name, caller = module_of(frame), frame.f_code.co_name, frame.f_back
@@ -82,7 +79,7 @@ class RoundSilence(contextlib.ExitStack):
             module_of(caller).startswith("lmres.") or caller.f_code.co_name.endswith("_nowait")
         ):
             caller = caller.f_back
-        return self._has_forward and self._guards(caller) and not is_loading(caller)
+        return self.has_forward and self._guards(caller) and not is_loading(caller)
 
     def settle(self) -> None:
         """Wait until the new threads have ended or wait themselves, but at most ``SETTLE_S``."""

@@ -4,7 +4,8 @@ The reader of ``torch.distributed.checkpoint`` gets only the small items and the
 the memory that it belongs in. The program must not be able to tell, so that memory is read
 
 - before an operator of torch, or a method such as ``numpy``, uses it or changes it;
-- all of it before code runs that we would not see (``unseen.py``), and before the program saves;
+- all of it before the program saves, and before code runs whose operators we would not see: a module or a compiled
+  function, whose kernels bypass the dispatcher; a thread of the program; a function of a C++ extension;
 - at the end of the set-up, unless it belongs to a model or an optimizer of the snapshot;
 - before the restore copies, unless a copy covers it;
 - when the program continues without a restore.
@@ -16,13 +17,18 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import functools
+import importlib.machinery
 import itertools
+import mmap
 import os
 import sys
 import threading
+import traceback
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
+from pathlib import Path
 from types import FrameType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -34,10 +40,11 @@ from lmres.adapters.capture.tensors import quiet
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.interpose.patches import untraced
-from lmres.adapters.resume import unseen
 from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.variables.scopes import module_of
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.scopes import is_program, module_of
 from lmres.errors import ResumeError
+from lmres.system.thread_frames import current_frames
 
 if TYPE_CHECKING:
     from torch.distributed.checkpoint import FileSystemReader, LoadPlan, LoadPlanner, ReadItem
@@ -50,6 +57,11 @@ _COMPARE_ADDRESSES = ("lmres.", "torch.distributed.fsdp._fully_shard._fsdp_param
 _NEED_NO_VALUES = ("aten::detach", "aten::alias", "aten::empty_like", "aten::zeros_like")
 _VIEWS = ("aten::view", "aten::slice", "aten::select", "aten::new_zeros")
 """These need none either, but a DTensor may send its shard for them."""
+_HAND_OVER = frozenset({"start", "submit", "_check_running"})
+"""They start a thread, or give work to an executor or a pool."""
+_NAMES_BYTES = 16 << 20
+"""A shared object names the libraries that it needs near its beginning."""
+_THREADING = ("threading", "concurrent.futures", "multiprocessing.pool")
 
 
 class _Load(NamedTuple):
@@ -74,7 +86,7 @@ class UnreadTensors:
     ``is_watched``: whether ``at_call`` sees the calls of the main thread. ``failing``: surrounds each late read, and
     ends the process if that raises."""
 
-    WATCHED = unseen.FUNCTIONS
+    WATCHED = frozenset({"_call_impl", "compile_wrapper", *_HAND_OVER})
     """The names of the functions that ``at_call`` looks at."""
 
     def __init__(self, is_watched: Callable[[], bool], failing: Callable[[], AbstractContextManager[None]]) -> None:
@@ -126,7 +138,7 @@ class UnreadTensors:
         is_plain = getattr(planner.commit_tensor, "__func__", None) is DefaultLoadPlanner.commit_tensor
         has_other_modes = torch._C._len_torch_dispatch_stack() > (self._mode is not None)
         is_seen = threading.get_ident() == self._main and self._is_watched() and not has_other_modes
-        return is_plain and is_seen and not self._is_over and not unseen.has_program_thread()
+        return is_plain and is_seen and not self._is_over and not _has_program_thread()
 
     # -- noticing a use ------------------------------------------------------------------------------------------------
 
@@ -154,11 +166,11 @@ class UnreadTensors:
                 self._read({_storage(part) for each in tensors for part in _plain(each)} & self._reads.keys())
 
     def at_call(self, frame: FrameType) -> None:
-        if self._mode is not None and unseen.begins_with(frame):
+        if self._mode is not None and _runs_unseen(frame):
             self.read_all()
 
     def at_c_call(self, function: object) -> None:
-        if self._mode is not None and unseen.is_extension(getattr(function, "__module__", None)):
+        if self._mode is not None and _is_extension(getattr(function, "__module__", None)):
             self.read_all()
 
     def _on_profile(self, _: FrameType, event: str, function: object) -> None:
@@ -206,12 +218,12 @@ class UnreadTensors:
                 if sys.getprofile() == self._on_profile:
                     sys.setprofile(None)
 
-    def keep_only(self, *groups: Callable[[], Iterable[torch.Tensor]]) -> None:
-        """Read all but the memory of these tensors. A group is asked only if the ones before it have left something."""
+    def keep_only(self, tensors: Iterator[torch.Tensor]) -> None:
+        """Read all but the memory of these tensors. They are taken only while some memory is left."""
         with self._lock:
             left = set(self._reads)
-            for group in groups:
-                left -= {_storage(part) for each in (group() if left else ()) for part in _plain(each)}
+            while left and (tensor := next(tensors, None)) is not None:
+                left -= set(map(_storage, _plain(tensor)))
             self._read(left)
 
     def overwritten(self, tensors: Iterable[torch.Tensor]) -> None:
@@ -257,10 +269,6 @@ class _BeforeUse(TorchDispatchMode):  # type: ignore[misc]
         return func(*args, **(kwargs or {}))
 
 
-def _save_of(metadata: object) -> object:
-    return getattr(getattr(metadata, "storage_meta", None), "save_id", None)
-
-
 def _stamp(reader: FileSystemReader) -> object:
     """Return what changes with the file of the metadata, which may be too large to read for each tensor."""
     try:
@@ -299,16 +307,15 @@ def _storage(tensor: torch.Tensor) -> int:
     return int(torch._C._storage_id(tensor))
 
 
-def _place(tensor: torch.Tensor) -> tuple[object, ...]:
-    return _storage(tensor), tensor.storage_offset(), tensor.shape, tensor.stride(), tensor.dtype
+def _places(tensor: torch.Tensor) -> list[tuple[object, ...]]:
+    return [(_storage(each), each.storage_offset(), each.shape, each.stride(), each.dtype) for each in _plain(tensor)]
 
 
 def _is_same(into: torch.Tensor, source: object) -> bool:
     """Return whether a copy changes nothing, as those of ``load_state_dict`` after a load in place."""
     if not isinstance(source, torch.Tensor) or getattr(into, "_spec", None) != getattr(source, "_spec", None):
         return False
-    places = [_place(each) for each in _plain(into)]
-    return bool(places) and places == [_place(each) for each in _plain(source)]
+    return _places(into) == _places(source) != []
 
 
 def _covers(whole: torch.Tensor, part: torch.Tensor) -> bool:
@@ -320,3 +327,45 @@ def _covers(whole: torch.Tensor, part: torch.Tensor) -> bool:
 
     (begin, end), (first, last) = span(whole), span(part)
     return end - begin == whole.nbytes and begin <= first and last <= end
+
+
+def _runs_unseen(frame: FrameType) -> bool:
+    """Return whether this call runs code whose operators are not seen. Transforms of data have no parameters."""
+    name = frame.f_code.co_name
+    if name in _HAND_OVER:
+        caller = frame
+        while module_of(caller).startswith(_THREADING) and caller.f_back is not None:
+            caller = caller.f_back
+        return caller is not frame and is_program(caller.f_code.co_filename)
+    if not module_of(frame).startswith("torch."):
+        return False
+    return name != "_call_impl" or next(frames.variables(frame)["self"].parameters(), None) is not None
+
+
+def _has_program_thread() -> bool:
+    """Return whether another thread is in the program's own code."""
+    others = (top for ident, top in current_frames().items() if ident != threading.get_ident())
+    files = (frame.f_code.co_filename for top in others for frame, _ in traceback.walk_stack(top))
+    return any(not file.startswith("<") and is_program(file) for file in files)
+
+
+def _save_of(metadata: object) -> object:
+    return getattr(getattr(metadata, "storage_meta", None), "save_id", None)
+
+
+@functools.cache
+def _is_extension(module: str | None) -> bool:
+    """Return whether this module of a C function is linked with torch, and is not torch's own."""
+    if not module or module.partition(".")[0] == "torch":
+        return False
+    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
+    if not isinstance(file, str):  # built in, a submodule, or loaded by ``torch.utils.cpp_extension``
+        is_known = module in sys.modules or "." in module
+        return _is_extension(module.rpartition(".")[0]) if is_known else True
+    if not file.endswith(tuple(importlib.machinery.EXTENSION_SUFFIXES)):
+        return False
+    try:
+        with Path(file).open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as data:
+            return data.find(b"libtorch", 0, _NAMES_BYTES) >= 0
+    except OSError:
+        return True

@@ -10,7 +10,6 @@ import functools
 import time
 from collections.abc import Callable, Sequence
 from types import FrameType
-from typing import Any
 
 import torch
 
@@ -23,14 +22,12 @@ from lmres.adapters.program.outputs import places
 from lmres.adapters.proof import ranks
 from lmres.adapters.proof.proof import ResumeProof
 from lmres.adapters.proof.step_hashes import StepHashes, awaited, hash_of_batch
-from lmres.adapters.replay.player import Player
 from lmres.adapters.runtime import graphs
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.background import BackgroundWork
-from lmres.adapters.snapshots.contents import ProgramContents
-from lmres.adapters.snapshots.gradients import Gradients
+from lmres.adapters.snapshots.contents import Gradients, ProgramContents
 from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints, step_of_optimizers
 from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
 from lmres.adapters.snapshots.replays import ReplayRunner
@@ -66,11 +63,13 @@ class Checkpointer(ReleasedCheckpointer):
     ) -> None:
         self.is_at_forwards = settings.resume == "env"
         """Capture at forwards and not at heads, since the program starts its loop at the step by itself."""
+        self.states = contents.added
+        """The objects that the program has added, by name."""
         self.objection: Callable[[FrameType], str] = lambda frame: ""
         """Returns why the state at a boundary must not be captured."""
         self._engine, self._report, self._contents, self._hashes, self._proof = engine, report, contents, hashes, proof
-        self._replays = ReplayRunner(engine, settings, vault, report)
-        self._schedule = SnapshotSchedule(settings, vault, on_intervals=self._replays.set_intervals)
+        self.replays = ReplayRunner(engine, settings, vault, report)
+        self._schedule = SnapshotSchedule(settings, vault, on_intervals=self.replays.set_intervals)
         self._writer = SnapshotWriter(engine, vault, report, self._schedule, hashes, topology=settings.topology)
         self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
         self._collector, self._gradients, self._background = Collector(), Gradients(engine), BackgroundWork()
@@ -81,11 +80,6 @@ class Checkpointer(ReleasedCheckpointer):
         self._objected = self._unsought = ""
         own.on_save = self._after_own_save
         own.before_save.append(self._background.note_save)
-
-    @property
-    def states(self) -> dict[str, Any]:
-        """The objects that the program has added, by name."""
-        return self._contents.added
 
     @property
     def saved_step(self) -> int:
@@ -100,10 +94,6 @@ class Checkpointer(ReleasedCheckpointer):
     def note_difference(self, reason: str) -> None:
         """Note why the run differs from the one before the restart."""
         self._proof.differs(reason)
-
-    def replay_with(self, player: Player) -> None:
-        """Run the replays of a player whose owner sets their interval and compares their results."""
-        self._replays.use(player)
 
     def reserve_like(self, restored: Restored) -> None:
         """Request the memory of a restored state at once, so that the next step is captured."""
@@ -130,15 +120,13 @@ class Checkpointer(ReleasedCheckpointer):
 
     def _after_own_save(self) -> None:
         """Let a snapshot follow, so that the newest one is not older than the program's own checkpoint."""
-        if self._engine.is_protected:
-            self._guarded(self._note_save)
+        engine = self._engine
+        if engine.is_protected:
+            self._guarded(lambda: self._hashes.add("saved", engine.steps, self._contents.fingerprint()))
             if not ranks.has_others():
                 self.capture_soon()
-
-    def _note_save(self) -> None:
-        self._hashes.add("saved", self._engine.steps, self._contents.fingerprint())
-        if not self._engine.is_followed:
-            self._schedule.saves.announce(self._engine.steps + 1)
+            elif engine.is_protected and not engine.is_followed:
+                self._guarded(lambda: self._schedule.saves.announce(engine.steps + 1))
 
     # -- the engine's reports, in the order of a step ------------------------------------------------------------------
 
@@ -152,8 +140,8 @@ class Checkpointer(ReleasedCheckpointer):
         if state is WriterState.COPYING:  # copies from a device were not finished at the step
             self._guarded(lambda: writer.seal_if_done(step))
             state = writer.state
-        if state is not WriterState.COPYING and writer.has_stale_memory():
-            self._guarded(writer.drop_stale_memory)
+        if state is not WriterState.COPYING and not writer.copier.keeps(writer.vault.memories):
+            self._guarded(lambda: writer.copier.keep(writer.vault.memories))  # drop what the vault has freed
         if schedule.is_late():
             self._guarded(schedule.send_pace)
         if state is not WriterState.COPYING and (missed := schedule.missed_before(step, self._engine.started_at or 0)):
@@ -176,7 +164,7 @@ class Checkpointer(ReleasedCheckpointer):
 
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
         """Handle the first training forward of a step."""
-        engine, player = self._engine, self._replays.player
+        engine, player = self._engine, self.replays.player
         if self._unstarted is not None:
             own, self._unstarted = self._unstarted, None
             with engine.ours:  # it may wait for another rank
@@ -191,7 +179,7 @@ class Checkpointer(ReleasedCheckpointer):
         if engine.steps < self._hashes.until:
             self._guarded(lambda: self._proof.note_batch(engine.steps + 1, hash_of_batch(arguments)))
         if player is not None:
-            self._schedule.meter.replay_s += self._replays.at_forward(player, arguments)
+            self._schedule.meter.replay_s += self.replays.at_forward(player, arguments)
 
     def at_backward(self, tensors: Sequence[torch.Tensor]) -> None:
         """Handle the beginning of a backward from these tensors."""
@@ -216,7 +204,7 @@ class Checkpointer(ReleasedCheckpointer):
                 self._schedule.saves.stepped()
         finally:  # the other ranks wait for this one's findings
             self._proof.stepped()
-        self._replays.stepped(step)
+        self.replays.stepped(step)
 
     def wants_head(self, step: int) -> bool:
         """Return whether the boundary after this step must be at the head of the loop."""
@@ -232,8 +220,8 @@ class Checkpointer(ReleasedCheckpointer):
         self._contents.forget()
         self._collector.forget()
         self._guarded(self._contents.structure.look)
-        if self._replays.player is not None:
-            self._replays.player.forget()
+        if self.replays.player is not None:
+            self.replays.player.forget()
 
     def release(self) -> None:
         """Release the tensors of a model or an optimizer that the program has dropped.
@@ -243,7 +231,7 @@ class Checkpointer(ReleasedCheckpointer):
         self._contents.forget()
         self._collector.forget()
         if self._engine.outside():
-            models, player = len(self._engine.objects.roots), self._replays.player
+            models, player = len(self._engine.objects.roots), self.replays.player
             if self._writer.state is WriterState.COPYING and not models:
                 self._guarded(self._writer.seal)
             if player is not None and models < player.models:
@@ -322,7 +310,7 @@ class Checkpointer(ReleasedCheckpointer):
             is_unsized = self._writer.state is WriterState.UNSIZED
             is_measured = is_unsized and guesses is not None and not torch.cuda.is_initialized()
             are_spent = moment[1] is None and self._gradients.are_spent(if_unknown=is_measured)
-            state = contents.state(*moment, guesses, process_id=self._hashes.process, unsought=unsought)
+            state = contents.state(moment, guesses, process_id=self._hashes.process, unsought=unsought)
             snapshot = self._collector.collect(state, guesses, are_spent=are_spent)
         unsought = unsought or (contents.hidden and f"{contents.hidden} changes and cannot be seen into")
         if unsought != self._unsought:

@@ -1,5 +1,4 @@
-"""Collect what a snapshot holds beside model and optimizer: the program's variables, the route to its loop, and
-notes."""
+"""Collect what a snapshot holds beside model and optimizer: the variables, the route to the loop, and notes."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ from lmres.adapters.capture.copy_cuda import wait_for_streams
 from lmres.adapters.capture.fingerprint import Late, Sample, spread
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.program import generators, process, tuning
-from lmres.adapters.program.engine import Arguments, ProgramEngine
+from lmres.adapters.program.engine import Arguments, Moment, ProgramEngine
 from lmres.adapters.program.loaders.passes import Passes
 from lmres.adapters.program.loaders.sources import Sources
 from lmres.adapters.program.outputs import places
@@ -36,7 +35,7 @@ from lmres.adapters.program.route import Route
 from lmres.adapters.program.structure import Structure, StructureChange
 from lmres.adapters.proof.step_hashes import awaited, hash_of_batch
 from lmres.adapters.replay import machine
-from lmres.adapters.snapshots.notes import SetUpNotes, SnapshotNotes
+from lmres.adapters.snapshots.captured import FIRST_GRAPH, FIRST_RNG, GRAPH, SetUpNotes, SnapshotNotes
 from lmres.adapters.spi.registry import framework_of, managed
 from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
@@ -46,9 +45,6 @@ from lmres.adapters.variables.tensors import ValueSource
 from lmres.adapters.variables.walk import Walk, walk
 from lmres.errors import CaptureError
 
-GRAPH = "graph of the variables"
-FIRST_GRAPH = "graph at the end of the set-up"
-FIRST_RNG = "generators at the first start"
 ARGUMENTS, LEFT = f"{BESIDE}arguments", f"{BESIDE}left by ended loops"
 LIFE_VARIABLES = (
     "MASTER_ADDR",
@@ -64,6 +60,8 @@ LIFE_VARIABLES = (
     "LM_RESILIENCY_GENERATION",
 )
 UPDATED_BYTES = 1 << 20
+_ARE_DROPPED = "the loop begins by dropping its gradients"
+"""A key of ``learned``."""
 
 
 class ProgramContents:
@@ -102,13 +100,18 @@ class ProgramContents:
         found = self.walk(scopes(frame, of_set_up=True) | self.beside())
         self._first_graph, self._first_settings = nodes.encode(found.graph), process.settings()
         self._coming_folders = places.coming_folders(found.graph)
+        life = {name: os.environ.get(name, "") for name in LIFE_VARIABLES}
+        files, source = (each.names.get("__file__") for each in scopes(frame).values() if each.names is not None), 0
+        for name in {each for each in files if type(each) is str and is_program(each)}:
+            with contextlib.suppress(OSError):
+                source ^= zlib.crc32(Path(name).read_bytes())
         self.set_up = SetUpNotes(
             built=tuning.built_settings(self._engine.objects),
             numbers=command_numbers(),
-            life=life(),
+            life={**life, "pid": str(os.getpid()), "host": socket.gethostname()},
             generators=generators.origins(generators.states({})),
             files=places.written_files(),
-            source=source_digest(frame),
+            source=source,
             machine=machine.kind(),
         )
         return found
@@ -159,24 +162,9 @@ class ProgramContents:
                 stack.enter_context(framework_of(root).shown(root))
             yield
 
-    def state(
-        self,
-        frame: FrameType,
-        arguments: Arguments | None,
-        guesses: list[Guess] | None,
-        *,
-        process_id: int,
-        unsought: str,
-    ) -> TrainingState:
-        """Return the training state for a snapshot.
-
-        Args:
-            frame: The innermost one of the program.
-            arguments: Those of the forward that begins; None at the head of a loop.
-            guesses: See ``Collector``.
-            process_id: ``StepHashes.process``.
-            unsought: Why the loop cannot be sought, or an empty text.
-        """
+    def state(self, moment: Moment, guesses: list[Guess] | None, *, process_id: int, unsought: str) -> TrainingState:
+        """Return the training state for a snapshot. ``guesses``: see ``Collector``. The others go into its notes."""
+        frame, arguments = moment
         engine, objects = self._engine, self._engine.objects
         route, left = engine.loops.route(frame)
         is_in_loop = bool(route.running)
@@ -226,11 +214,8 @@ class ProgramContents:
         read_again = {id(graph[at]) for index in counted for at, _ in opaque.inside(graph, [index])}
 
         def is_hidden(node: nodes.GraphNode) -> bool:
-            has_changed = (
-                node.kind in (Kind.UNKNOWN, Kind.LONG)
-                and node.first is not None
-                and node.data != first[node.first].data
-            )
+            is_hashed = node.kind in (Kind.UNKNOWN, Kind.LONG)
+            has_changed = is_hashed and node.first is not None and node.data != first[node.first].data
             return (node.kind is Kind.HIDDEN or has_changed) and id(node) not in read_again
 
         labels = sorted({node.label for node in graph if node.kind >= Kind.LONG and is_hidden(node)})
@@ -292,16 +277,6 @@ def states_of(optimizer: torch.optim.Optimizer, number: int) -> Iterator[tuple[t
                 yield each, (number, positions.get(id(parameter), -1), str(key))
 
 
-def source_digest(frame: FrameType) -> int:
-    """Return a hash of the program's own modules, as they are on the disk."""
-    names = (each.names.get("__file__") for each in scopes(frame).values() if each.names is not None)
-    digest = 0
-    for name in {each for each in names if type(each) is str and is_program(each)}:
-        with contextlib.suppress(OSError):
-            digest ^= zlib.crc32(Path(name).read_bytes())
-    return digest
-
-
 def command_numbers() -> dict[str, float]:
     """Return the numbers in the command line, by their options. The rest is not captured, since it may hold secrets."""
     numbers = {}
@@ -313,7 +288,34 @@ def command_numbers() -> dict[str, float]:
     return numbers
 
 
-def life() -> dict[str, str]:
-    """Return the texts that identify this process, by label."""
-    life = {name: os.environ.get(name, "") for name in LIFE_VARIABLES}
-    return {**life, "pid": str(os.getpid()), "host": socket.gethostname()}
+class Gradients:
+    """Learns whether a loop drops its gradients between its head and its first forward.
+
+    Many loops begin with ``zero_grad()``. At the head they still have the last gradients, which are as large as the
+    model and would be stored for each rank. A state has zeros in their place. The next forward confirms that, for each
+    state: while ``are_watched``, call ``were_dropped`` there."""
+
+    def __init__(self, engine: ProgramEngine) -> None:
+        self.are_watched = self._are_left_out = False
+        self._engine = engine
+
+    @property
+    def are_unknown(self) -> bool:
+        return self.are_watched and _ARE_DROPPED not in self._engine.learned
+
+    def are_spent(self, *, if_unknown: bool) -> bool:
+        """Return whether the state at this head does without the gradients."""
+        known = self._engine.learned.get(_ARE_DROPPED)
+        self.are_watched = known is not False and self._exist()
+        self._are_left_out = self.are_watched and (if_unknown if known is None else known)
+        return self._are_left_out
+
+    def were_dropped(self) -> bool:
+        """Return False if the last state lacks gradients that the program still has."""
+        self.are_watched = False
+        are_dropped = self._engine.learned[_ARE_DROPPED] = not self._exist()
+        return are_dropped or not self._are_left_out
+
+    def _exist(self) -> bool:
+        objects = self._engine.objects
+        return any(each.is_leaf and each.grad is not None for each in objects.parameters(objects.modules()))

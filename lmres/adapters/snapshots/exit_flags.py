@@ -32,7 +32,8 @@ class ExitFlags:
         running = stack(frame)
         loops = [loop.statement.node for each in running for loop in function_of(each).running(each)]
         tests = [node.test for loop in loops for node in _ends(loop)]
-        owners: list[Mapping[str, object]] = [*(each.f_globals for each in running), *_namespaces(found)]
+        classes = {base for kind in set(map(type, found.objects)) for base in kind.__mro__}
+        owners: list[Mapping[str, object]] = [*(each.f_globals for each in running), *map(vars, classes)]
         called = [code for code in _codes(_names(loops), owners) if _EXITS.intersection(code.co_names)]
         self._names = _read_by(tests, owners).union(*(code.co_names for code in called))
         inner = [node.test for loop in loops[-1:] for node in _ends(loop)]
@@ -116,10 +117,6 @@ def _read_by(tests: list[ast.expr], owners: list[Mapping[str, object]]) -> set[s
     """Return the names in these conditions, and in the functions that they name."""
     names = _names(tests)
     return names.union(*(code.co_names for code in _codes(names, owners)))
-
-
-def _namespaces(found: Walk) -> list[Mapping[str, object]]:
-    return [vars(base) for base in {base for kind in set(map(type, found.objects)) for base in kind.__mro__}]
 
 
 def _codes(names: set[str], owners: list[Mapping[str, object]]) -> list[CodeType]:

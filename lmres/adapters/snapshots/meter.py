@@ -24,11 +24,6 @@ STEP_S = 60e-6
 _CPUCLOCK_SCHED = 2
 
 
-def patches_s(*, steps: int, modules: int) -> float:
-    """Return about how many seconds the patches added to these steps."""
-    return steps * (modules * INNER_CALL_S + STEP_S)
-
-
 class Meter:
     """Sums up the costs between two captures. The vault serves ``ranks`` workers."""
 

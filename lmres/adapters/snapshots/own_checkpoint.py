@@ -54,41 +54,35 @@ class OwnCheckpoints:
 
     def _noticing(self, original: Callable[..., object], saves: bool = True) -> Callable[..., object]:
         def call(*args: object, **kwargs: object) -> object:
-            loads = not saves or any(type(each) is str and each == "rb" for each in args[1:])
             if not any(issubclass(type(each), io.BytesIO) for each in args) or not _is_pickling(sys._getframe(1)):
-                if loads:
-                    self._loading()
+                path = next(filter(None, map(_path_of, (*args, *kwargs.values()))), "")
+                if not saves or any(type(each) is str and each == "rb" for each in args[1:]):
+                    self._loading(path)
                 else:
-                    self._saving(is_async=getattr(original, "__name__", "") == "async_save")
-                self._tell((*args, *kwargs.values()), loads=loads)
+                    self._saving(path, is_async=getattr(original, "__name__", "") == "async_save")
             return original(*args, **kwargs)
 
         return call
 
-    def _tell(self, arguments: Iterable[object], *, loads: bool) -> None:
-        phase, path = self._engine.phase, next(filter(None, map(_path_of, arguments)), "")
-        if phase == "seek" or (loads and phase == "live") or not path:
-            return
-        if not loads:
-            self._report.saves(path)
-            return
-        try:
-            written_s = os.stat(path).st_mtime  # noqa: PTH116
-        except (OSError, ValueError):  # the program's own call says that
-            written_s = 0.0
-        self._report.loads(path, written_s if written_s >= self._job_began_s else 0.0)
-
-    def _loading(self) -> None:
+    def _loading(self, path: str) -> None:
         if self._engine.phase == "setup" and self.before_load is None:
             running = scopes(sys._getframe()).values() if self._engine.resume_step else ()
             found = [each for scope in running for each in scope.variables().items()]
             self.before_load = {(name, value) for name, value in found if type(value) in (int, float, bool)}
+        if path and self._engine.phase not in ("seek", "live"):
+            try:
+                written_s = os.stat(path).st_mtime  # noqa: PTH116
+            except (OSError, ValueError):  # the program's own call says that
+                written_s = 0.0
+            self._report.loads(path, written_s if written_s >= self._job_began_s else 0.0)
 
-    def _saving(self, *, is_async: bool) -> None:
+    def _saving(self, path: str, *, is_async: bool) -> None:
         for each in self.before_save:
             each(is_async or threading.current_thread() is not threading.main_thread())
         if self._engine.phase == "live" and self._engine.outside():
             self.on_save()
+        if path and self._engine.phase != "seek":
+            self._report.saves(path)
 
 
 def _is_pickling(frame: FrameType | None) -> bool:

@@ -30,15 +30,8 @@ class CanNotSave(Exception):
 class WorkerPause:
     """Pauses this worker when the agent requests it. ``round_s``: returns ``WorkerVault.round_s``."""
 
-    def __init__(
-        self,
-        agent: Reporter,
-        now_s: Callable[[], float] = time.monotonic,
-        sleep: Callable[[float], None] = time.sleep,
-        *,
-        round_s: Callable[[], float] = lambda: 0.0,
-    ) -> None:
-        self._agent, self._now_s, self._sleep, self._round_s = agent, now_s, sleep, round_s
+    def __init__(self, agent: Reporter, *, round_s: Callable[[], float] = lambda: 0.0) -> None:
+        self._agent, self._round_s = agent, round_s
         self._ignored = 0
         """A request that came too late, or has lasted too long."""
         self._saved = self._last = 0
@@ -59,9 +52,9 @@ class WorkerPause:
 
     def pause(self, step: int, save: Callable[[], bool]) -> None:
         """Pause until the agent lets go. ``save`` is called until it returns True (saved) or raises CanNotSave."""
-        agent, has_reported, marked_s, began_s = self._agent, False, float("-inf"), self._now_s()
+        agent, has_reported, marked_s, began_s = self._agent, False, float("-inf"), time.monotonic()
         while 0 < (requested := agent.pause_at()) <= step:
-            now_s, is_rehearsal, is_past = self._now_s(), requested == self._saved, NEXT < requested < step
+            now_s, is_rehearsal, is_past = time.monotonic(), requested == self._saved, NEXT < requested < step
             if is_rehearsal and step < self._last:
                 return
             if now_s >= began_s + self.limit_s or (is_past and not is_rehearsal):
@@ -79,7 +72,7 @@ class WorkerPause:
             if now_s - marked_s >= _MARK_S:
                 marked_s = now_s
                 agent.alive()
-            self._sleep(_POLL_S)
+            time.sleep(_POLL_S)
         self._saved = 0
 
     def _save(self, step: int, save: Callable[[], bool]) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from lmres.adapters.proof import ranks
-from lmres.adapters.snapshots.meter import Meter, patches_s
+from lmres.adapters.snapshots.meter import INNER_CALL_S, STEP_S, Meter
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.coordinator import AgreedSteps
 from lmres.gemini.protocol.pace import OVERDUE_S, CapturePace
@@ -53,7 +53,10 @@ class SnapshotSchedule:
         """Return whether the boundary after this step gets a snapshot. This runs twice in every step."""
         agreed = self._vault.agreed
         if agreed is not self._agreed:
-            self._follow(agreed)
+            self._agreed = agreed
+            if self.pace.is_measured:
+                self.pace.interval = agreed.interval or self._settings.first_interval_steps
+                self._on_intervals(self.pace.interval, agreed.replay_interval)
         if self.is_forced(step):
             return Urgency.FORCED if self._may_force else Urgency.WANTED
         if self.pace.is_due(step) or self._is_requested:
@@ -71,12 +74,6 @@ class SnapshotSchedule:
     def request(self) -> None:
         """Want a snapshot at the next boundary that can have one."""
         self._is_requested = True
-
-    def _follow(self, agreed: AgreedSteps) -> None:
-        self._agreed = agreed
-        if self.pace.is_measured:
-            self.pace.interval = agreed.interval or self._settings.first_interval_steps
-            self._on_intervals(self.pace.interval, agreed.replay_interval)
 
     # -- what has become of a step
 
@@ -99,7 +96,7 @@ class SnapshotSchedule:
 
     def began(self, step: int, modules: int) -> None:
         """Note that a capture begins, and measure what protection has cost since the last one."""
-        span = self.meter.cut(steps=max(1, self._steps), steps_s=patches_s(steps=self._steps, modules=modules))
+        span = self.meter.cut(steps=max(1, self._steps), steps_s=self._steps * (modules * INNER_CALL_S + STEP_S))
         if self._is_measuring:
             self.pace.passed(span)
             self.send_pace()
@@ -129,13 +126,8 @@ class SnapshotSchedule:
         return due if due > max(self._last_step, started_at) else 0
 
     def report_missed(self, missed: int, step: int, *, is_put_off: bool) -> None:
-        """Have the other ranks drop a missed step, and ask for an extra step as soon as a buffer is free.
-
-        Args:
-            missed: What ``missed_before`` has returned.
-            step: The step of the present boundary.
-            is_put_off: The program's state is unfit for a snapshot, which the user learns in another way.
-        """
+        """At the boundary of ``step``, have the other ranks drop a ``missed`` one, and ask for an extra step as soon as
+        a buffer is free. ``is_put_off``: the state is unfit for a snapshot, which the user learns in another way."""
         pace, vault = self.pace, self._vault
         step_s = pace.step_s or self.meter.since_s / max(1, self._steps)
         work_s = (self._steps - 1) * step_s  # this boundary may still capture

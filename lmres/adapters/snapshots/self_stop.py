@@ -96,7 +96,7 @@ class Causes:
         if self._reached.step == step:
             return self._reached
         first = _places(baseline := self._contents.baseline.graph, names)
-        flags = {key: truth for key, each in small_values(walked, names).items() if (truth := _truth(each)) is not None}
+        flags = {key: bool(_number(each)) for key, each in small_values(walked, names).items() if _is_flag(each)}
         if names and (not flags or any(truth != (first.get(key) in (True, 1)) for key, truth in flags.items())):
             return Stop(step, "clock", sorted(names - {""}))
         before = Walk(graph=baseline, objects=[None] * len(baseline), tensors={}, parts={})
@@ -180,8 +180,7 @@ def _number(value: Any) -> Any:
     return number if type(number) in NUMBERS else None
 
 
-def _truth(value: Any) -> bool | None:
-    """Return None for what is no flag, such as seconds."""
+def _is_flag(value: Any) -> bool:
+    """Return whether a small value is a truth value, and no time."""
     number = _number(value)
-    is_flag = type(number) is bool or (type(number) is int and number in (0, 1))
-    return bool(number) if is_flag or (type(value) is torch.Tensor and number % 1 == 0) else None
+    return bool(number % 1 == 0) if type(value) is torch.Tensor else type(number) in (bool, int) and number in (0, 1)

@@ -49,7 +49,7 @@ class WriterState(Enum):
     """A thread or a device writes into a buffer."""
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)
 class _Capture:
     """The data of ``WriterState.COPYING``.
 
@@ -111,7 +111,7 @@ class SnapshotWriter:
         self.copier = Copier()
         self.nonfinite_step = -1
         """The last step that has no snapshot because its parameters are not finite."""
-        self._engine, self._vault, self._report = engine, vault, report
+        self._engine, self.vault, self._report = engine, vault, report
         self._schedule, self._hashes, self._topology = schedule, hashes, topology
         self._reservation = _Reservation()
         self._capture: _Capture | None = None
@@ -135,21 +135,17 @@ class SnapshotWriter:
         """Request buffers for a state of these sizes. ``layout``: see ``WorkerVault.reserve``."""
         wanted = self._reservation
         wanted.grow(shared_bytes, own_bytes, varying_bytes)
-        self._vault.reserve(shared_bytes=wanted.shared_bytes, own_bytes=wanted.own_bytes, layout=layout)
+        self.vault.reserve(shared_bytes=wanted.shared_bytes, own_bytes=wanted.own_bytes, layout=layout)
 
     def make_room(self, state: CollectedState, layout: Layout) -> None:
         """Request larger buffers if this state does not fit."""
         if not self._reservation.fits(layout):
             self.copier.prepare_for(state)
-            kind = equals(state, machine.kind())
-            self.reserve(layout.shared_bytes, layout.own_bytes, kind, varying_bytes=_varying_bytes(state))
-
-    def has_stale_memory(self) -> bool:
-        """Return whether the copier holds memory that the vault has freed. Then call ``drop_stale_memory``."""
-        return not self.copier.keeps(self._vault.memories)
-
-    def drop_stale_memory(self) -> None:
-        self.copier.keep(self._vault.memories)
+            # The batch and the program's variables on a device may have other shapes each time.
+            names = {item for _, item in state.meta["extra_tensors"]}
+            on_device = (item for item in state.own if item.tensor.is_cuda or item.parts)
+            varying = sum(item.tensor.nbytes for item in on_device if item.name in names)
+            self.reserve(layout.shared_bytes, layout.own_bytes, equals(state, machine.kind()), varying_bytes=varying)
 
     # -- a capture begins
 
@@ -161,26 +157,26 @@ class SnapshotWriter:
     def poll_forced(self, step: int, collect: Collect, *, waits_for_copies: bool) -> bool:
         """Capture exactly this step. Call it until it returns True: see ``WorkerVault.poll_forced``."""
         self.seal()
-        return self._vault.poll_forced(
+        return self.vault.poll_forced(
             step, lambda: self._begin(step, collect) and self.seal(), waits_for_copies=waits_for_copies
         )
 
     def _begin(self, step: int, collect: Collect) -> bool:
         """Return whether the copy has begun."""
         began_s = time.perf_counter()
-        grant = self._vault.poll_grant(step)
+        grant = self.vault.poll_grant(step)
         if grant is None and self.state is not WriterState.UNSIZED:
             return False
         guesses: list[Guess] = []
         state = collect(guesses)
         if state is None:
             if grant is not None:
-                self._vault.discard(grant)
+                self.vault.discard(grant)
             return False
         layout = plan_layout(state)
         if not self._reservation.fits(layout):
             if grant is not None:
-                self._vault.discard(grant)
+                self.vault.discard(grant)
             self.make_room(state, layout)
             grant = self._await_grant(step) if grant is not None else None
         if grant is None or not self.copier.prepare_for(state, grant.shared, grant.own):
@@ -191,27 +187,21 @@ class SnapshotWriter:
         self._schedule.began(step, modules=sum(1 for root in roots for _ in root.modules()))
         blocked_s = time.perf_counter() - began_s
         self._hashes.follow(step)
-        self._capture = _Capture(
-            grant=grant,
-            step=step,
-            layout=layout,
-            equals=equals(state, machine.kind()),
-            copy=self.copier.start(
-                state,
-                layout,
-                shared=grant.shared,
-                own=grant.own,
-                stores_shared=grant.stores_shared,
-                wants_checksum=grant.wants_checksum,
-            ),
-            blocked_s=blocked_s,
-            guesses=guesses,
+        kind = equals(state, machine.kind())
+        copy = self.copier.start(
+            state,
+            layout,
+            shared=grant.shared,
+            own=grant.own,
+            stores_shared=grant.stores_shared,
+            wants_checksum=grant.wants_checksum,
         )
+        self._capture = _Capture(grant, step, layout, kind, copy, blocked_s, guesses)
         return True
 
     def _await_grant(self, step: int) -> Grant | None:
         """Return the larger buffer if it comes soon. Else an extra step replaces this one."""
-        vault, end_s = self._vault, time.monotonic() + GROWTH_S
+        vault, end_s = self.vault, time.monotonic() + GROWTH_S
         while (grant := vault.poll_grant(step)) is None and vault.agreed.not_before <= step:
             if time.monotonic() >= end_s:
                 break
@@ -243,14 +233,14 @@ class SnapshotWriter:
             return False
         copied = capture.copy.finish()
         if not settle_all(capture.guesses) or capture.is_withdrawn or copied.torn or not copied.finite:
-            self._vault.discard(capture.grant)
+            self.vault.discard(capture.grant)
             if not copied.finite and not capture.is_withdrawn:
                 self.nonfinite_step = capture.step
-                self._vault.not_finite(capture.step, layout=capture.equals)
+                self.vault.not_finite(capture.step, layout=capture.equals)
                 self._report.nonfinite(capture.step)
             return False
         blocking_ms = capture.blocked_s * 1000 + copied.blocking_ms
-        self._vault.seal(
+        self.vault.seal(
             capture.grant,
             step=capture.step,
             shared_length=capture.layout.shared_bytes,
@@ -275,7 +265,7 @@ class SnapshotWriter:
         if self._capture is not None and self._capture.step in steps:
             self._capture.is_withdrawn = True
         for step in set(steps).intersection(self._sealed):
-            self._vault.withdraw(step)
+            self.vault.withdraw(step)
 
     def abandon(self) -> None:
         """Forget the present capture."""
@@ -285,9 +275,3 @@ class SnapshotWriter:
 def settle_all(guesses: Sequence[Guess]) -> bool:
     """Settle each guess, also after a wrong one. Return whether all were right."""
     return sum(not guess.settle() for guess in guesses) == 0
-
-
-def _varying_bytes(state: CollectedState) -> int:
-    """Return the size of the batch and of the program's variables on a device, whose shapes may vary."""
-    names = {item for _, item in state.meta["extra_tensors"]}
-    return sum(item.tensor.nbytes for item in state.own if (item.tensor.is_cuda or item.parts) and item.name in names)

@@ -1,26 +1,16 @@
-"""Compare the graphs of two walks, part by part from their scopes on. This is pure."""
+"""Compare the graphs of two walks, part by part from their scopes on."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
+from lmres.adapters.variables import nodes
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import (
-    BESIDE,
-    IMMUTABLE,
-    Graph,
-    GraphNode,
-    Kind,
-    Part,
-    PartKey,
-    is_node,
-    path_of,
-    same,
-)
+from lmres.adapters.variables.nodes import BESIDE, IMMUTABLE, Graph, GraphNode, Kind, Part, PartKey, is_node, same
 from lmres.adapters.variables.opaque import is_opaque
-from lmres.adapters.variables.scopes import OF_ANYONE
+from lmres.adapters.variables.scopes import OF_ANYONE, is_own_module
 from lmres.adapters.variables.tensors import Described, ValueSource
 from lmres.adapters.variables.values import SHARED
 from lmres.adapters.variables.views import REFERENCE
@@ -33,7 +23,6 @@ class VariableDifference(NamedTuple):
     """A place that does not hold what it held when it was captured.
 
     Attributes:
-        path: The name of the place.
         then: What it held: a plain value, or the description of an object.
         now: What it holds.
         first: What it held at the end of the earlier set-up.
@@ -96,11 +85,8 @@ def is_unchanged(graph: Graph, part: Part, first: Graph, was: Part) -> bool:
     node, old = graph[part[0]], first[was[0]]
     if node.kind not in IMMUTABLE:
         return bool(node.first == was[0])
-    return (
-        node.label == old.label
-        and len(node.items) == len(old.items)
-        and (node.kind is Kind.SCOPE or same(node.data, old.data))
-    )
+    has_same_data = node.kind is Kind.SCOPE or same(node.data, old.data)
+    return node.label == old.label and len(node.items) == len(old.items) and has_same_data
 
 
 def unassigned(node: GraphNode, first: GraphNode | None) -> dict[PartKey, Part]:
@@ -124,18 +110,13 @@ def differences(
     then: Graph,
     first: Graph,
     now: Graph,
-    is_own_module: Callable[[str], bool],
     left: Collection[int] = (),
     lost: Collection[int] = (),
     unseen: list[str] | None = None,
 ) -> Iterator[VariableDifference]:
-    """Yield what is not in ``now`` as it was in ``then``.
+    """Yield what is not in the graph ``now`` as it was in the captured one, ``then``, whose baseline is ``first``.
 
     Args:
-        then: The captured graph.
-        first: Its baseline.
-        now: The graph of this process.
-        is_own_module: Whether a module of this name is the program's.
         left: The nodes of ``then`` that are not compared.
         lost: Those that are known to differ.
         unseen: Gets the objects that the loop has made, and that cannot be compared.
@@ -144,7 +125,7 @@ def differences(
     waiting = deque[_Visit]()
     for name, part in then[0].parts().items():
         if name[0] != BESIDE and name in here:
-            path, is_own = path_of("", then[0], name), is_own_module(name.partition(":")[0])
+            path, is_own = nodes.path_of("", then[0], name), is_own_module(name.partition(":")[0])
             waiting.append(_Visit(path, part, here[name], before.get(name, MISSING), MISSING, is_own))
     seen = set(left)
     while waiting:
@@ -179,7 +160,7 @@ def differences(
             for at, part in _parts(then, node).items():
                 if is_node(part) or not same(part, theirs.get(at, MISSING)):
                     b, was, began = (parts.get(at, MISSING) for parts in (theirs, olds, firsts))
-                    waiting.append(_Visit(path_of(path, node, at), part, b, was, began, is_own))
+                    waiting.append(_Visit(nodes.path_of(path, node, at), part, b, was, began, is_own))
             if (count := len(theirs) - len(other.names)) > len(node.items) and node.kind is not Kind.SCOPE:
                 is_settled = old is not None and len(old.items) == len(node.items)
                 yield VariableDifference(f"the length of {path}", len(node.items), count, MISSING, is_settled, is_own)
@@ -221,17 +202,12 @@ def _is_alike(then: GraphNode, now: GraphNode) -> bool:
         return False
     if then.kind in (Kind.TENSOR, Kind.ARRAY):
         a, b = Described(*then.data), Described(*now.data)
-        is_compared = a.holds == b.holds == ValueSource.CONSTANT
-        return a.holds == ValueSource.KEPT or (
-            a.shape == b.shape and a.dtype == b.dtype and (not is_compared or a.where == b.where)
-        )
+        is_other_constant = a.holds == b.holds == ValueSource.CONSTANT and a.where != b.where
+        return a.holds == ValueSource.KEPT or (a.shape == b.shape and a.dtype == b.dtype and not is_other_constant)
     if then.kind is Kind.FILE:
         return "r" not in then.data[1] or same(then.data[3], now.data[3])
-    if then.kind is Kind.PASS:  # the loaders report for themselves
-        return True
-    return (
-        then.kind not in (Kind.VALUE, Kind.STATE, Kind.GENERATOR) or then.label == SHARED or same(then.data, now.data)
-    )
+    is_compared = then.kind in (Kind.VALUE, Kind.STATE, Kind.GENERATOR)  # the loaders report for themselves
+    return not is_compared or then.label == SHARED or same(then.data, now.data)
 
 
 def _shown(graph: Graph, part: Part) -> object:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from collections.abc import Container, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import msgspec
 
@@ -27,6 +27,7 @@ MAX_TEXT = 1024
 BESIDE = "<"
 """Begins the attributes of the first node that are no scopes, such as the list of the optimizers."""
 _LARGE_INT, _ODD_TEXT = 1, 2
+_T = TypeVar("_T")
 _RECORDS = ("builtins:dict", "builtins:list")
 
 
@@ -82,6 +83,11 @@ class GraphNode(msgspec.Struct, array_like=True):
         found: dict[Any, Any] = dict(zip(self.names, self.values, strict=True))
         found.update(zip(self.places(), self.items, strict=True))
         return found
+
+    def set_parts(self, places: Container[object], part: Part) -> None:
+        """Put a part into these places, which are keys of ``parts``."""
+        self.values = [part if name in places else each for name, each in zip(self.names, self.values, strict=True)]
+        self.items = [part if at in places else each for at, each in zip(self.places(), self.items, strict=True)]
 
     @property
     def is_record(self) -> bool:
@@ -140,7 +146,7 @@ def encode(value: object) -> bytes:
         return msgspec.msgpack.encode(_spelled(value))
 
 
-def decode(data: bytes | memoryview, kind: object = Graph) -> Any:
+def decode(data: bytes | memoryview, kind: type[_T]) -> _T:
     """Raises MsgspecError."""
     return msgspec.msgpack.decode(data, type=kind, ext_hook=_unspelled)
 

@@ -7,7 +7,7 @@ import os
 import re
 import sys
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Sequence
 from dataclasses import dataclass
 from inspect import CO_OPTIMIZED
 from pathlib import Path
@@ -60,18 +60,13 @@ def stack(frame: FrameType | None) -> list[FrameType]:
     and lmres are left out, and so is whatever has started the main module."""
     found = []
     while frame is not None:
-        module = module_of(frame)
-        if module.partition(".")[0] not in _MACHINERY or _is_own_code(frame):
+        module, source = module_of(frame), frame.f_code.co_filename
+        if module.partition(".")[0] not in _MACHINERY or (not source.startswith("<") and is_program(source)):
             found.append(frame)
             if module == "__main__" and frame.f_code.co_name == "<module>":
                 break
         frame = frame.f_back
     return found[::-1]
-
-
-def _is_own_code(frame: FrameType) -> bool:
-    source = frame.f_code.co_filename
-    return not source.startswith("<") and is_program(source)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,19 +124,15 @@ def scopes(frame: FrameType | None, *, of_set_up: bool = False) -> dict[str, Sco
 
 
 @functools.lru_cache(maxsize=1)
-def _own_modules(count: int, main: object) -> tuple[dict[str, object], ...]:
+def _own_modules(count: int, main: object) -> Sequence[dict[str, object]]:
     """Return the globals of the modules in the folder of the main module, or below it. ``count``: the number of
     imported modules, so that they are searched again after an import."""
-    first = getattr(main, "__file__", None)
-    return tuple(_modules_below(f"{Path(first).absolute().parent}/")) if first is not None else ()
-
-
-def _modules_below(folder: str) -> Iterator[dict[str, object]]:
-    for module in list(sys.modules.values()):
-        names = vars(module) if type(module) is ModuleType else {}
-        source = names.get("__file__")
-        if isinstance(source, str) and is_program(source) and os.path.abspath(source).startswith(folder):  # noqa: PTH100
-            yield names
+    if (first := getattr(main, "__file__", None)) is None:
+        return []
+    folder = f"{Path(first).absolute().parent}/"
+    modules = (vars(each) for each in list(sys.modules.values()) if type(each) is ModuleType)
+    own = (each for each in modules if isinstance(each.get("__file__"), str) and is_program(each["__file__"]))
+    return [each for each in own if os.path.abspath(each["__file__"]).startswith(folder)]  # noqa: PTH100
 
 
 def own_paths(graph: Graph) -> dict[int, str]:

@@ -90,12 +90,8 @@ class Tensors:
         shape = [] if isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin) else list(tensor.shape)
         device = "cuda" if tensor.is_cuda else "cpu"
         node.data = [int(holds), where, shape, NAMES.get(tensor.dtype, ""), device, grad, is_parameter, is_sharded]
-        if (
-            self._is_first
-            and holds == ValueSource.CONSTANT
-            and type(tensor) is torch.Tensor
-            and tensor.nbytes <= self._room
-        ):
+        is_plain_constant = holds == ValueSource.CONSTANT and type(tensor) is torch.Tensor
+        if self._is_first and is_plain_constant and tensor.nbytes <= self._room:
             self._room -= tensor.nbytes
             node.data.append(as_bytes(to_host(tensor.detach())))
 
@@ -124,7 +120,8 @@ class Tensors:
         ]
         if len({storage for _, _, storage in made}) == len(made):
             return
-        bases = {storage: each for _, each, storage in reversed(made) if _is_whole(each)}
+        dense = ((each, storage) for _, each, storage in reversed(made) if each.is_contiguous() and not each.is_conj())
+        bases = {storage: each for each, storage in dense if each.nbytes == storage[1] > 0}
         for node, each, storage in made:
             base = bases.get(storage, each)
             if base is not each and base.dtype == each.dtype and each.numel() and not each.is_conj():
@@ -200,10 +197,6 @@ def _has_values(tensor: torch.Tensor) -> bool:
 def _storage(tensor: torch.Tensor) -> int:
     is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
     return int(tensor.untyped_storage().data_ptr()) if is_dense else -id(tensor)
-
-
-def _is_whole(tensor: torch.Tensor) -> bool:
-    return tensor.is_contiguous() and tensor.nbytes == tensor.untyped_storage().nbytes() > 0 and not tensor.is_conj()
 
 
 def _is_mapped(value: object) -> bool:

@@ -76,9 +76,7 @@ def look(value: object) -> GraphNode:
 
 def show_only(base: type, attributes: Sequence[str]) -> None:
     """Walk only these attributes of a framework's class. The others belong to one process, or to one step."""
-    SPECIAL[base] = lambda value: _with(
-        label_of(type(value)), {n: v for n, v in vars(value).items() if n in attributes}
-    )
+    SPECIAL[base] = lambda each: _with(label_of(type(each)), {n: v for n, v in vars(each).items() if n in attributes})
 
 
 def _viewer(kind: Any) -> Viewer:
@@ -104,8 +102,8 @@ def _viewer(kind: Any) -> Viewer:
     return _unknown if is_unknown or kind is RemovableHandle else _inert
 
 
-def _with(label: str, attributes: dict[str, object], kind: Kind = Kind.OBJECT) -> GraphNode:
-    return GraphNode(kind, label, list(attributes), list(attributes.values()))
+def _with(label: str, attributes: dict[str, object], kind: Kind = Kind.OBJECT, data: object = None) -> GraphNode:
+    return GraphNode(kind, label, list(attributes), list(attributes.values()), data=data)
 
 
 def _inert(value: object) -> GraphNode:
@@ -330,29 +328,24 @@ def _function(value: types.FunctionType) -> GraphNode:
             found[CODE] = names.label_of_code(value)
     if is_own:
         found |= vars(value)
-        found |= {
-            f"<default {at}>": each for at, each in enumerate(value.__defaults__ or ()) if type(each) in CONTAINERS
-        }
+        defaults = enumerate(value.__defaults__ or ())
+        found |= {f"<default {at}>": each for at, each in defaults if type(each) in CONTAINERS}
     elif "__wrapped__" in vars(value):
         found["__wrapped__"] = vars(value)["__wrapped__"]
-    return _named(value, found)
+    return _with(label_of(value), found, data=NAMED)
 
 
 def _class(value: type) -> GraphNode:
     is_data = is_own_module(str(value.__module__)) and not hasattr(value, "__members__")
     held = vars(value).items() if is_data else ()
     found = {name: each for name, each in held if name[:2] != "__" and not hasattr(type(each), "__get__")}
-    return _named(value, found)
-
-
-def _named(value: object, attributes: dict[str, object]) -> GraphNode:
-    return GraphNode(Kind.OBJECT, label_of(value), list(attributes), list(attributes.values()), data=NAMED)
+    return _with(label_of(value), found, data=NAMED)
 
 
 def _builtin(value: Any) -> GraphNode:
     owner = value.__self__
     if owner is None or isinstance(owner, _CODE):
-        return _named(value, {})
+        return _with(label_of(value), {}, data=NAMED)
     return GraphNode(Kind.TUPLE, _BOUND, items=[owner, value.__name__])
 
 
@@ -367,9 +360,8 @@ def _frame(kind: Kind, label: str, scope: Scope) -> GraphNode:
     assigned, unread = flow.variables(offset)
     kept = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if kind is Kind.GENERATOR else ()
     dead = {name for name in unread if name not in kept and not isinstance(found.get(name), (str, int, os.PathLike))}
-    node = _with(label, {name: each for name, each in found.items() if name not in dead}, kind)
+    node = _with(label, {name: each for name, each in found.items() if name not in dead}, kind, sorted(assigned))
     node.items = [frames.on_stack(frame, slot) for slot in flow.iterators(offset) if frames.has_known_layout()]
-    node.data = sorted(assigned)
     return node
 
 

@@ -62,7 +62,6 @@ def walk(
 
     Args:
         roots: Where the walk begins, by names that the next process has too.
-        baseline: What the set-up has made.
         kept: The tensors of the models and optimizers, which are captured with them. Each has its ``where``.
         scratch: Tensors whose memory is left out.
         left_out: Objects that are not entered.
@@ -107,8 +106,10 @@ def walk(
                 tensors.describe(node, value)
             elif node.kind is Kind.ARRAY:
                 tensors.describe_array(node, value)
-            elif node.kind is Kind.SCOPE and is_first:
-                _keep_set_up(node)
+            elif node.kind is Kind.SCOPE and is_first:  # without what the first round of a loop has made
+                held = zip(node.names, node.values, strict=True)
+                old = {name: each for name, each in held if name not in (node.data or ()) or type(each) in ATOMS}
+                node.names, node.values, node.items = list(old), list(old.values()), ()
             elif node.kind is Kind.ITERATOR and is_first:
                 node.names = node.values = ()  # what it has stored is of the first round
             elif node.label == "itertools:cycle" and node.values[0] and _bytes(node.values[0][0]) > MAX_BYTES:
@@ -208,11 +209,3 @@ def _bytes(container: Any) -> int:
     sample = sample_of(container)[:: LONG_FROM // 4] if container else []
     size = sum(each.numel() * each.element_size() for each in leaves(sample) if isinstance(each, torch.Tensor))
     return int(size * len(container) // max(1, len(sample)))
-
-
-def _keep_set_up(scope: GraphNode) -> None:
-    """Leave out of the baseline what the first round of a loop has made."""
-    assigned = scope.data or ()
-    held = zip(scope.names, scope.values, strict=True)
-    kept = {name: value for name, value in held if name not in assigned or type(value) in ATOMS}
-    scope.names, scope.values, scope.items = list(kept), list(kept.values()), ()

@@ -134,7 +134,8 @@ class _SetUps:
         """Return whether the loop has not changed this place, and the new set-up has put something else there."""
         if not compare.is_unchanged(self._graph, part, self.first, was.first):
             return False
-        if live is None and self._is_of_first_round(self._graph[part[0]] if is_node(part) else _holding(part)):
+        is_first_number = self._rules.is_same_start and type(part) in (int, float)
+        if live is None and (is_first_number or (is_node(part) and self._is_of_first_round(self._graph[part[0]]))):
             return False
         if not is_node(was.fresh):
             is_untouched = same(was.fresh, live)
@@ -153,11 +154,6 @@ class _SetUps:
             return False
         is_other = list(node.places()) == list(was.first.places()) != list(was.fresh.places())
         return is_other and bool(was.fresh.items or not self._is_of_first_round(node))
-
-    def is_made_by_head(self, node: GraphNode, live: object) -> bool:
-        """Return whether the head of a loop has made this object. The earlier baseline is from the first forward, so
-        it has such objects."""
-        return id(live) not in self.ids and _view(live, node, looks=False) is not None
 
     def lacks(self, node: GraphNode, live: Any) -> bool:
         """Return whether the set-up has not made this constant. Then the first round had, such as a row in a shuffle
@@ -182,12 +178,7 @@ class _SetUps:
 class GraphWriter:
     """Writes one captured graph into this process, as often as asked. It holds all objects of the set-up.
 
-    Args:
-        graph: The captured graph.
-        tensors: Writes the values of its tensors.
-        rules: What differs between the two processes.
-        first: The baseline of the process that has captured it.
-        fresh: The baseline of this process. Without baselines, all parts are written.
+    ``first``, ``fresh``: the baselines of the earlier process and of this one. Without them, all parts are written.
     """
 
     def __init__(
@@ -334,7 +325,9 @@ class GraphWriter:
     def _twin(self, node: GraphNode, first: GraphNode, live: object, was: _Was) -> int | None:
         """Return the node of this process's set-up whose object gets the captured node, or None."""
         twin = self._set_ups.twin_of(node)
-        if twin is None or (was.first == [node.first] and self._set_ups.is_made_by_head(node, live)):
+        # The head of a loop may have made this object. The earlier baseline is from the first forward, so it has it.
+        is_new_here = was.first == [node.first] and id(live) not in self._set_ups.ids
+        if twin is None or (is_new_here and _view(live, node, looks=False) is not None):
             return None
         found = self._set_ups.objects[twin]
         if found is live or type(found) not in (dict, list) or node.kind is not Kind.OBJECT:
@@ -357,11 +350,8 @@ class GraphWriter:
         view = _view(live, node)
         if node.kind is Kind.VALUE:
             data = self._renamed(node.data) if node.label in values.PATHS else node.data
-            return (
-                live
-                if view and same(view.data, data)
-                else values.make_value(GraphNode(node.kind, node.label, data=data))
-            )
+            is_there = view and same(view.data, data)
+            return live if is_there else values.make_value(GraphNode(node.kind, node.label, data=data))
         if self._set_ups.has_new_size(node, was) and view:
             return live
         items = self._items(node, view, was)[1]
@@ -492,10 +482,8 @@ class GraphWriter:
                 found[place] = key, item
         if view is not None and self._set_ups.has_new_size(node, was) and not self._rules.overrules("", None, None):
             keys = view.keys or [None] * len(view.items)
-            found = {
-                place: found.get(place, (key, item))
-                for place, key, item in zip(view.places(), keys, view.items, strict=True)
-            }
+            present = zip(view.places(), keys, view.items, strict=True)
+            found = {place: found.get(place, (key, item)) for place, key, item in present}
         return None if node.keys is None else [key for key, _ in found.values()], [item for _, item in found.values()]
 
     # -- tensors -------------------------------------------------------------------------------------------------------
@@ -649,10 +637,6 @@ def _view(live: object, node: GraphNode, *, looks: bool = True) -> GraphNode | N
         return node
     view = views.look(live)
     return view if view.label == node.label and (view.data == views.NAMED) is (node.data == views.NAMED) else None
-
-
-def _holding(atom: Part) -> GraphNode:
-    return GraphNode(Kind.TUPLE, "", items=[] if atom is None else [atom])
 
 
 def _is_same(a: object, b: object) -> bool:

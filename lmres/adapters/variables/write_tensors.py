@@ -21,13 +21,8 @@ from lmres.adapters.variables.tensors import Described, ValueSource
 
 
 class TensorWriter:
-    """Writes the tensors and arrays of one graph.
-
-    Args:
-        stored: Their values, by name.
-        strides: Of those that were not contiguous.
-        on_backward: Called if a backward reaches a tensor whose autograd graph was lost.
-    """
+    """Writes the tensors and arrays of one graph, which are ``stored`` by name. Those that were not contiguous have
+    ``strides``. ``on_backward`` is called if a backward reaches a tensor whose autograd graph was lost."""
 
     def __init__(
         self,

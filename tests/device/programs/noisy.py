@@ -25,7 +25,7 @@ def add_noise(optimizer, *_):
 
 register_optimizer_step_post_hook(add_noise)
 if "WITHOUT_MEANS" in os.environ:
-    building.plan = ProgramWriter.read_again = lambda *_: None
+    building.Builder.agree = ProgramWriter.read_again = lambda *_: None
 del sys.argv[0]
 sys.path.insert(0, str(Path(sys.argv[0]).parent))
 runpy.run_path(sys.argv[0], run_name="__main__")

@@ -7,8 +7,8 @@ import pytest
 
 from lmres.adapters.program import process
 from lmres.adapters.resume.changes import Changes
+from lmres.adapters.snapshots.captured import SetUpNotes
 from lmres.adapters.snapshots.contents import command_numbers
-from lmres.adapters.snapshots.notes import SetUpNotes
 from lmres.adapters.snapshots.own_checkpoint import step_of_counters
 from lmres.adapters.variables.compare import Description, VariableDifference
 from lmres.adapters.variables.frames import MISSING
@@ -23,7 +23,6 @@ def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_
         now=SetUpNotes(life=NOW, numbers={"--number": typed[1]}),
         before_load=before_load,
         is_new_job=is_new_job,
-        exists="logs".__eq__,
     )
 
 
@@ -48,7 +47,7 @@ def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_
         ("handle", 0x7F00_0000_0000, 0x7F00_0000_1000, "process"),
         ("hook", Description("a hook"), MISSING, "process"),
         ("out", "out/a", "out/b", "name"),
-        ("out", "logs", "other", "name"),
+        ("out", ".", "other", "name"),
         ("run", "run-12:30", "run-12:45", "name"),
     ],
 )

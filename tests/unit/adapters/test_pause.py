@@ -1,6 +1,7 @@
 """Pause a worker at the agent's request. A sleep only advances the fake clock."""
 
 from collections.abc import Callable, Iterator
+from unittest import mock
 
 import pytest
 
@@ -18,7 +19,10 @@ class Agent:
         self.told: list[tuple[int, int, str]] = []
         self.gone_on: list[int] = []
         self.marks: list[float] = []
-        self.worker_pause = WorkerPause(self, lambda: self.now_s, self.sleep)
+        self.worker_pause = WorkerPause(self)
+
+    def monotonic(self) -> float:
+        return self.now_s
 
     def sleep(self, seconds: float) -> None:
         self.now_s += seconds
@@ -46,7 +50,8 @@ class Agent:
         """Return whether the worker paused at this boundary."""
         if not self.worker_pause.is_asked(step):
             return False
-        self.worker_pause.pause(step, save)
+        with mock.patch("lmres.adapters.snapshots.pause.time", self):
+            self.worker_pause.pause(step, save)
         return True
 
 
@@ -98,7 +103,7 @@ def test_it_continues_after_a_time_limit_and_ignores_that_request() -> None:
 
 def test_a_large_state_may_wait_long_for_its_buffer_but_not_for_ever() -> None:
     agent = Agent((0, 7))
-    agent.worker_pause = WorkerPause(agent, lambda: agent.now_s, agent.sleep, round_s=lambda: 34.0)
+    agent.worker_pause = WorkerPause(agent, round_s=lambda: 34.0)
     agent.boundary(7, lambda: agent.passed_s > 34)
     assert agent.told == [(7, 0, "")] and agent.gone_on == [7]
     assert agent.passed_s == pytest.approx(MAX_PAUSE_S + PAUSE_ROUNDS * 34, abs=0.1)

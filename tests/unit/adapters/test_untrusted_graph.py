@@ -64,7 +64,7 @@ def written(*made: GraphNode, held: Any = None) -> Any:
     graph: Graph = [GraphNode(Kind.SCOPE, "", ["__main__"], [[1]]), GraphNode(Kind.SCOPE, "", ["held"], [[2]]), *made]
     program = Program(held)
     with contextlib.suppress(TypeError, IndexError):  # the comparison may refuse it
-        program.restore(Capture(nodes.decode(nodes.encode(graph)), [], {}))
+        program.restore(Capture(nodes.decode(nodes.encode(graph), Graph), [], {}))
     return program.held
 
 
@@ -192,4 +192,4 @@ def test_an_object_keeps_its_class() -> None:
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x91\x01", msgspec.msgpack.encode([[99, "a"]]), b"cos\nsystem\n."])
 def test_other_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(msgspec.MsgspecError):
-        nodes.decode(data)
+        nodes.decode(data, Graph)

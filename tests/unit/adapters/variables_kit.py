@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.nodes import Graph
-from lmres.adapters.variables.scopes import Scope, is_own_module
+from lmres.adapters.variables.scopes import Scope
 from lmres.adapters.variables.walk import walk
 from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
@@ -30,7 +30,7 @@ class Program:
     def capture(self) -> Capture:
         """Return a state that shares no memory with the program."""
         found = walk(self.roots, self.baseline)
-        graph, first = (nodes.decode(nodes.encode(each)) for each in (found.graph, self.baseline.graph))
+        graph, first = (nodes.decode(nodes.encode(each), Graph) for each in (found.graph, self.baseline.graph))
         return Capture(graph, first, {name: each.detach().clone() for name, each in found.tensors.items()})
 
     def restore(self, capture: Capture, **rules: Any) -> list[compare.VariableDifference]:
@@ -39,7 +39,7 @@ class Program:
         writer = GraphWriter(graph, TensorWriter(tensors), WriteRules(**rules), first, self.set_up)
         writer.write(self.roots)
         now = walk(self.roots, self.baseline).graph
-        return list(compare.differences(graph, first, now, is_own_module, lost=writer.lost))
+        return list(compare.differences(graph, first, now, lost=writer.lost))
 
 
 class Capture(NamedTuple):

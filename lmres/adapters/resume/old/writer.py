@@ -40,29 +40,11 @@ from lmres.adapters.program.registry import KINDS, ProgramObjects
 from lmres.adapters.resume import restore
 from lmres.adapters.resume.attempt import MAX_ITEMS_A_STEP, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.old.loops import (
-    SEQUENCES,
-    ForLoop,
-    begin_at_rounds,
-    for_loops,
-    has_values,
-    inside,
-    library_counters,
-    move_loader,
-    stop_tracing,
-)
+from lmres.adapters.resume.old import loops as old_loops
+from lmres.adapters.resume.old import paths
+from lmres.adapters.resume.old.loops import SEQUENCES, ForLoop, for_loops, has_values, inside, move_loader
 from lmres.adapters.resume.old.notes import IteratorNote, OldNotes, notes_of
-from lmres.adapters.resume.old.paths import (
-    LIBRARY,
-    Setter,
-    assigned_in,
-    old_scopes,
-    plain,
-    read_path,
-    running_in,
-    variable,
-    write_paths,
-)
+from lmres.adapters.resume.old.paths import LIBRARY, Setter, read_path, running_in
 from lmres.adapters.resume.old.phases import Phases, refuse
 from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.snapshots.contents import LEFT
@@ -90,13 +72,13 @@ class OldWriter(VariableWriter):
 
     def __init__(self, attempt: ResumeAttempt, frame: FrameType, changes: Changes) -> None:
         engine, captured, contents = attempt.engine, attempt.captured, attempt.contents
-        stop_tracing()
-        super().__init__(captured)
+        old_loops.stop_tracing()
+        self._is_others = attempt.is_shared or attempt.resharding is not None
+        """Whether another rank has taken the snapshot."""
+        super().__init__(captured, Mover(contents.passes, [], is_others=self._is_others))
         self._attempt, self._engine, self._captured = attempt, engine, captured
         self._notes, self._differences = OldNotes.of(captured), attempt.proof.findings.differences
-        self._shards: dict[str, torch.Tensor] = {}
-        self._scopes = old_scopes(frame)
-        self._mover = Mover(contents.passes, [], is_others=self._is_others)
+        self._scopes = paths.old_scopes(frame)
         self._lent: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._stepped: set[int] = set()
         register_optimizer_step_post_hook(functools.partial(_after_step, self._lent, self._stepped))
@@ -127,7 +109,7 @@ class OldWriter(VariableWriter):
         notes = OldNotes.of(attempt.captured)
         used = notes.recent_optimizers(attempt.captured.step)
         if moves and max(used, default=0) > len(used):  # optimizers have come and gone, as in a loop over folds
-            begin_at_rounds({path: then for path, then in notes.changed.items() if type(then) in _PLAIN})
+            old_loops.begin_at_rounds({path: then for path, then in notes.changed.items() if type(then) in _PLAIN})
 
     @classmethod
     def trains_without_loop(cls, engine: ProgramEngine, frame: FrameType) -> bool:
@@ -139,25 +121,12 @@ class OldWriter(VariableWriter):
     def after_set_up(cls, attempt: ResumeAttempt, frame: FrameType, fresh: Walk, changes: Changes) -> OldWriter:
         return cls(attempt, frame, changes)
 
-    @property
-    def shards(self) -> Mapping[str, torch.Tensor]:
-        return self._shards
-
-    @property
-    def stretch(self) -> float:
-        return self._mover.stretch
-
-    @property
-    def _is_others(self) -> bool:
-        """Whether another rank has taken the snapshot."""
-        return self._attempt.is_shared or self._attempt.resharding is not None
-
     def is_due(self, frame: FrameType, *, moves: bool) -> bool:
         """If the snapshot is of a later loop, leave the running ones."""
         phases, engine = self._phases, self._engine
         if phases.is_leaving:
             return False
-        self._scopes = old_scopes(frame)
+        self._scopes = paths.old_scopes(frame)
         is_sought = moves and not engine.loops.place(frame).problem
         ended = is_sought and phases.ended(self._scopes, has_new_settings=self.has_new_settings or self._is_others)
         if not ended:
@@ -169,10 +138,8 @@ class OldWriter(VariableWriter):
         for at, root in self._counterparts("roots"):
             found["roots"][at] = root
         with contextlib.suppress(StateMismatch), rng.kept_rng():  # the code between the loops needs a trained model
-            contents, resharding = self._attempt.contents, self._attempt.resharding
-            restore.put(
-                self._captured, found, contents, ProgramObjects(), tensors={}, left_out=[], resharding=resharding
-            )
+            attempt = self._attempt
+            restore.put(self._captured, found, attempt.contents, ProgramObjects(), {}, [], attempt.resharding)
         return False
 
     def may_step(self) -> bool:
@@ -208,16 +175,15 @@ class OldWriter(VariableWriter):
 
     def _counterparts(self, kind: str) -> Iterable[tuple[int, Any]]:
         """Pair the known objects with the captured ones that were used last: the others may have been garbage."""
-        here, used = list(getattr(self._engine.objects, kind)), self._captured.notes.used[kind]
+        known = getattr(self._engine.objects, kind)
+        here, used = list(known), self._captured.notes.used[kind]
         if kind == "roots" and not self._phases.left:  # the others have not been called yet, and are searched for
             classes = [each["class"] for each in self._captured.loaded.meta[kind]]
             first = [at for at, step in enumerate(used) if step >= self._captured.step - 1][:1]
             return [(at, here[0]) for at in first if classes[at] == class_name(here[0]) and len(here) == 1]
         numbers = [number for number, _ in self._notes.living[kind]]
         if len(here) > len(used) or kind == "roots":
-            return [
-                (numbers.index(n), each) for n, _, each in getattr(self._engine.objects, kind).all() if n in numbers
-            ]
+            return [(numbers.index(n), each) for n, _, each in known.all() if n in numbers]
         return zip(sorted(sorted(range(len(used)), key=used.__getitem__)[len(used) - len(here) :]), here, strict=True)
 
     def own_generators(self) -> list[Callable[[], object]]:
@@ -225,12 +191,9 @@ class OldWriter(VariableWriter):
             return []
         return generators.kept_by_rank(self._attempt.contents.set_up.generators, self._notes.first_generators)
 
-    def release(self) -> None:
-        self._shards = {}
-
     def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
         is_compared = self.has_new_settings and not self._is_others  # much follows from the rank
-        self._differences += [*self._mover.differences, *map(str, self._settings if is_compared else ())]
+        self._differences += [*self.mover.differences, *map(str, self._settings if is_compared else ())]
         wrapped = (each for root in self._engine.objects.roots for each in root.modules())
         if any(isinstance(each, DistributedDataParallel) and each.process_group.size() > 2 for each in wrapped):
             self._differences.append("the state lacks the order of DDP's buckets, so the last bits may differ")
@@ -259,7 +222,7 @@ class OldWriter(VariableWriter):
             if any(path[0] != LIBRARY for path in in_loops):  # it may only be a launcher
                 found.append(Counters(lost=f"the state {lacks}, so it may make more steps"))
             else:
-                computed = library_counters(self._scopes, self._captured, self._attempt.contents.passes)
+                computed = old_loops.library_counters(self._scopes, self._captured, self._attempt.contents.passes)
                 found.append(computed or refuse(self._captured.step, f"it {lacks}, which would begin again"))
         self._differences += [each.lost for each in found if each.lost]
         return next((each for each in found if each.is_of_loop), Counters())
@@ -276,12 +239,11 @@ class OldWriter(VariableWriter):
             if batches:
                 is_found = loop.count_on(goals, batches[0])
             elif goals or (loop.path[0] != LIBRARY and type(loop.parts[0]) in SEQUENCES):
+                held = [loop.scope.variables().get(name) for name in loop.names]
+                is_there = functools.partial(self._has_batch, loop.names)
                 if goals:
                     loop.renew(self._notes.changed)
-                held = [loop.scope.variables().get(name) for name in loop.names]
-                is_there = (
-                    functools.partial(has_values, goals) if goals else functools.partial(self._has_batch, loop.names)
-                )
+                    is_there = functools.partial(has_values, goals)
                 found = loop.take_until(is_there, limit) if goals or _tensors(held) else {}
                 if found is None and goals and loop is loops[0]:
                     raise TooShort(f"its loop '{loop.text}' does not reach {goals}")
@@ -319,7 +281,7 @@ class OldWriter(VariableWriter):
             if note is not None and not mine.is_in_thread:
                 before = counters.batches if len(here) == 1 else None
                 moved[id(iterator)] = move_loader(
-                    self._mover, iterator, note, epochs, counts, before=before, is_others=self._is_others
+                    self.mover, iterator, note, epochs, counts, before=before, is_others=self._is_others
                 )
             else:
                 self._differences.append("the data order differs: the state lacks the place of a data loader")
@@ -344,7 +306,7 @@ class OldWriter(VariableWriter):
     # -- variables -----------------------------------------------------------------------------------------------------
 
     def _write_variables(self, values: Mapping[str, object], arguments: Arguments | None) -> None:
-        notes, assigned = self._notes, assigned_in(running_in(self._scopes))
+        notes, assigned = self._notes, paths.assigned_in(running_in(self._scopes))
         scopes = list(self._scopes.values())
         called = list(itertools.dropwhile(lambda each: not each.is_in_loop, scopes))[1:]
         held = [each.variables() for each in called if each.frame is not None]
@@ -357,7 +319,9 @@ class OldWriter(VariableWriter):
         for at, leaf in enumerate(pytree.tree_leaves(arguments)):
             if setters.pop(f"{_ARGUMENT}{at}", None) and not self._is_others:
                 self._lend(leaf, self._tensor(f"{_ARGUMENT}{at}"))
-        lost = {variable(path) for path in write_paths(self._scopes, setters, assigned) if path[0] != LIBRARY}
+        lost = {
+            paths.variable(path) for path in paths.write_paths(self._scopes, setters, assigned) if path[0] != LIBRARY
+        }
         for path, _, frame in running_in(self._scopes):  # the present values of these are never read
             lost -= {f"{path}.{name}" for name in flow_of(frame.f_code).variables(frame.f_lasti)[1]}
         names = sorted(each.partition(":")[2] or each for each in lost)
@@ -366,26 +330,20 @@ class OldWriter(VariableWriter):
     def _plain(self, then: Any, now: Any) -> object:
         for old, new in self.renames.items() if type(then) is str else ():
             then = then.replace(old, new)
-        return then if any(_tensors(then)) else plain(then, now)
+        return then if any(_tensors(then)) else paths.plain(then, now)
 
     def _tensor(self, path: str) -> torch.Tensor:
-        return self._captured.loaded.tensors[self._items[path]]
-
-    @functools.cached_property
-    def _items(self) -> dict[str, str]:
-        return self._captured.items
-
-    @functools.cached_property
-    def _samples(self) -> Any:
-        return json.loads(self._captured.note(upgrade.FIRST_SAMPLES))
+        return self._captured.loaded.tensors[self._captured.items[path]]
 
     def _put_tensor(self, path: str, passing: set[int], now: Any) -> object:
         """What passes through the loop gets new memory, since its own may be that of a data set. With another rank's
         state it is this rank's data, and stays."""
         then, resharding = self._tensor(path), self._attempt.resharding
         shape, dtype = self._notes.tensors[path]
+        parameters = (each for root in self._engine.objects.roots for each in root.parameters())
         if type(now).__name__ == "ndarray":
-            if xxhash.xxh3_64_hexdigest(then.numpy().tobytes()) == self._samples.get(path):  # it is a setting
+            samples = json.loads(self._captured.note(upgrade.FIRST_SAMPLES))
+            if xxhash.xxh3_64_hexdigest(then.numpy().tobytes()) == samples.get(path):  # it is a setting
                 return now
             if now.base is not None or now.shape != then.shape or not now.flags.writeable:
                 return now if self._is_others else then.numpy().copy()
@@ -393,7 +351,8 @@ class OldWriter(VariableWriter):
             return now
         if not isinstance(now, torch.Tensor):
             is_free = type(now) in (int, float) or ((now is None or now is MISSING) and path[0] != LIBRARY)
-            return then.to(self._device(), copy=True) if is_free and list(then.shape) == shape else MISSING
+            device = next(parameters, torch.empty(0)).device  # the snapshot lacks it, but most are with the model
+            return then.to(device, copy=True) if is_free and list(then.shape) == shape else MISSING
         is_plain = type(now) is torch.Tensor
         has_moved = is_plain and now._base is not None and now.storage_offset() != self._notes.offsets.get(path, 0)
         if is_plain and (id(now) in passing or has_moved or (list(now.shape), str(now.dtype)) != (shape, dtype)):
@@ -401,17 +360,12 @@ class OldWriter(VariableWriter):
                 now.data = then.to(now.device, copy=True)
             return now
         if resharding is not None:
-            parameters = [each for root in self._engine.objects.roots for each in root.parameters()]
-            is_shard = resharding.is_like_parameter(self._items[path]) and not resharding.has_donors_boxes(parameters)
-            if is_shard or not resharding.fits(self._items[path], now):
+            item = self._captured.items[path]
+            is_shard = resharding.is_like_parameter(item) and not resharding.has_donors_boxes(list(parameters))
+            if is_shard or not resharding.fits(item, now):
                 return MISSING
-        self._shards[path] = now.detach()
+        self.shards[path] = now.detach()
         return now
-
-    def _device(self) -> torch.device:
-        """A snapshot does not say where a tensor was. Most are with the model."""
-        parameters = (each for root in self._engine.objects.roots for each in root.parameters())
-        return next(parameters, torch.empty(0)).device
 
     def _put_generator(self, path: str, state: Any, now: Any) -> object:
         if not rng.is_generator(now):
