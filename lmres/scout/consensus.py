@@ -26,10 +26,9 @@ def judge(groups: Sequence[Sequence[int]]) -> Opinion:
     """Judge ``groups``, which hold the ranks that agree with each other. There are at least two groups."""
     ordered = sorted((tuple(sorted(group)) for group in groups if group), key=lambda g: (-len(g), g))
     total = sum(map(len, ordered))
-    if total >= 3 and 2 * len(ordered[0]) > total:
-        wrong = tuple(sorted(rank for group in ordered[1:] for rank in group))
-        return Opinion(wrong=wrong, right=ordered[0])
-    return Opinion(wrong=(), right=())
+    if total < 3 or 2 * len(ordered[0]) <= total:
+        return Opinion(wrong=(), right=())
+    return Opinion(wrong=tuple(sorted(rank for group in ordered[1:] for rank in group)), right=ordered[0])
 
 
 def ranks(numbers: Sequence[int]) -> str:

@@ -40,17 +40,7 @@ OWN_CONNECTION_TYPES = frozenset(
     {"ConnectionError", "ConnectionResetError", "ConnectionAbortedError", "ConnectionRefusedError", "BrokenPipeError"}
 )
 """Python's errors, which come from the program's own sockets and pipes. They may lead to another rank, or anywhere."""
-_CONNECTION_TYPES = frozenset(
-    {
-        *OWN_CONNECTION_TYPES,
-        "torch.distributed.DistNetworkError",
-        "torch.distributed.DistStoreError",
-        "torch.DistNetworkError",
-        "torch.DistStoreError",
-        "lmres.quorum.collectives.gloo.GroupBroken",  # another rank of the same replica has ended
-    }
-)
-_OUT_OF_MEMORY_TYPES = frozenset({"MemoryError", "torch.OutOfMemoryError", "torch.cuda.OutOfMemoryError"})
+_CONNECTION_TYPES = OWN_CONNECTION_TYPES | {"lmres.quorum.collectives.gloo.GroupBroken"}
 _LOADER = re.compile(
     r"DataLoader worker \(pid(?:\(s\))? (\d+)[\d, ]*\) (?:is killed by signal: Killed|exited unexpectedly)"
 )
@@ -92,16 +82,13 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
     short = type_name.rsplit(".", 1)[-1]
     if out_of_memory:
         detail = f"a worker of the data loader was killed: {out_of_memory}; {detail}"[:400]
-        return FaultFinding(failure_class="out_of_memory", weight="primary", detail=detail)
-    if type_name in _OUT_OF_MEMORY_TYPES or short == "OutOfMemoryError":
+    if out_of_memory or type_name == "MemoryError" or short == "OutOfMemoryError":
         return FaultFinding(failure_class="out_of_memory", weight="primary", detail=detail)
     if type_name in _CONNECTION_TYPES or short in {"DistNetworkError", "DistStoreError"}:
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)
     if type_name == DESYNC_TYPE:
-        is_sure = not message.endswith(NO_MAJORITY)
-        return FaultFinding(
-            failure_class="collective_desync", weight="primary" if is_sure else "secondary", detail=detail
-        )
+        weight: Weight = "secondary" if message.endswith(NO_MAJORITY) else "primary"
+        return FaultFinding(failure_class="collective_desync", weight=weight, detail=detail)
     if type_name in _STATE_TYPES:
         return FaultFinding(failure_class="unknown", weight="primary", detail=detail, blames=False)
     if type_name == "lmres.errors.InternalError":
@@ -151,14 +138,7 @@ def classify_exit(status: int, *, out_of_memory: str = "") -> FaultFinding:
     if out_of_memory:
         return FaultFinding(failure_class="out_of_memory", weight="primary", detail=out_of_memory)
     if status < 0:
-        name = _signal_name(-status)
+        name = next((each.name for each in signal.Signals if each == -status), f"signal {-status}")
         weight: Weight = "ambiguous" if -status in (signal.SIGABRT, signal.SIGPIPE) else "primary"
         return FaultFinding(failure_class="process_crash", weight=weight, detail=f"killed by {name}")
     return FaultFinding(failure_class="process_crash", weight="ambiguous", detail=f"exit code {status}")
-
-
-def _signal_name(number: int) -> str:
-    try:
-        return signal.Signals(number).name
-    except ValueError:
-        return f"signal {number}"

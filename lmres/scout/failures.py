@@ -1,13 +1,13 @@
 """The classes of failures, and how each is treated.
 
 A new class needs its name, its row, and a detector in ``rendezvous/agent/detectors`` that reports it.
-The type check names a row or a field that is missing.
+Without its row, this module cannot be imported.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, NoReturn, get_args
+from typing import TYPE_CHECKING, Literal, get_args
 
 FailureClass = Literal[
     "process_crash",
@@ -32,7 +32,7 @@ else:
 
 @dataclass(frozen=True, slots=True)
 class Traits:
-    """How a class of failures is treated. No field has a default, so each row decides all of them."""
+    """How a class of failures is treated."""
 
     fault_of: Literal["program", "unclear", "node", "outside"]
     """``unclear``: it counts as a strike against the node. With ``node`` and ``outside``, a resume that it interrupts
@@ -40,66 +40,32 @@ class Traits:
     workers: Literal["ended", "stuck", "running"]
     """``stuck``: they are killed at once, since others wait for them. ``running``: the policy may only report it.
     A failure that is ``stuck`` or voids the state repeats if it strikes the same rank."""
-    has_evidence: bool
-    """A witness reports it. Otherwise it is reported with its plan."""
-    voids_state: bool
-    """The steps since the last verified state cannot be trusted."""
-    builds_up: bool
-    """It may come from what a process gathers in its steps: it never comes from outside, and it repeats by the age of
-    the process, not by the step."""
     sized_as: Literal["node_lost", "node_unhealthy", "process_crash", "hang", ""]
     """The fault that ``lmres simulate`` plays for it; empty if it is none."""
+    has_evidence: bool = True
+    """A witness reports it. Otherwise it is reported with its plan."""
+    voids_state: bool = False
+    """The steps since the last verified state cannot be trusted."""
+    builds_up: bool = False
+    """It may come from what a process gathers in its steps: it never comes from outside, and it repeats by the age of
+    the process, not by the step."""
 
 
-def _row(kind: FailureClass) -> Traits:  # noqa: RET503
-    match kind:
-        case "process_crash":
-            return Traits(
-                "unclear", "ended", has_evidence=True, voids_state=False, builds_up=False, sized_as="process_crash"
-            )
-        case "out_of_memory":
-            return Traits(
-                "unclear", "ended", has_evidence=True, voids_state=False, builds_up=True, sized_as="process_crash"
-            )
-        case "user_exception" | "unknown":
-            return Traits(
-                "program", "ended", has_evidence=True, voids_state=False, builds_up=False, sized_as="process_crash"
-            )
-        case "hang":
-            return Traits("unclear", "stuck", has_evidence=True, voids_state=False, builds_up=False, sized_as="hang")
-        case "collective_desync":
-            return Traits("program", "stuck", has_evidence=True, voids_state=False, builds_up=False, sized_as="hang")
-        case "straggler":
-            return Traits(
-                "node", "running", has_evidence=True, voids_state=False, builds_up=False, sized_as="node_unhealthy"
-            )
-        case "silent_corruption":
-            return Traits(
-                "node", "running", has_evidence=True, voids_state=True, builds_up=False, sized_as="node_unhealthy"
-            )
-        case "node_lost":
-            return Traits(
-                "outside", "ended", has_evidence=False, voids_state=False, builds_up=False, sized_as="node_lost"
-            )
-        case "node_unhealthy":
-            return Traits(
-                "node", "ended", has_evidence=False, voids_state=False, builds_up=False, sized_as="node_unhealthy"
-            )
-        case "drain":
-            return Traits("outside", "ended", has_evidence=False, voids_state=False, builds_up=False, sized_as="")
-        case "store_lost":
-            return Traits(
-                "outside", "ended", has_evidence=True, voids_state=False, builds_up=False, sized_as="process_crash"
-            )
-        case _:
-            _has_no_row(kind)
-
-
-def _has_no_row(kind: NoReturn) -> NoReturn:
-    raise AssertionError(f"the failure class {kind} has no row")
-
-
-_TABLE: dict[str, Traits] = {kind: _row(kind) for kind in CLASSES}
+_ROWS: dict[FailureClass, Traits] = {
+    "process_crash": Traits("unclear", "ended", sized_as="process_crash"),
+    "user_exception": Traits("program", "ended", sized_as="process_crash"),
+    "out_of_memory": Traits("unclear", "ended", sized_as="process_crash", builds_up=True),
+    "hang": Traits("unclear", "stuck", sized_as="hang"),
+    "collective_desync": Traits("program", "stuck", sized_as="hang"),
+    "straggler": Traits("node", "running", sized_as="node_unhealthy"),
+    "silent_corruption": Traits("node", "running", sized_as="node_unhealthy", voids_state=True),
+    "node_lost": Traits("outside", "ended", sized_as="node_lost", has_evidence=False),
+    "node_unhealthy": Traits("node", "ended", sized_as="node_unhealthy", has_evidence=False),
+    "drain": Traits("outside", "ended", sized_as="", has_evidence=False),
+    "store_lost": Traits("outside", "ended", sized_as="process_crash"),
+    "unknown": Traits("program", "ended", sized_as="process_crash"),
+}
+_TABLE: dict[str, Traits] = {kind: _ROWS[kind] for kind in CLASSES}
 
 
 def traits_of(kind: str) -> Traits:

@@ -68,12 +68,12 @@ class FoundStraggler:
     For a link they are round trips. ``is_certain``: the evidence is enough to replace the node."""
 
     node_id: str
-    rank: int | None
+    rank: int | None = None
     cause: SlowCause
     work_us: int
     usual_us: int
     detail: str
-    is_certain: bool
+    is_certain: bool = False
 
     def numbered(self, rank: int) -> FoundStraggler:
         """Return this finding for a rank that its program knows by another number."""
@@ -110,6 +110,9 @@ class _Track:
     def cause(self) -> SlowCause:
         return max(self.excess_us, key=self.excess_us.__getitem__, default="compute")
 
+    def may_report(self, now_ms: int) -> bool:
+        return self.reported_ms is None or (self.recovered and now_ms - self.reported_ms >= AGAIN_MS)
+
     def end_series(self) -> None:
         self.streak, self.excess_us, self.recovered = 0, {}, True
 
@@ -143,33 +146,26 @@ class StragglerJudge:
         newest = {p.rank: p for of_node in paces.values() for p in of_node}
         if len(newest) < max(2, self.ranks) or len({p.device is None for p in newest.values()}) > 1:
             return ()
-        if newest.keys() != self._begin.keys() or any(_went_back(self._last[r], p) for r, p in newest.items()):
-            self._open(newest, now_ms)
+        last, self._last = self._last, newest
+        if newest.keys() != self._begin.keys() or not all(_goes_on(last[r], p) for r, p in newest.items()):
+            self._begin, self._begin_ms = newest, now_ms
             return ()
-        self._last = newest
         advanced = all(p.steps - self._begin[r].steps >= WINDOW_STEPS for r, p in newest.items())
         if not advanced or now_ms - self._begin_ms < WINDOW_MS:
             return ()
-        verdicts: tuple[FoundStraggler, ...] = ()
-        if not self._skips_window:
-            times = {r: _per_step(self._begin[r], p) for r, p in newest.items()}
-            self._judge(times, equals({r: p.partners for r, p in newest.items()}))
-            waits = median(t.waiting for t in times.values()) >= _least(median(t.work for t in times.values()))
-            links = slow_links(round_trips_us, self.slowdown) if round_trips_us and waits else {}
-            verdicts = (*self._judge_links(links, paces, now_ms), *self._verdicts(nodes, now_ms))
-        self._skips_window = False
-        self._open(newest, now_ms)
-        return verdicts
-
-    def _open(self, paces: dict[int, RankPace], now_ms: int) -> None:
-        self._begin, self._last, self._begin_ms = dict(paces), dict(paces), now_ms
-
-    def _judge(self, times: Mapping[int, _Times], stages: Iterable[Sequence[int]]) -> None:
-        """Close a window: update each rank's series of slow windows."""
+        times = {r: _per_step(self._begin[r], p) for r, p in newest.items()}
+        self._begin, self._begin_ms = newest, now_ms
+        if self._skips_window:
+            self._skips_window = False
+            return ()
         step_us = median(t.work + t.waiting for t in times.values())
+        stages = equals({r: p.partners for r, p in newest.items()})
         are_level = [self._judge_stage({rank: times[rank] for rank in stage}, step_us) for stage in stages]
         if all(are_level):
             self._level_step_us = step_us
+        waits = median(t.waiting for t in times.values()) >= _least(median(t.work for t in times.values()))
+        links = slow_links(round_trips_us, self.slowdown) if round_trips_us and waits else {}
+        return (*self._judge_links(links, paces, now_ms), *self._verdicts(nodes, now_ms))
 
     def _judge_stage(self, times: Mapping[int, _Times], step_us: float) -> bool:
         """Compare equals. Return whether none of them was late."""
@@ -177,12 +173,13 @@ class StragglerJudge:
             for rank in times:
                 self._tracks.setdefault(rank, _Track()).end_series()
             return True
-        columns = [_Others({r: getattr(t, name) for r, t in times.items()}) for name in ("work", "busy", "data")]
+        parts = ("work", "busy", "data")
+        columns = [_medians_of_others({r: getattr(t, part) for r, t in times.items()}) for part in parts]
         some = sorted(times)[:: 1 + len(times) // PEERS]
         is_level = True
         for rank, mine in sorted(times.items()):
             track = self._tracks.setdefault(rank, _Track())
-            usual, usual_busy, usual_data = (column.median_without(rank) for column in columns)
+            usual, usual_busy, usual_data = (column[rank] for column in columns)
             track.work_us, track.usual_us, track.equals = mine.work, usual, len(times) - 1
             is_late = mine.work - usual >= _least(usual)
             is_level = is_level and not is_late
@@ -208,9 +205,18 @@ class StragglerJudge:
                 track.end_series()
                 continue
             track.streak += 1
-            if track.streak >= self.windows and self._may_report(track, now_ms):
+            if track.streak >= self.windows and track.may_report(now_ms):
                 track.reported_ms, track.recovered = now_ms, False
-                verdicts.append(_slow_link(node_id, links[node_id], track.streak))
+                trips_us, usual_us = links[node_id]
+                trips = ", ".join(f"{us / 1000:.1f} ms with {other}" for other, us in sorted(trips_us.items()))
+                detail = (
+                    f"the link of node {node_id} is slow, in {counted(track.streak, 'window')} in a row: a round trip "
+                    f"takes {trips}, and {usual_us / 1000:.2f} ms between other nodes"
+                )
+                fastest_us = min(trips_us.values())
+                verdicts.append(
+                    FoundStraggler(node_id=node_id, cause="link", work_us=fastest_us, usual_us=usual_us, detail=detail)
+                )
         return verdicts
 
     def _excess_on_device(
@@ -236,7 +242,7 @@ class StragglerJudge:
 
     def _verdicts(self, nodes: Mapping[int, str], now_ms: int) -> tuple[FoundStraggler, ...]:
         slow = [r for r, t in sorted(self._tracks.items()) if t.streak >= self.windows]
-        due = [r for r in slow if self._may_report(self._tracks[r], now_ms)]
+        due = [r for r in slow if self._tracks[r].may_report(now_ms)]
         verdicts: list[FoundStraggler] = []
         for node_id in sorted({nodes[r] for r in due}):
             on_node = [r for r, n in nodes.items() if n == node_id]
@@ -250,9 +256,6 @@ class StragglerJudge:
                 track = self._tracks[rank]
                 track.reported_ms, track.recovered = now_ms, False
         return tuple(sorted(verdicts, key=lambda s: (-1 if s.rank is None else s.rank, s.node_id)))
-
-    def _may_report(self, track: _Track, now_ms: int) -> bool:
-        return track.reported_ms is None or (track.recovered and now_ms - track.reported_ms >= AGAIN_MS)
 
     def _slow(self, node_id: str, rank: int | None, ranks: list[int]) -> FoundStraggler:
         tracks = [self._tracks[r] for r in ranks]
@@ -277,24 +280,6 @@ class StragglerJudge:
         )
 
 
-def _slow_link(node_id: str, link: SlowLink, windows: int) -> FoundStraggler:
-    trips = ", ".join(f"{us / 1000:.1f} ms with {other}" for other, us in sorted(link.round_trips_us.items()))
-    detail = (
-        f"the link of node {node_id} is slow, in {counted(windows, 'window')} in a row: a round trip takes {trips}, "
-        f"and {link.usual_us / 1000:.2f} ms between other nodes"
-    )
-    fastest_us = min(link.round_trips_us.values())
-    return FoundStraggler(
-        node_id=node_id,
-        rank=None,
-        cause="link",
-        work_us=fastest_us,
-        usual_us=link.usual_us,
-        detail=detail,
-        is_certain=False,
-    )
-
-
 def _extra_on_host(mine: _Times, peer: _Times, phase: int) -> float:
     """Return how much longer a host works in a phase than another. If that one seems to be held by its GPU, it may have
     worked instead. So this time is believed only as far as it is held longer than the first."""
@@ -306,27 +291,16 @@ def _least(usual_us: float) -> float:
     return max(LEAST_US, LEAST_SHARE * usual_us)
 
 
-class _Others:
-    """Medians of all values except one, sorted only once."""
-
-    def __init__(self, values: Mapping[int, float]) -> None:
-        order = sorted(values, key=lambda r: (values[r], r))
-        self._place = {r: i for i, r in enumerate(order)}
-        self._sorted = [values[r] for r in order]
-
-    def median_without(self, rank: int) -> float:
-        gone, n = self._place[rank], len(self._sorted) - 1
-
-        def at(i: int) -> float:
-            return self._sorted[i if i < gone else i + 1]
-
-        return at(n // 2) if n % 2 else (at(n // 2 - 1) + at(n // 2)) / 2
+def _medians_of_others(values: Mapping[int, float]) -> dict[int, float]:
+    """Return for each rank the median of the values of all others. They are sorted only once."""
+    order = sorted(values, key=values.__getitem__)
+    middle = ((len(order) - 2) // 2, (len(order) - 1) // 2)  # the places among the others
+    return {rank: sum(values[order[i if i < own else i + 1]] for i in middle) / 2 for own, rank in enumerate(order)}
 
 
-def _went_back(before: RankPace, now: RankPace) -> bool:
-    if (before.device is None) != (now.device is None):
-        return True
-    return now.steps < before.steps or now.busy_us < before.busy_us or now.input_us < before.input_us
+def _goes_on(before: RankPace, now: RankPace) -> bool:
+    has_risen = now.steps >= before.steps and now.busy_us >= before.busy_us and now.input_us >= before.input_us
+    return has_risen and (before.device is None) == (now.device is None)
 
 
 def _per_step(before: RankPace, now: RankPace) -> _Times:

@@ -15,7 +15,7 @@ from lmres.scout.health.probes.gpus import BrokenDriver, Gpus
 from lmres.scout.health.probes.readers import CannotRead, KernelLog
 from lmres.scout.health.probes.run import CheckedHost, look_once
 from lmres.scout.health.probes.site_command import SiteCommand
-from lmres.scout.health.verdict import Gpu, Reading, gpu_base, gpu_reading
+from lmres.scout.health.rules import Gpu, Reading, gpu_base, gpu_reading
 from tests.contract.nvml_kit import Nvml, NvmlError
 from tests.waiting import eventually
 
@@ -44,18 +44,20 @@ def test_loopback_has_its_address() -> None:
     assert readers.read_network(7, "192.0.2.77").interface == ""
 
 
-def test_an_interface_from_its_files(tmp_path: Path) -> None:
+def test_an_interface_from_its_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "eth0"
     (folder / "statistics").mkdir(parents=True)
     for name, text in {"flags": "0x1003\n", "carrier": "0\n", "statistics/rx_errors": "3\n"}.items():
         (folder / name).write_text(text)
     for name, count in {"tx_errors": 4, "rx_packets": 10, "tx_packets": 20, "rx_dropped": 5, "tx_dropped": 6}.items():
         (folder / "statistics" / name).write_text(f"{count}\n")
-    found = readers.read_network(0, "10.0.0.1", tmp_path, addresses=lambda: iter([("eth0:1", "10.0.0.1")]))
+    monkeypatch.setattr(readers, "interface_addresses", lambda: [("eth0:1", "10.0.0.1")])
+    found = readers.read_network(0, "10.0.0.1", tmp_path)
     assert (found.up, found.carrier, found.packets, found.errors, found.drops) == (True, False, 30, 7, 11)
     (folder / "flags").write_text("0x1002\n")
     (folder / "carrier").unlink()
-    found = readers.read_network(0, "10.0.0.1", tmp_path, addresses=lambda: iter([("eth0", "10.0.0.1")]))
+    monkeypatch.setattr(readers, "interface_addresses", lambda: [("eth0", "10.0.0.1")])
+    found = readers.read_network(0, "10.0.0.1", tmp_path)
     assert (found.up, found.carrier) == (False, None)
 
 

@@ -16,7 +16,7 @@ from lmres.rendezvous.workers.guardian import Guardian
 from lmres.scout.health.probes import readers
 from lmres.scout.health.probes import run as health
 from lmres.scout.health.probes.readers import CannotRead
-from lmres.scout.health.verdict import Judge, MemoryReading
+from lmres.scout.health.rules import Judge, MemoryReading
 from tests.contract.agent_kit import ME, context
 from tests.messages import mentions
 from tests.waiting import eventually

@@ -16,7 +16,7 @@ from lmres.policy.load import load_policy
 from lmres.policy.schema import HealthPolicy, Policy
 from lmres.rendezvous.options import parse_endpoint
 from lmres.scout.health.probes.run import CheckedHost, look_once
-from lmres.scout.health.verdict import Reading
+from lmres.scout.health.rules import Reading
 from lmres.system import cgroups
 from lmres.system.addresses import (
     Lookup,

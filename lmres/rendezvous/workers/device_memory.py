@@ -20,7 +20,7 @@ from concurrent import futures
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.scout.health.probes.gpus import GpuMemory, Gpus
 from lmres.scout.health.probes.readers import CannotRead
-from lmres.scout.health.verdict import size
+from lmres.scout.health.rules import size
 
 log = logging.getLogger("lmres")
 

@@ -17,16 +17,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from lmres.scout.hangs.wait_graph import (
-    GroupProgress,
-    Rank,
-    WaitGraph,
-    activity_text,
-    plain_name,
-    rank_ranges,
-    seconds,
-    who_waits,
-)
+from lmres.scout.hangs.wait_graph import GroupProgress, Rank, WaitGraph, activity_text, rank_ranges, seconds
 
 FRESH_MS = 2_000
 """An observation counts for this long, or for as long as the device had been seen in that place."""
@@ -85,7 +76,7 @@ class DeviceGraph:
         number, state = rank.number, self.states[rank.number]
         if state == "waits" or (state != "works" and rank.is_waiting_inside):
             return True
-        for group in self._graph.groups_of(number):
+        for group in self._graph.groups_of[number]:
             seen = group.observations.get(number)
             if seen is None or seen.entered <= seen.left:
                 continue
@@ -98,7 +89,7 @@ class DeviceGraph:
 
     def awaited_in(self, rank: int) -> GroupProgress | None:
         """Return a group in which another member has started an operation that this rank has not."""
-        return next((g for g in self._graph.groups_of(rank) if self._at_most(g, rank) < self._most[g.name]), None)
+        return next((g for g in self._graph.groups_of[rank] if self._at_most(g, rank) < self._most[g.name]), None)
 
     def roots(self) -> list[Rank]:
         """Return the ranks that block others and wait for none.
@@ -136,12 +127,8 @@ class DeviceGraph:
         group = self.awaited_in(number)
         if group is None:
             return f"{doing}, while all other ranks wait"
-        missing = self._at_most(group, number) + 1
-        mark = group.mark(missing)
-        operation = f"{plain_name(mark.op) if mark is not None else 'operation'} number {missing}"
-        shape = f" ({mark.shape})" if mark is not None and mark.shape else ""
-        waiting = [n for n, started in self._started[group.name].items() if started >= missing]
-        return f"{doing}: it has not started {operation}{shape} of {group.title}, where {who_waits(waiting)}"
+        operation = group.awaited_text(self._at_most(group, number) + 1, self._started[group.name])
+        return f"{doing}: it has not started {operation}"
 
     def states_text(self) -> str:
         """Describe what all devices do."""

@@ -56,7 +56,7 @@ from lmres.scout.hangs.devices import DeviceGraph, device_state
 from lmres.scout.hangs.report import NOT_ARMED, HangReport, OpMark
 from lmres.scout.hangs.timeout import SLOW_LEAST_MS
 from lmres.scout.hangs.wait_graph import (
-    DOING_ALL,
+    DOING,
     MAX_NAMED,
     STATES,
     GroupProgress,
@@ -91,6 +91,7 @@ MAX_DETAIL = 1200
 _FREE_SHAPES = frozenset({"gather", "scatter", "alltoall", "alltoall_base", "allgather", "reduce_scatter"})
 """Operations on lists of tensors, whose sizes may differ; not the single-tensor variants (``_allgather_base``)."""
 _NO_SUSPECT = "the network or the backend is the likely cause"
+_Verdict = Literal["attributed", "inconclusive"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,8 +106,8 @@ class Localized:
     ``excused``: the ranks that block the others are still within their own timeout, so this is not a hang yet.
     ``is_network``: all ranks wait in the same collectives."""
 
-    failure_class: Literal["hang", "collective_desync"]
-    verdict: Literal["attributed", "inconclusive"]
+    failure_class: Literal["hang", "collective_desync"] = "hang"
+    verdict: _Verdict
     suspects: tuple[Suspect, ...]
     detail: str
     excused: bool = False
@@ -122,7 +123,7 @@ def localize(
     certain = _only_rank(graph) or _stopped(graph, direct=True) or _desync(graph)
     if certain is not None:
         return _with_excuses(graph, certain)
-    if _has_busy_device(graph):
+    if any(device_state(r) != "idle" for r in graph.ranks.values()):  # else all have started what they have entered
         return _with_excuses(graph, _on_devices(graph))
     found = (
         _blocking_ranks(graph)
@@ -160,7 +161,7 @@ def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int
     return replace(found, excused=False, detail=_bounded(f"{found.detail}; {ended}"))
 
 
-# -- reports from different moments -----------------------------------------------------------------------------------
+# -- excuses that hold whatever the rule ------------------------------------------------------------------------------
 
 
 def _wait_may_be_over(graph: WaitGraph, found: Localized) -> bool:
@@ -175,40 +176,30 @@ def _wait_may_be_over(graph: WaitGraph, found: Localized) -> bool:
     timeout_ms = min(r.timeout_ms for r in quiet)
     moved = {n for n, r in graph.ranks.items() if r.makes_progress and 2 * r.observation.quiet_ms < timeout_ms}
     waiting = {r.number for r in quiet}
-    return any(_has_arrived(g, moved, waiting) for g in graph.groups)
+    # A member that has just made progress is in a collective too, or beyond that of a waiting member. ``left`` alone
+    # does not show this: the gradient reductions of a backward pass count as completed only after it.
+    for group in graph.groups:
+        ahead = {n: observation for n, observation in group.observations.items() if n in moved}
+        behind = [n for n in group.entered if n in waiting]
+        if ahead and behind:
+            entered, left = max(s.entered for s in ahead.values()), max(s.left for s in ahead.values())
+            is_beyond = (
+                entered > group.entered[n] or (group.is_waiting(n) and left >= group.entered[n]) for n in behind
+            )
+            if any(map(group.is_waiting, ahead)) or any(is_beyond):
+                return True
+    return False
 
 
 def _waits(graph: WaitGraph, rank: Rank) -> bool:
-    return rank.is_waiting_inside or any(g.is_waiting(rank.number) for g in graph.groups_of(rank.number))
-
-
-def _has_arrived(group: GroupProgress, moved: set[int], waiting: set[int]) -> bool:
-    """Return whether a member that has just made progress is in a collective too, or beyond that of a waiting member.
-
-    ``left`` alone does not show this: the gradient reductions of a backward pass count as completed only after it.
-    """
-    ahead = {n: observation for n, observation in group.observations.items() if n in moved}
-    behind = [n for n in group.entered if n in waiting]
-    if not ahead or not behind:
-        return False
-    entered, left = max(s.entered for s in ahead.values()), max(s.left for s in ahead.values())
-    return any(group.is_waiting(n) for n in ahead) or any(
-        entered > group.entered[n] or (group.is_waiting(n) and left >= group.entered[n]) for n in behind
-    )
-
-
-# -- excuses that hold whatever the rule -------------------------------------------------------------------------------
+    return rank.is_waiting_inside or any(g.is_waiting(rank.number) for g in graph.groups_of[rank.number])
 
 
 def _with_excuses(graph: WaitGraph, found: Localized) -> Localized:
-    if found.failure_class == "hang" and not any(r.is_stopped for r in graph.ranks.values()):
-        return replace(found, excused=found.excused or _awaits_resume(graph) or _all_await_input(graph))
-    return found
-
-
-def _awaits_resume(graph: WaitGraph) -> bool:
-    """Return whether a rank still seeks its step. A stream is read up to its place, which may take any time."""
-    longest_ms = max((r.observation.quiet_ms for r in graph.ranks.values()), default=0)
+    ranks = graph.ranks.values()
+    if not ranks or found.failure_class != "hang" or any(r.is_stopped for r in ranks):
+        return found
+    longest_ms = max(r.observation.quiet_ms for r in ranks)
 
     def advances(rank: Rank) -> bool:
         if rank.observation.blind:  # it still starts, or fetches its state
@@ -219,14 +210,10 @@ def _awaits_resume(graph: WaitGraph) -> bool:
         may_wait = rank.phase in ("collective", "backward")
         return rank.makes_progress and (not may_wait or rank.observation.quiet_ms < _MOVING_MS)
 
-    return any(r.observation.on_way_back and advances(r) for r in graph.ranks.values())
-
-
-def _all_await_input(graph: WaitGraph) -> bool:
-    """Return whether all ranks may be waiting for the first batch of an epoch, in a loader that never ends."""
-    return bool(graph.ranks) and all(
-        r.auto and r.phase == "loader" and r.observation.quiet_ms < SLOW_LEAST_MS for r in graph.ranks.values()
-    )
+    # A stream is read up to its place, which may take any time. So may the first batch of an epoch.
+    is_resuming = any(r.observation.on_way_back and advances(r) for r in ranks)
+    awaits_input = longest_ms < SLOW_LEAST_MS and all(r.auto and r.phase == "loader" for r in ranks)
+    return replace(found, excused=found.excused or is_resuming or awaits_input)
 
 
 # -- (a) stopped ------------------------------------------------------------------------------------------------------
@@ -256,13 +243,20 @@ def _desync(graph: WaitGraph) -> Localized | None:
 
 
 def _uneven_steps(graph: WaitGraph) -> Localized | None:
-    """Name ranks at different optimizer steps. Only after an alarm: otherwise uneven steps mean nothing."""
+    """Name ranks whose steps differ although they agreed at the previous number. Without an alarm that is no fault."""
     for group in graph.groups if graph.alarm else ():
-        uneven = _first_uneven(group)
-        if uneven is not None:
-            moving = [r for r in graph.ranks.values() if r.makes_progress]
-            desync = _desync_of(graph, group, *uneven, steps=True)
-            return replace(desync, verdict="inconclusive", excused=_excused(graph, moving))
+        before: dict[int, OpMark] = {}
+        for number, marks in _by_number(group):
+            peers: dict[int, dict[int, OpMark]] = {}
+            for rank, mark in marks.items():
+                if rank in before and before[rank].number == number - 1 and group.ranks[rank].observation.step > 0:
+                    peers.setdefault(before[rank].step, {})[rank] = mark
+            for members in peers.values():
+                if len({m.step for m in members.values()}) > 1:
+                    moving = [r for r in graph.ranks.values() if r.makes_progress]
+                    desync = _desync_of(graph, group, number, members, steps=True)
+                    return replace(desync, verdict="inconclusive", excused=_excused(graph, moving))
+            before = marks
     return None
 
 
@@ -274,21 +268,6 @@ def _by_number(group: GroupProgress) -> list[tuple[int, dict[int, OpMark]]]:
             if mark.number > 0:
                 marks.setdefault(mark.number, {})[rank] = mark
     return sorted(marks.items())
-
-
-def _first_uneven(group: GroupProgress) -> tuple[int, dict[int, OpMark]] | None:
-    """Find the lowest number where the steps of members differ although they agreed at the previous number."""
-    before: dict[int, OpMark] = {}
-    for number, marks in _by_number(group):
-        peers: dict[int, dict[int, OpMark]] = {}
-        for rank, mark in marks.items():
-            if rank in before and before[rank].number == number - 1 and group.ranks[rank].observation.step > 0:
-                peers.setdefault(before[rank].step, {})[rank] = mark
-        for members in peers.values():
-            if len({m.step for m in members.values()}) > 1:
-                return number, members
-        before = marks
-    return None
 
 
 def _kind(mark: OpMark) -> tuple[str, str]:
@@ -315,12 +294,9 @@ def _desync_of(
         note = next((s for s in (_shift(group, r, agreeing[0], number) for r in deviating) if s), "")
     else:
         note = "; there is no majority"
-    return Localized(
-        failure_class="collective_desync",
-        verdict="attributed" if has_majority else "inconclusive",
-        suspects=tuple(Suspect(node_id=graph.ranks[r].node_id, rank=r) for r in deviating),
-        detail=_bounded(f"{where} {', '.join(sides)}{note}{silent_nodes_text(graph)}"),
-    )
+    detail = f"{where} {', '.join(sides)}{note}{silent_nodes_text(graph)}"
+    found = _hang("attributed" if has_majority else "inconclusive", [graph.ranks[r] for r in deviating], detail)
+    return replace(found, failure_class="collective_desync")
 
 
 def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
@@ -348,9 +324,11 @@ def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
 
 
 def _blocking_ranks(graph: WaitGraph) -> Localized | None:
-    waits = {n: graph.waits_for(n) for n in graph.ranks}
-    behind = _behind(graph, waits)
-    roots = [r for r in behind if not waits[r.number] and not _waits_elsewhere(graph, r.number)]
+    def waits_elsewhere(rank: Rank) -> bool:
+        n = rank.number
+        return rank.is_waiting_inside and any(g.is_waiting(n) and not g.is_behind(n) for g in graph.groups_of[n])
+
+    roots = [r for r in graph.behind if not graph.waits_for[r.number] and not waits_elsewhere(r)]
     roots = [r for r in roots if not r.is_waiting_inside] or roots
     if not roots:
         return None
@@ -359,25 +337,11 @@ def _blocking_ranks(graph: WaitGraph) -> Localized | None:
     if named[0].is_waiting_inside:
         words.append("it is not known which operation it waits for")
     unsure = named[0].is_waiting_inside or all(r.makes_progress and r.auto for r in named)
-    return _hang(
-        "inconclusive" if unsure else "attributed",
-        named,
-        "; ".join(words) + silent_nodes_text(graph),
-        excused=_excused(graph, roots) or _others_go_on(graph, roots, waits),
-    )
-
-
-def _others_go_on(graph: WaitGraph, roots: Sequence[Rank], waits: Mapping[int, set[int]]) -> bool:
-    """Return whether no rank waits and others have just made progress: the roots may have been observed earlier."""
+    # If no rank waits and others have just made progress, the roots may have been observed earlier.
     moved = (r not in roots and 2 * r.observation.quiet_ms < r.timeout_ms for r in graph.ranks.values())
-    return not any(waits.values()) and any(moved)
-
-
-def _behind(graph: WaitGraph, waits: Mapping[int, set[int]]) -> list[Rank]:
-    """Return the ranks that are waited for; if there are none, all ranks that entered fewer operations."""
-    behind = [r for n, r in graph.ranks.items() if graph.is_behind(n)]
-    blocking = {b for others in waits.values() for b in others}
-    return [r for r in behind if r.number in blocking] or behind
+    excused = _excused(graph, roots) or (not any(graph.waits_for.values()) and any(moved))
+    detail = "; ".join(words) + silent_nodes_text(graph)
+    return _hang("inconclusive" if unsure else "attributed", named, detail, excused=excused)
 
 
 def _excused(graph: WaitGraph, roots: Sequence[Rank]) -> bool:
@@ -386,27 +350,16 @@ def _excused(graph: WaitGraph, roots: Sequence[Rank]) -> bool:
         return False
     longest_ms = max(r.timeout_ms for r in roots)
     others = [r for r in graph.ranks.values() if r not in roots]
-    return all(r.observation.quiet_ms < max(_patience_ms(r), longest_ms) for r in others)
-
-
-def _patience_ms(rank: Rank) -> int:
-    return max(MAX_EXCUSES * rank.timeout_ms, AUTO_EXCUSE_MS if rank.auto else 0)
-
-
-def _waits_elsewhere(graph: WaitGraph, rank: int) -> bool:
-    """Return whether the rank waits in a collective of a group in which it is not behind."""
-    return graph.ranks[rank].is_waiting_inside and any(
-        g.is_waiting(rank) and not g.is_behind(rank) for g in graph.groups_of(rank)
-    )
+    limits_ms = (max(MAX_EXCUSES * r.timeout_ms, AUTO_EXCUSE_MS if r.auto else 0, longest_ms) for r in others)
+    return all(r.observation.quiet_ms < limit_ms for r, limit_ms in zip(others, limits_ms, strict=True))
 
 
 def _waiting_roots(graph: WaitGraph) -> Localized | None:
     """Handle the case that all ranks that are behind wait themselves: in a cycle, or in a group where none returns."""
-    waits = {n: graph.waits_for(n) for n in graph.ranks}
-    behind = _behind(graph, waits)
+    behind = graph.behind
     if not behind:
         return None
-    cycle = _cycle(waits)
+    cycle = _cycle(graph.waits_for)
     if cycle:
         each = ", which waits for ".join(graph.ranks[n].named for n in (*cycle, cycle[0]))
         words = f"ranks wait for each other in collectives of different groups: {each}"
@@ -444,36 +397,15 @@ def _cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
     return ()
 
 
-# -- (c) on devices ---------------------------------------------------------------------------------------------------
-
-
-def _has_busy_device(graph: WaitGraph) -> bool:
-    """Return whether a device has unfinished collectives. Otherwise all have started what their hosts have entered."""
-    return any(device_state(r) != "idle" for r in graph.ranks.values())
-
-
 def _on_devices(graph: WaitGraph) -> Localized:
     devices = DeviceGraph(graph)
-    return (
-        _blocking_devices(graph, devices)
-        or _stopped(graph, direct=False)
-        or _uneven_steps(graph)
-        or _silent_nodes(graph)
-        or _no_device_blocks(graph, devices)
-    )
-
-
-def _blocking_devices(graph: WaitGraph, devices: DeviceGraph) -> Localized | None:
-    roots = devices.roots()
-    if not roots:
-        return None
-    named = [r for r in roots if r.is_quiet] or roots
-    words = "; ".join(devices.root_text(r) for r in named[:MAX_NAMED]) + silent_nodes_text(graph)
-    verdict: Literal["attributed", "inconclusive"] = "attributed" if devices.is_certain(named) else "inconclusive"
-    return _hang(verdict, named, words, excused=_excused(graph, roots))
-
-
-def _no_device_blocks(graph: WaitGraph, devices: DeviceGraph) -> Localized:
+    if roots := devices.roots():
+        named = [r for r in roots if r.is_quiet] or roots
+        words = "; ".join(devices.root_text(r) for r in named[:MAX_NAMED]) + silent_nodes_text(graph)
+        verdict: _Verdict = "attributed" if devices.is_certain(named) else "inconclusive"
+        return _hang(verdict, named, words, excused=_excused(graph, roots))
+    if found := _stopped(graph, direct=False) or _uneven_steps(graph) or _silent_nodes(graph):
+        return found
     quiet = [r for r in graph.ranks.values() if r.is_quiet]
     free = {r.number for r in devices.free if devices.states[r.number] == "idle"}
     if quiet and all(r.number in free for r in quiet):  # none of them waits for its device
@@ -491,9 +423,8 @@ def _only_rank(graph: WaitGraph) -> Localized | None:
     if len(graph.ranks) != 1 or graph.unheard or graph.silent_nodes:
         return None
     rank = next(iter(graph.ranks.values()))
-    if rank.observation.state in STATES and rank.observation.state != "D":
-        return _hang("attributed", [rank], state_text(rank))
-    return _hang("attributed", [rank], activity_text(rank))
+    runs = rank.observation.state not in STATES or rank.observation.state == "D"
+    return _hang("attributed", [rank], activity_text(rank) if runs else state_text(rank))
 
 
 def _holding_up_replicas(graph: WaitGraph) -> Localized | None:
@@ -510,9 +441,8 @@ def _holding_up_replicas(graph: WaitGraph) -> Localized | None:
 def _silent_nodes(graph: WaitGraph) -> Localized | None:
     if not graph.silent_nodes:
         return None
-    return _hang(
-        "inconclusive", _unheard_suspects(graph), f"the other ranks wait, {quiet_text(graph)}{silent_nodes_text(graph)}"
-    )
+    words = f"the other ranks wait, {quiet_text(graph)}{silent_nodes_text(graph)}"
+    return _hang("inconclusive", _unheard_suspects(graph), words)
 
 
 def _none_returns(graph: WaitGraph) -> Localized | None:
@@ -521,10 +451,8 @@ def _none_returns(graph: WaitGraph) -> Localized | None:
         if inside and len(inside) == len(group.entered):
             mark = group.mark(group.highest)
             what = operation_text(mark) if mark is not None else "an operation"
-            words = (
-                f"ranks {rank_ranges(group.entered)} have all entered {what}, number {group.highest} of {group.title}"
-            )
-            words += f", and none has completed it: {_NO_SUSPECT}; {quiet_text(graph)}"
+            words = f"ranks {rank_ranges(group.entered)} have all entered {what}, number {group.highest}"
+            words += f" of {group.title}, and none has completed it: {_NO_SUSPECT}; {quiet_text(graph)}"
             return _hang("inconclusive", [], words, is_network=True)
     return None
 
@@ -549,47 +477,30 @@ def _quiet_ranks(graph: WaitGraph) -> Localized:
     phases = sorted({r.phase for r in quiet})
     if len(phases) == 1:
         where = next((f", at {program_line(r.observation.stack)}" for r in quiet if r.observation.stack), "")
-        all_of = (
-            f"ranks {rank_ranges(r.number for r in quiet)} all {DOING_ALL[phases[0]]}{where}{_progress_text(graph)}"
-        )
+        all_of = f"ranks {rank_ranges(r.number for r in quiet)} all {DOING[phases[0]][1]}{where}"
+        if graph.default is not None and graph.default.highest:
+            all_of += f", after the same {counted(graph.default.highest, 'operation')} of {graph.default.title}"
         return _hang("inconclusive", [], f"{all_of}; {quiet_text(graph)}", is_network=len(inside) == len(ranks))
     words = [activity_text(r) for r in quiet[:MAX_NAMED]]
     return _hang("inconclusive", [], "; ".join([quiet_text(graph), *words]))
-
-
-def _progress_text(graph: WaitGraph) -> str:
-    group = graph.default
-    if group is None or group.highest == 0:
-        return ""
-    return f", after the same {counted(group.highest, 'operation')} of {group.title}"
 
 
 # -- words ------------------------------------------------------------------------------------------------------------
 
 
 def _hang(
-    verdict: Literal["attributed", "inconclusive"],
-    ranks: Iterable[Rank | Suspect],
-    detail: str,
-    *,
-    excused: bool = False,
-    is_network: bool = False,
+    verdict: _Verdict, ranks: Iterable[Rank | Suspect], detail: str, *, excused: bool = False, is_network: bool = False
 ) -> Localized:
     named = {r if isinstance(r, Suspect) else Suspect(node_id=r.node_id, rank=r.number) for r in ranks}
     suspects = tuple(sorted(named, key=lambda s: (s.rank, s.node_id)))
     return Localized(
-        failure_class="hang",
-        verdict=verdict,
-        suspects=suspects,
-        detail=_bounded(detail),
-        excused=excused,
-        is_network=is_network,
+        verdict=verdict, suspects=suspects, detail=_bounded(detail), excused=excused, is_network=is_network
     )
-
-
-def _unheard_suspects(graph: WaitGraph) -> list[Suspect]:
-    return [Suspect(node_id=node_id, rank=rank) for rank, node_id in sorted(graph.unheard.items())]
 
 
 def _bounded(text: str) -> str:
     return text if len(text) <= MAX_DETAIL else text[: MAX_DETAIL - 1] + "…"
+
+
+def _unheard_suspects(graph: WaitGraph) -> list[Suspect]:
+    return [Suspect(node_id=node_id, rank=rank) for rank, node_id in sorted(graph.unheard.items())]

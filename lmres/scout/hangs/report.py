@@ -7,20 +7,10 @@ writes. Nothing here is sent while training makes progress.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, get_args
 
 Phase = Literal["start", "user", "forward", "backward", "optimizer", "collective", "loader", "checkpoint_io", "end"]
-PHASES: tuple[Phase, ...] = (
-    "start",
-    "user",
-    "forward",
-    "backward",
-    "optimizer",
-    "collective",
-    "loader",
-    "checkpoint_io",
-    "end",
-)
+PHASES: tuple[Phase, ...] = get_args(Phase)
 WORK_PHASES: tuple[Phase, ...] = ("user", "forward", "backward", "optimizer", "loader")
 
 MAX_RECENT = 16

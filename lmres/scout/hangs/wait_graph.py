@@ -2,36 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
+from itertools import groupby
 
 from lmres.scout.hangs.report import PHASES, GroupObservation, HangReport, OpMark, WorkerObservation
 from lmres.system.stacks import LIBRARIES, OURS, program_frame
 
 MAX_NAMED = 8
 _DEFAULT_GROUP = frozenset({"", "0", "default_pg", "default"})
-DOING: dict[str, str] = {
-    "start": "has not completed its first step",
-    "user": "is in the program's own code",
-    "forward": "is in the forward pass",
-    "backward": "is in the backward pass",
-    "optimizer": "is in the optimizer's step",
-    "collective": "waits in a collective",
-    "loader": "waits for its data loader",
-    "checkpoint_io": "reads or writes a checkpoint",
-    "end": "is exiting the interpreter",
+DOING = {
+    "start": ("has not completed its first step", "have not completed their first step"),
+    "user": ("is in the program's own code", "are in the program's own code"),
+    "forward": ("is in the forward pass", "are in the forward pass"),
+    "backward": ("is in the backward pass", "are in the backward pass"),
+    "optimizer": ("is in the optimizer's step", "are in the optimizer's step"),
+    "collective": ("waits in a collective", "wait in a collective"),
+    "loader": ("waits for its data loader", "wait for their data loader"),
+    "checkpoint_io": ("reads or writes a checkpoint", "read or write a checkpoint"),
+    "end": ("is exiting the interpreter", "are exiting the interpreter"),
 }
-DOING_ALL: dict[str, str] = {
-    "start": "have not completed their first step",
-    "user": "are in the program's own code",
-    "forward": "are in the forward pass",
-    "backward": "are in the backward pass",
-    "optimizer": "are in the optimizer's step",
-    "collective": "wait in a collective",
-    "loader": "wait for their data loader",
-    "checkpoint_io": "read or write a checkpoint",
-    "end": "are exiting the interpreter",
-}
+"""Each phase in words, for one rank and for several."""
 STATES = {
     "T": "is stopped (SIGSTOP)",
     "t": "is stopped by a debugger",
@@ -107,27 +99,31 @@ class WaitGraph:
             for name in sorted(observations)
         )
         # A run of thousands of ranks has as many groups, of which each rank uses a few.
-        self._groups_of: dict[int, list[GroupProgress]] = {number: [] for number in self.ranks}
+        self.groups_of: dict[int, list[GroupProgress]] = {number: [] for number in self.ranks}
         for used in self.groups:
             for number in used.entered:
-                self._groups_of[number].append(used)
+                self.groups_of[number].append(used)
         self.default = next((g for g in self.groups if g.name in _DEFAULT_GROUP), None)
 
-    def groups_of(self, rank: int) -> Sequence[GroupProgress]:
-        """Return the groups of which the rank is a member, in the order of ``groups``."""
-        return self._groups_of[rank]
-
     def is_behind(self, rank: int) -> bool:
-        return any(g.is_behind(rank) for g in self.groups_of(rank))
+        return any(g.is_behind(rank) for g in self.groups_of[rank])
 
     def is_awaited(self, rank: int) -> bool:
         """Return whether another member of one of its groups waits, possibly for this rank."""
-        members = {n for g in self.groups_of(rank) for n in g.entered}
+        members = {n for g in self.groups_of[rank] for n in g.entered}
         return any(self.ranks[n].is_waiting_inside for n in members - {rank})
 
-    def waits_for(self, rank: int) -> set[int]:
-        """Return the ranks that this rank waits for, in any group."""
-        return {b for g in self.groups_of(rank) if g.is_waiting(rank) for b in g.ranks_behind(rank)}
+    @cached_property
+    def waits_for(self) -> dict[int, set[int]]:
+        """The ranks that each rank waits for, in any group."""
+        return {n: {b for g in self.groups_of[n] if g.is_waiting(n) for b in g.ranks_behind(n)} for n in self.ranks}
+
+    @cached_property
+    def behind(self) -> list[Rank]:
+        """The ranks that are waited for; if there are none, all ranks that entered fewer operations."""
+        behind = [r for n, r in self.ranks.items() if self.is_behind(n)]
+        blocking = {b for others in self.waits_for.values() for b in others}
+        return [r for r in behind if r.number in blocking] or behind
 
 
 class GroupProgress:
@@ -173,11 +169,16 @@ class GroupProgress:
 
     def mark(self, number: int) -> OpMark | None:
         """Return operation ``number`` as the lowest rank that entered it recorded it."""
-        for n in sorted(self.observations):
-            for mark in self.observations[n].recent:
-                if mark.number == number:
-                    return mark
-        return None
+        marks = (mark for n in sorted(self.observations) for mark in self.observations[n].recent)
+        return next((mark for mark in marks if mark.number == number), None)
+
+    def awaited_text(self, number: int, progress: Mapping[int, int]) -> str:
+        """Describe an operation, and the members that wait in it. ``progress``: how far each member has come."""
+        mark = self.mark(number)
+        name = plain_name(mark.op) if mark is not None else "operation"
+        shape = f" ({mark.shape})" if mark is not None and mark.shape else ""
+        waiting = [n for n, count in progress.items() if count >= number]
+        return f"{name} number {number}{shape} of {self.title}, where {who_waits(waiting)}"
 
 
 # -- words ------------------------------------------------------------------------------------------------------------
@@ -188,13 +189,8 @@ def missing_operation(graph: WaitGraph, rank: Rank) -> str:
     group = next((g for g in (graph.default, *graph.groups) if g is not None and g.is_behind(rank.number)), None)
     if group is None:
         return f"its last step is {rank.observation.step}"
-    number = group.entered[rank.number] + 1
-    mark = group.mark(number)
-    operation = f"{plain_name(mark.op)} number {number}" if mark is not None else f"operation number {number}"
-    shape = f" ({mark.shape})" if mark is not None and mark.shape else ""
-    waiting = [n for n, entered in group.entered.items() if entered >= number]
-    wait = who_waits(waiting)
-    return f"after step {rank.observation.step} it has not entered {operation}{shape} of {group.title}, where {wait}"
+    operation = group.awaited_text(group.entered[rank.number] + 1, group.entered)
+    return f"after step {rank.observation.step} it has not entered {operation}"
 
 
 def activity_text(rank: Rank) -> str:
@@ -206,8 +202,10 @@ def activity_text(rank: Rank) -> str:
         return f"{rank.named} {STATES['Z']}"
     where = f", at {program_line(observation.stack)}" if observation.stack else ""
     busy = ", using the processor" if observation.state == "R" else ""
-    is_in_ours = rank.phase == "user" and _is_in_lmres(observation.stack)
-    doing = "is in a call of lmres" if is_in_ours else DOING[rank.phase]
+    # Only quorum mode counts as a call of lmres. The other adapters wrap calls of the program.
+    lines = [line for line in observation.stack if OURS.search(line) or not any(mark in line for mark in LIBRARIES)]
+    is_in_ours = bool(lines) and any(folder in lines[-1] for folder in ("/lmres/quorum/", "/lmres/adapters/replica/"))
+    doing = "is in a call of lmres" if is_in_ours and rank.phase == "user" else DOING[rank.phase][0]
     return f"{rank.named} {doing}{where}{busy}, without progress for {seconds(observation.quiet_ms)}"
 
 
@@ -219,13 +217,6 @@ def state_text(rank: Rank) -> str:
 def program_line(stack: Sequence[str]) -> str:
     """Return the innermost stack line of the program itself; without one, the innermost line."""
     return (program_frame(stack) or stack[-1]).strip()[:200]
-
-
-def _is_in_lmres(stack: Sequence[str]) -> bool:
-    """Return whether the innermost line outside other libraries is one of quorum mode. The other adapters do not count:
-    they wrap calls of the program."""
-    lines = [line for line in stack if OURS.search(line) or not any(mark in line for mark in LIBRARIES)]
-    return bool(lines) and any(folder in lines[-1] for folder in ("/lmres/quorum/", "/lmres/adapters/replica/"))
 
 
 def silent_nodes_text(graph: WaitGraph) -> str:
@@ -257,17 +248,11 @@ def who_waits(ranks: Collection[int]) -> str:
 
 def rank_ranges(ranks: Iterable[int]) -> str:
     """Format ranks as ranges: ``0-3, 5``."""
-    return ", ".join(
-        f"{a}" if a == b else f"{a}-{b}" if b > a + 1 else f"{a}, {b}" for a, b in _runs(sorted(set(ranks)))
-    )
-
-
-def _runs(numbers: Sequence[int]) -> Iterator[tuple[int, int]]:
-    start = 0
-    for i in range(1, len(numbers) + 1):
-        if i == len(numbers) or numbers[i] != numbers[i - 1] + 1:
-            yield numbers[start], numbers[i - 1]
-            start = i
+    parts = []
+    for _, pairs in groupby(enumerate(sorted(set(ranks))), key=lambda pair: pair[1] - pair[0]):
+        run = [str(rank) for _, rank in pairs]
+        parts += run if len(run) < 3 else [f"{run[0]}-{run[-1]}"]
+    return ", ".join(parts)
 
 
 def seconds(ms: int) -> str:

@@ -6,10 +6,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import dataclass
 
-from lmres.scout.health.verdict import EVENT_STANDS_MS, Reading, one_line
+from lmres.scout.health.rules import EVENT_STANDS_MS, Reading, one_line
 from lmres.scout.health.xids import read_gpu_message
 from lmres.system.words import counted
 
@@ -33,39 +33,25 @@ class LogFinding:
     killed: tuple[int, ...] = ()
 
 
-def judge_lines(lines: Iterable[str], checks: Collection[str]) -> LogFinding:
+def judge_lines(lines: Collection[str], checks: Collection[str]) -> LogFinding:
     """Judge new messages, without their prefix and in order. ``checks``: the parts of the host to judge."""
     faults: list[str] = []
     notes: list[str] = []
     killed: list[int] = []
-    count = 0
     for line in lines:
-        count += 1
-        out_of_memory = _OOM.search(line)
-        if out_of_memory is not None:
+        if out_of_memory := _OOM.search(line):
             killed.append(int(out_of_memory[1]))
-            continue
-        part, words, is_fault = _gpu(line) or _hardware(line) or ("", "", False)
-        if part in checks:
-            (faults if is_fault else notes).append(words)
+        elif message := read_gpu_message(line):
+            severity, words = message
+            if severity != "harmless" and "gpu" in checks:
+                (faults if severity == "fault" else notes).append(one_line(words))
+        elif _UNCORRECTED.search(line) and not _NONE_YET.search(line):
+            part = "memory" if _MEMORY.search(line) else "cpu"
+            faults += [one_line(line)] if part in checks else []
     if faults:
         reading = Reading(check=CHECK, status="unfit", found=faults[0], fact=True, lasting_ms=EVENT_STANDS_MS)
     elif notes:
         reading = Reading(check=CHECK, found=notes[0], warning=notes[0])
     else:
-        reading = Reading(check=CHECK, found=f"nothing of concern in {counted(count, 'new line')}")
+        reading = Reading(check=CHECK, found=f"nothing of concern in {counted(len(lines), 'new line')}")
     return LogFinding(reading=reading, killed=tuple(killed))
-
-
-def _gpu(line: str) -> tuple[str, str, bool] | None:
-    message = read_gpu_message(line)
-    if message is None:
-        return None
-    severity, words = message
-    return "" if severity == "harmless" else "gpu", one_line(words), severity == "fault"
-
-
-def _hardware(line: str) -> tuple[str, str, bool] | None:
-    if _UNCORRECTED.search(line) is None or _NONE_YET.search(line) is not None:
-        return None
-    return "memory" if _MEMORY.search(line) else "cpu", one_line(line), True

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from lmres.scout.health.verdict import EVENT_STANDS_MS, Reading
+from lmres.scout.health.rules import EVENT_STANDS_MS, Reading
 
 CHECK = "rdma"
 ERROR_COUNTERS = {

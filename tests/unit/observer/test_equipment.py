@@ -10,7 +10,7 @@ from lmres.rendezvous.agent.readiness import EquipmentReader, packages_of, read_
 from lmres.rendezvous.protocol.records import Equipment
 from lmres.scout.health.probes import readers
 from lmres.scout.health.probes.run import CheckedHost, Checks
-from lmres.scout.health.verdict import TREND_READINGS, Judge
+from lmres.scout.health.rules import TREND_READINGS, Judge
 from tests.samples import installed
 from tests.unit.observer.kit import Replicas, Run
 from tests.waiting import until
@@ -40,7 +40,7 @@ class Host:
         for _ in range(readings):
             _, messages = self.judge.take([r for r in self.checks.read(30) if r.check == "rdma"], 0)
             self.warnings += [message.text for message in messages]
-        return self.judge.verdict().fit
+        return self.judge.fitness().fit
 
 
 @pytest.fixture

@@ -2,14 +2,14 @@
 
 import pytest
 
-from lmres.scout.health import verdict as health
-from lmres.scout.health.verdict import (
+from lmres.scout.health import rules as health
+from lmres.scout.health.rules import (
     Clock,
     Cpu,
     Disk,
+    Fitness,
     Gpu,
     HealthMessage,
-    HealthVerdict,
     Judge,
     MemoryReading,
     Network,
@@ -219,7 +219,7 @@ def test_a_fact_counts_at_once_a_trend_after_three() -> None:
 def test_fit_again_after_two_good_readings() -> None:
     judge = Judge()
     assert verdicts(judge, bad(fact=True), good(), bad(), good(), good()) == [False, False, False, False, True]
-    assert judge.verdict() == HealthVerdict(fit=True, reason="")
+    assert judge.fitness() == Fitness(fit=True, reason="")
 
 
 def test_an_event_counts_for_its_duration() -> None:
@@ -232,24 +232,24 @@ def test_the_reason_stays_while_the_same_checks_find_the_host_unfit() -> None:
     judge = Judge()
     judge.take([bad("gpu", fact=True, found="GPU 0: lost"), bad("disk", fact=True, found="read-only")], 0)
     judge.take([bad("gpu", fact=True, found="GPU 1: lost")], 5_000)
-    assert judge.verdict() == HealthVerdict(fit=False, reason="disk: read-only; gpu: GPU 0: lost")
+    assert judge.fitness() == Fitness(fit=False, reason="disk: read-only; gpu: GPU 0: lost")
     for at_ms in (10_000, 15_000):
         judge.take([good("disk"), bad("gpu", fact=True, found=f"GPU 2: {at_ms} errors")], at_ms)
-    assert judge.verdict() == HealthVerdict(fit=False, reason="gpu: GPU 0: lost")
+    assert judge.fitness() == Fitness(fit=False, reason="gpu: GPU 0: lost")
     for at_ms in (20_000, 25_000):
         judge.take([good("gpu")], at_ms)
     judge.take([bad("gpu", fact=True, found="GPU 1: lost")], 30_000)
-    assert judge.verdict() == HealthVerdict(fit=False, reason="gpu: GPU 1: lost")
+    assert judge.fitness() == Fitness(fit=False, reason="gpu: GPU 1: lost")
 
 
 def test_a_skipped_check_is_reported_once_and_changes_nothing() -> None:
     judge = Judge()
     nothing = health.skipped("command", "it did not end")
     assert judge.take([nothing], 0) == (
-        HealthVerdict(),
+        Fitness(),
         (HealthMessage(check="command", kind="skipped", text="it did not end"),),
     )
-    assert judge.take([nothing], 1) == (HealthVerdict(), ())
+    assert judge.take([nothing], 1) == (Fitness(), ())
     _, said = judge.take([good("command")], 2)
     assert [s.kind for s in said] == ["runs"]
     judge.take([bad("command", fact=True, found="link down")], 3)

@@ -3,7 +3,7 @@
 import pytest
 
 from lmres.scout.health.kernel_log import judge_lines
-from lmres.scout.health.verdict import EVENT_STANDS_MS
+from lmres.scout.health.rules import EVENT_STANDS_MS
 
 ALL = ("memory", "disk", "cpu", "gpu", "network")
 LOST = "NVRM: Xid (PCI:0000:65:00): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus."

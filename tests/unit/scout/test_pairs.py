@@ -7,7 +7,7 @@ import pytest
 from lmres.scout.health import rdma
 from lmres.scout.health.pairs import PairCheck, PairResult, fault_of, partners_of
 from lmres.scout.health.probes.readers import read_ports
-from lmres.scout.health.verdict import TREND_READINGS, Judge
+from lmres.scout.health.rules import TREND_READINGS, Judge
 
 GOOD, SLOW, BROKEN = PairResult(seconds=0.01), PairResult(seconds=0.5), PairResult(error="timed out")
 
@@ -89,7 +89,7 @@ def fit_after(*readings: dict | None) -> bool:
         judge.take([rdma.ports_reading(first, active, ports)], 0)
         active |= {port.name: port for port in ports if port.is_active}
         first = active | first
-    return judge.verdict().fit
+    return judge.fitness().fit
 
 
 def test_which_ports_make_a_host_unhealthy() -> None:

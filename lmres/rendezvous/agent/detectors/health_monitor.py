@@ -1,7 +1,7 @@
 """Watch this node's health: run the checks every ``interval_s``, log changes, and keep the record for the other agents.
 
 The agent waits for the first round, for a limited time, so that an unhealthy host is known before it gets a slot. If
-the watch itself fails, this is reported once, the last verdict stays, and the next generation starts the watch again.
+the watch itself fails, this is reported once, the last result stays, and the next generation starts the watch again.
 
 ``PairChecks`` decides when this host is checked with others (``lmres.scout.health.pairs``), and reports the verdict.
 
@@ -34,7 +34,7 @@ from lmres.scout.health import rdma
 from lmres.scout.health.pairs import PairCheck
 from lmres.scout.health.probes.ring import RingCheck
 from lmres.scout.health.probes.run import CheckedHost, Checks
-from lmres.scout.health.verdict import HealthMessage, HealthVerdict, Judge, Reading
+from lmres.scout.health.rules import Fitness, HealthMessage, Judge, Reading
 
 log = logging.getLogger("lmres")
 
@@ -52,13 +52,13 @@ MAX_SERVED = 4
 
 
 class HealthMonitor:
-    """The thread that checks this host, and its last verdict."""
+    """The thread that checks this host, and its last result."""
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
         self._worker_group = worker_group
         self._settings = context.policy.detection.health
-        self._verdict = HealthVerdict()
+        self._fitness = Fitness()
         self._pair_fault = ""
         self._was_unfit = False
         self._generation = 0
@@ -84,13 +84,13 @@ class HealthMonitor:
         """The record for the other agents; None while the host has always been fit."""
         if not self._was_unfit:
             return None
-        me, reason = self._context.me, self._verdict.reason or self._pair_fault
+        me, reason = self._context.me, self._fitness.reason or self._pair_fault
         return HostHealth(node_id=me.node_id, incarnation=me.incarnation, fit=not reason, reason=reason)
 
     @property
     def port_fault(self) -> str:
         """Why this host is unfit, if an RDMA port is among the reasons; else ""."""
-        return self._verdict.reason if rdma.CHECK in self._verdict.failed else ""
+        return self._fitness.reason if rdma.CHECK in self._fitness.failed else ""
 
     def set_pair_fault(self, fault: str) -> None:
         """Add the verdict of a check with other hosts: what is wrong with this one, or ""."""
@@ -144,18 +144,18 @@ class HealthMonitor:
 
     def _judge(self, judge: Judge, readings: list[Reading], *, is_first: bool) -> None:
         """Judge readings. Checks skipped at first were reported already, except for the site's command."""
-        verdict, messages = judge.take(readings, now_ms())
+        fitness, messages = judge.take(readings, now_ms())
         for message in messages:
             if not is_first or message.kind != "skipped" or message.check == "command":
                 self._report(message)
-        if verdict == self._verdict:
+        if fitness == self._fitness:
             return
-        self._verdict = verdict
-        self._was_unfit = self._was_unfit or not verdict.fit
-        if verdict.fit:
+        self._fitness = fitness
+        self._was_unfit = self._was_unfit or not fitness.fit
+        if fitness.fit:
             log.info("this host is fit for training again")
         else:
-            log.warning("this host is unfit for training: %s", verdict.reason)
+            log.warning("this host is unfit for training: %s", fitness.reason)
         self._context.poke()
 
     def _report(self, message: HealthMessage) -> None:

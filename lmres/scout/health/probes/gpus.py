@@ -15,12 +15,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from lmres.scout.health.probes.readers import CannotRead
-from lmres.scout.health.verdict import Gpu
+from lmres.scout.health.rules import Gpu
 
 MAX_LINKS = 36
 
@@ -60,7 +60,7 @@ class Gpus:
             count = self._nvml.nvmlDeviceGetCount()
         except self._nvml.NVMLError as error:
             self.close()
-            kind = BrokenDriver if _code(error) in _BROKEN else CannotRead
+            kind = BrokenDriver if error.value in _BROKEN else CannotRead
             raise kind(f"NVML cannot be started: {error}") from error
         self._visible = self._chosen(count, environ.get("CUDA_VISIBLE_DEVICES"))
         if not self._visible:
@@ -109,16 +109,14 @@ class Gpus:
         try:
             return _text(nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index)))
         except nvml.NVMLError as error:
-            return None if _code(error) in _BROKEN else ""
+            return None if error.value in _BROKEN else ""
 
     def _read(self, index: int) -> Gpu:
-        nvml = self._nvml
         try:
-            return self._values(index, nvml.nvmlDeviceGetHandleByIndex(index))
-        except nvml.NVMLError as error:
-            if _code(error) in _BROKEN | _NO_SUCH_DEVICE:
-                return Gpu(index=index, lost=str(error))
-            return Gpu(index=index, unread=str(error))
+            return self._values(index, self._nvml.nvmlDeviceGetHandleByIndex(index))
+        except self._nvml.NVMLError as error:
+            is_lost = error.value in _BROKEN | _NO_SUCH_DEVICE
+            return Gpu(index=index, lost=str(error)) if is_lost else Gpu(index=index, unread=str(error))
 
     def _values(self, index: int, device: Any) -> Gpu:
         """Raises NVMLError if the device is broken."""
@@ -126,7 +124,21 @@ class Gpus:
         unread: dict[str, str] = {}
 
         def ask(what: str, function: str, *args: int | list[int]) -> Any:
-            return self._ask(index, what, lambda: getattr(nvml, function)(device, *args), unread)
+            """Return a value, or None. If the device may have the value, the reason goes to ``unread``."""
+            try:
+                value = getattr(nvml, function)(device, *args)
+            except AttributeError:  # an older pynvml
+                return None
+            except nvml.NVMLError as error:
+                is_expected = what in _BASIC or (index, what) in self._answered
+                if error.value in _ABSENT or (error.value == _UNKNOWN and not is_expected):
+                    return None
+                if error.value in _BROKEN:
+                    raise
+                unread[what] = str(error)
+                return None
+            self._answered.add((index, what))
+            return value
 
         name = ask("name", "nvmlDeviceGetName")
         rows = ask("remapped rows", "nvmlDeviceGetRemappedRows")
@@ -147,27 +159,6 @@ class Gpus:
             links_unread=tuple(n for n in links if f"NVLink {n}" in unread),
             unread=next((f"{what}: {why}" for what, why in unread.items()), ""),
         )
-
-    def _ask(self, index: int, what: str, call: Callable[[], Any], unread: dict[str, str]) -> Any:
-        """Return a value, or None. If the device may have the value, the reason goes to ``unread``."""
-        try:
-            value = call()
-        except AttributeError:  # an older pynvml
-            return None
-        except self._nvml.NVMLError as error:
-            code = _code(error)
-            if code in _ABSENT or (code == _UNKNOWN and what not in _BASIC and (index, what) not in self._answered):
-                return None
-            if code in _BROKEN:
-                raise
-            unread[what] = str(error)
-            return None
-        self._answered.add((index, what))
-        return value
-
-
-def _code(error: Any) -> int | None:
-    return getattr(error, "value", None)
 
 
 def _text(value: str | bytes) -> str:

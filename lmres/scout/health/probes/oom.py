@@ -8,6 +8,7 @@ rises if the host itself ran out of memory: the group's limit is the reason only
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from pathlib import Path
 
@@ -37,12 +38,9 @@ class OomWatch:
         self._lock = threading.Lock()
         self._killed: set[int] = set()
         self._log: KernelLog | None = None
-        try:
+        with contextlib.suppress(CannotRead):
             self._log = KernelLog(log)
-        except CannotRead:
-            self._log = None
-        self._group, self._host = self._counts()
-        self._hits = self._limit_hits()
+        self.renew()
 
     def renew(self) -> None:
         """Ignore all kills until now."""
@@ -50,7 +48,7 @@ class OomWatch:
             self._read_log()
             self._killed.clear()
             self._group, self._host = self._counts()
-            self._hits = self._limit_hits()
+            self._hits = cgroups.limit_hits(self._membership, self._root)
 
     def cause(self, pid: int) -> str:
         """Return the evidence that the kernel killed this process because memory ran out; empty if there is none."""
@@ -62,7 +60,7 @@ class OomWatch:
                 self._killed.discard(pid)
                 self._group, self._host = _taken(self._group, group), _taken(self._host, host)
                 if in_group:
-                    return GROUP if _rose(self._hits, self._limit_hits()) else KERNEL
+                    return GROUP if _rose(self._hits, cgroups.limit_hits(self._membership, self._root)) else KERNEL
                 return HOST
             if self._log is None and group is None and _rose(self._host, host):
                 self._host = _taken(self._host, host)
@@ -78,9 +76,6 @@ class OomWatch:
     def _counts(self) -> tuple[int | None, int | None]:
         group = cgroups.oom_kills(self._membership, self._root)
         return group, cgroups.fields(self._vmstat).get("oom_kill")
-
-    def _limit_hits(self) -> int | None:
-        return cgroups.limit_hits(self._membership, self._root)
 
     def _read_log(self) -> None:
         if self._log is None:

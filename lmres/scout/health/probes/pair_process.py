@@ -27,15 +27,12 @@ SIDE = 128
 """Sums of so many products of -1, 0 and 1 are exact in every type that training uses."""
 GPU_TILES = 32
 """The product is repeated so often in both directions, which gives work to every multiprocessor."""
-_STORE_FOR_ONE_THREAD = dict.fromkeys(
-    (
-        "TORCH_NCCL_ENABLE_MONITORING",
-        "TORCH_NCCL_DUMP_ON_TIMEOUT",
-        "TORCH_NCCL_DESYNC_DEBUG",
-        "TORCH_DIST_INIT_BARRIER",
-    ),
-    "0",
-)
+_STORE_FOR_ONE_THREAD = {
+    "TORCH_NCCL_ENABLE_MONITORING": "0",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+    "TORCH_NCCL_DESYNC_DEBUG": "0",
+    "TORCH_DIST_INIT_BARRIER": "0",
+}
 
 
 class _Relay(dist.Store):  # type: ignore[misc]

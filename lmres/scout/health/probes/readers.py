@@ -1,21 +1,22 @@
 """Read the measurements for a host's health from ``/proc``, ``/sys``, control groups and the file system.
 
-Each reader takes the paths that it reads as arguments and returns a record of ``lmres.scout.health.verdict``. If it
-cannot read, it raises ``CannotRead`` with the reason, and its check is skipped.
+Each reader returns a record of ``lmres.scout.health.rules``. If it cannot read, it raises ``CannotRead`` with the
+reason, and its check is skipped.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 import psutil
 
 from lmres.scout.health import rdma
-from lmres.scout.health.verdict import Clock, Cpu, Disk, MemoryReading, Network
+from lmres.scout.health.rules import Clock, Cpu, Disk, MemoryReading, Network
 from lmres.system import cgroups
 
 CPUS = Path("/sys/devices/system/cpu")
@@ -28,20 +29,11 @@ class CannotRead(Exception):
     """The system does not provide a value. The message says which one, and why."""
 
 
-def read_memory(
-    meminfo: Path = Path("/proc/meminfo"), *, cgroup: Path = cgroups.MEMBERSHIP, root: Path = cgroups.ROOT
-) -> MemoryReading:
-    values = {}
-    for line in _text(meminfo).splitlines():
-        name, _, rest = line.partition(":")
-        words = rest.split()
-        if words and words[0].isdecimal():
-            values[name] = int(words[0]) << 10
-    if "MemTotal" not in values or "MemAvailable" not in values:
-        raise CannotRead(f"{meminfo} does not show how much memory is available")
-    tightest = min(cgroups.memory_groups(cgroup, root), key=lambda g: g.free, default=None)
-    limits = {} if tightest is None else {"group_limit": tightest.limit, "group_free": tightest.free}
-    return MemoryReading(total=values["MemTotal"], available=values["MemAvailable"], **limits)
+def read_memory() -> MemoryReading:
+    host = psutil.virtual_memory()
+    group = min(cgroups.memory_groups(), key=lambda g: g.free, default=None)
+    limits = {} if group is None else {"group_limit": group.limit, "group_free": group.free}
+    return MemoryReading(total=host.total, available=host.available, **limits)
 
 
 def read_disk(path: Path) -> Disk:
@@ -49,54 +41,44 @@ def read_disk(path: Path) -> Disk:
         status = os.statvfs(path)
     except OSError as error:
         raise CannotRead(f"the file system of {path} does not answer: {error.strerror}") from error
-    return Disk(
-        path=str(path),
-        total=status.f_blocks * status.f_frsize,
-        free=status.f_bavail * status.f_frsize,
-        read_only=bool(status.f_flag & os.ST_RDONLY),
-    )
+    total, free = status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize
+    return Disk(path=str(path), total=total, free=free, read_only=bool(status.f_flag & os.ST_RDONLY))
 
 
-def read_cpu(now_ms: int, cpus: Path = CPUS, *, cgroup: Path = cgroups.MEMBERSHIP, root: Path = cgroups.ROOT) -> Cpu:
-    return Cpu(
-        at_ms=now_ms,
-        quota_wait_us=cgroups.quota_wait_us(cgroup, root),
-        hot_ms=_worst(cpus, "core_throttle_total_time_ms"),
-        hot_events=_worst(cpus, "core_throttle_count"),
-    )
+def read_cpu(now_ms: int, cpus: Path = CPUS) -> Cpu:
+    def worst(name: str) -> int | None:
+        counts = map(cgroups.number, cpus.glob(f"cpu[0-9]*/thermal_throttle/core_throttle_{name}"))
+        return max((n for n in counts if n is not None), default=None)
+
+    quota_wait_us = cgroups.quota_wait_us()
+    return Cpu(at_ms=now_ms, quota_wait_us=quota_wait_us, hot_ms=worst("total_time_ms"), hot_events=worst("count"))
 
 
-def _worst(cpus: Path, name: str) -> int | None:
-    counts = (cgroups.number(folder / "thermal_throttle" / name) for folder in cpus.glob("cpu[0-9]*"))
-    return max((n for n in counts if n is not None), default=None)
-
-
-def read_network(
-    now_ms: int,
-    address: str,
-    networks: Path = NETWORKS,
-    *,
-    addresses: Callable[[], Iterator[tuple[str, str]]] | None = None,
-) -> Network:
-    """Read the interface that has ``address``. ``addresses`` yields pairs of interface and numeric address."""
-    pairs = (addresses or interface_addresses)()
-    interface = next((name for name, each in pairs if each == address), "")
+def read_network(now_ms: int, address: str, networks: Path = NETWORKS) -> Network:
+    """Read the interface that has ``address``."""
+    interface = next((name for name, each in interface_addresses() if each == address), "")
     if not interface:
         return Network(at_ms=now_ms, address=address, interface="")
     folder = networks / interface.partition(":")[0]  # eth0:1 is another address of eth0
     if not folder.is_dir():
         raise CannotRead(f"{folder} does not exist")
-    counts = folder / "statistics"
+
+    def count(name: str) -> int:
+        return sum(cgroups.number(folder / "statistics" / f"{way}_{name}") or 0 for way in ("rx", "tx"))
+
+    is_up = True
+    with suppress(OSError, ValueError):
+        is_up = bool(int((folder / "flags").read_text(), 16) & IFF_UP)
     carrier = cgroups.number(folder / "carrier")  # not readable while the interface is down
     return Network(
         at_ms=now_ms,
         address=address,
         interface=interface,
-        up=_is_up(folder / "flags"),
+        up=is_up,
         carrier=None if carrier is None else carrier == 1,
-        packets=_sum(counts, "packets"),
-        errors=_sum(counts, "errors"),
-        drops=_sum(counts, "dropped"),
+        packets=count("packets"),
+        errors=count("errors"),
+        drops=count("dropped"),
     )
 
 
@@ -133,17 +115,6 @@ def read_driver(modules: Path = Path("/sys/module")) -> str:
     """Return the version of the GPU's kernel driver."""
     files = (modules / name / "version" for name in ("nvidia", "amdgpu"))
     return next((_text(file).strip() for file in files if file.exists()), "none")
-
-
-def _is_up(flags: Path) -> bool:
-    try:
-        return bool(int(flags.read_text(), 16) & IFF_UP)
-    except (OSError, ValueError):
-        return True
-
-
-def _sum(counts: Path, name: str) -> int:
-    return sum(cgroups.number(counts / f"{way}_{name}") or 0 for way in ("rx", "tx"))
 
 
 def read_clock() -> Clock:

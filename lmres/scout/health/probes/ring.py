@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -19,7 +19,7 @@ from lmres.scout.health.pairs import PairCheck, PairResult, fault_of, is_suspect
 from lmres.scout.health.probes import readers
 from lmres.scout.health.probes.pair_start import has_gpus, started
 from lmres.scout.health.probes.run import CheckedHost
-from lmres.scout.health.verdict import one_line
+from lmres.scout.health.rules import one_line
 
 log = logging.getLogger("lmres")
 
@@ -99,13 +99,10 @@ class RingCheck:
         self._say(partner="", values={})
         if self._gpus is not None and not self.record.product and is_suspect(self.record):
             for _ in self._turns(ROUNDS * _limit_s(self.record.devices)):
-                if all(map(self._has_tried_all, self.partners)):
+                seen = filter(None, map(self._seen.get, self.partners))
+                if all(theirs.is_done or len(theirs.results) >= len(self.partners) for theirs in seen):
                     break
         return fault_of(self.record, list(self._seen.values()), is_alone=not self.partners)
-
-    def _has_tried_all(self, name: str) -> bool:
-        theirs = self._seen.get(name)
-        return theirs is None or theirs.is_done or len(theirs.results) >= len(self.partners)
 
     def _say(self, **changes: Any) -> None:
         self.record = replace(self.record, **changes)
@@ -121,7 +118,8 @@ class RingCheck:
     def _try_product(self, gpus: int) -> None:
         """Only a wrong result or a broken GPU is a fault. Another job may hold the memory, for example."""
         with started(self._host, None, gpus) as messages:
-            found = next((m for _ in self._turns(_limit_s(gpus)) for m in messages.read()), _too_late(gpus))
+            too_late = {"error": f"no result within {_limit_s(gpus):g} s"}
+            found = next((m for _ in self._turns(_limit_s(gpus)) for m in messages.read()), too_late)
         error = found.get("error", "")
         if "wrong" in found or source_of(error) == "hardware":
             self._say(product=one_line(found.get("wrong", error)))
@@ -157,23 +155,17 @@ class RingCheck:
                 for found in messages.read():
                     if "set" in found:
                         self._say(values={**self.record.values, **found["set"]})
-                    else:
-                        return self._agreed(theirs.by, devices, found)
-        return PairResult(devices=devices, error=_too_late(devices)["error"])
-
-    def _agreed(self, partner: str, devices: int, found: Mapping[str, Any]) -> PairResult:
-        """Publish the result, and keep the process until the partner has one too, or it would see a broken link."""
-        result = PairResult(devices=devices, seconds=found.get("seconds", 0.0), error=one_line(found.get("error", "")))
-        self._say(results={**self.record.results, partner: result})
-        for _ in self._turns(TRY_S):
-            if self.record.by in self._seen[partner].results or self._seen[partner].is_done:
-                break
-        return result
+                        continue
+                    error = one_line(found.get("error", ""))
+                    result = PairResult(devices=devices, seconds=found.get("seconds", 0.0), error=error)
+                    self._say(results={**self.record.results, theirs.by: result})
+                    # Keep the process until the partner has a result too, or it would see a broken link.
+                    for _ in self._turns(TRY_S):
+                        if me in self._seen[theirs.by].results or self._seen[theirs.by].is_done:
+                            break
+                    return result
+        return PairResult(devices=devices, error=f"no result within {_limit_s(devices):g} s")
 
 
 def _limit_s(devices: int) -> float:
     return GPU_TRY_S if devices else TRY_S
-
-
-def _too_late(devices: int) -> dict[str, Any]:
-    return {"error": f"no result within {_limit_s(devices):g} s"}

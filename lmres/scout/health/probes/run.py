@@ -1,4 +1,4 @@
-"""Run the checks of ``lmres.scout.health.verdict`` on this host.
+"""Run the checks of ``lmres.scout.health.rules`` on this host.
 
 Checks that may block (a dead file system, a driver that does not answer, the site's own command) run in their own
 threads. While one blocks, it is skipped and the others continue.
@@ -9,15 +9,17 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from queue import Empty, SimpleQueue
 
 from lmres.policy.schema import HealthPolicy
-from lmres.scout.health import kernel_log, rdma, verdict
+from lmres.scout.health import kernel_log, rdma, rules
 from lmres.scout.health.probes import readers
 from lmres.scout.health.probes.gpus import BrokenDriver, Gpus
 from lmres.scout.health.probes.site_command import SiteCommand
-from lmres.scout.health.verdict import Reading
+from lmres.scout.health.rules import Reading
 
 FIRST_S = 10.0
 LEAST_TIMEOUT_S = 30.0
@@ -47,31 +49,25 @@ class Checks:
         self._host = host
         self._checks = settings.checks
         self.timeout_s = max(settings.interval_s, LEAST_TIMEOUT_S)
-        self._cpu: verdict.Cpu | None = None
-        self._network: verdict.Network | None = None
-        self._clock: verdict.Clock | None = None
+        self._cpu: rules.Cpu | None = None
+        self._network: rules.Network | None = None
+        self._clock: rules.Clock | None = None
         self._gpus: Gpus | None = None
-        self._seen_gpus: tuple[verdict.Gpu, ...] = ()
+        self._seen_gpus: tuple[rules.Gpu, ...] = ()
         self._log: readers.KernelLog | None = None
-        self._slow: list[_SlowCheck] = []
-        if "disk" in self._checks:
-            self._slow.append(_SlowCheck("disk", self._disk, self.timeout_s))
-        if "gpu" in self._checks:
-            self._slow.append(_SlowCheck("gpu", self._gpu, self.timeout_s))
         self._first_ports: dict[str, rdma.Port] = {}
         self._active_ports: dict[str, rdma.Port] = {}
+        slow = {"disk": lambda: rules.disk_reading(readers.read_disk(host.folder)), "gpu": self._gpu}
+        self._slow = [_SlowCheck(check, read, self.timeout_s) for check, read in slow.items() if check in self._checks]
         if "network" in self._checks and any(readers.RDMA_DEVICES.glob("*")):
             self._slow.append(_SlowCheck(rdma.CHECK, self._ports, self.timeout_s))  # the firmware has the counters
         self._command: SiteCommand | None = None
         if settings.command is not None:
-            self._command = SiteCommand(
-                settings.command,
-                timeout_s=self.timeout_s,
-                env=host.environ,
-                on_spawn=host.on_spawn,
-                on_gone=host.on_gone,
+            self._command = command = SiteCommand(
+                settings.command, self.timeout_s, host.environ, host.on_spawn, host.on_gone
             )
-            self._slow.append(_SlowCheck("command", self._run_command, self.timeout_s * 1.5))
+            limit_s = self.timeout_s * 1.5
+            self._slow.append(_SlowCheck("command", lambda: rules.command_reading(*command.run()), limit_s))
 
     def read(self, wait_s: float) -> list[Reading]:
         """Run all checks and return their readings. A check slower than ``wait_s`` answers in a later call."""
@@ -87,12 +83,8 @@ class Checks:
 
     def rates(self) -> list[Reading]:
         """Return the readings that compare counters with the previous call."""
-        readings = [_guarded("clock", self._read_clock)]
-        if "cpu" in self._checks:
-            readings.append(_guarded("cpu", self._read_cpu))
-        if "network" in self._checks:
-            readings.append(_guarded("network", self._read_network))
-        return readings
+        rates = {"clock": self._read_clock, "cpu": self._read_cpu, "network": self._read_network}
+        return [_guarded(check, read) for check, read in rates.items() if check in ("clock", *self._checks)]
 
     def stop(self) -> None:
         """End the site's command, within a bounded time. For any thread."""
@@ -107,22 +99,22 @@ class Checks:
     # -- the checks ---------------------------------------------------------------------------------------------------
 
     def _read_memory(self) -> Reading:
-        return verdict.memory_reading(readers.read_memory(), is_busy=self._host.is_busy())
+        return rules.memory_reading(readers.read_memory(), is_busy=self._host.is_busy())
 
     def _read_clock(self) -> Reading:
         before, self._clock = self._clock, readers.read_clock()
-        return verdict.clock_reading(before, self._clock)
+        return rules.clock_reading(before, self._clock)
 
     def _read_cpu(self) -> Reading:
-        before, self._cpu = self._cpu, readers.read_cpu(_now_ms())
-        return verdict.cpu_reading(before, self._cpu)
+        before, self._cpu = self._cpu, readers.read_cpu(time.monotonic_ns() // 1_000_000)
+        return rules.cpu_reading(before, self._cpu)
 
     def _read_network(self) -> Reading:
         address = self._host.address()
         if not address:
-            return verdict.skipped("network", "the address of this host is not known yet")
-        before, self._network = self._network, readers.read_network(_now_ms(), address)
-        reading = verdict.network_reading(before, self._network)
+            return rules.skipped("network", "the address of this host is not known yet")
+        before, self._network = self._network, readers.read_network(time.monotonic_ns() // 1_000_000, address)
+        reading = rules.network_reading(before, self._network)
         if not self._network.interface and before is not None and before.address == address:
             self._network = before  # keep the interface that had the address
         return reading
@@ -131,9 +123,6 @@ class Checks:
         if self._log is None:
             self._log = readers.KernelLog()
         return kernel_log.judge_lines(self._log.lines(), self._checks).reading
-
-    def _disk(self) -> Reading:
-        return verdict.disk_reading(readers.read_disk(self._host.folder))
 
     def _ports(self) -> Reading:
         ports = readers.read_ports()
@@ -149,12 +138,8 @@ class Checks:
             except BrokenDriver as error:
                 return Reading(check="gpu", status="unfit", found=str(error), fact=True)
         devices = self._gpus.read()
-        self._seen_gpus = verdict.gpu_base(self._seen_gpus, devices)
-        return verdict.gpu_reading(self._seen_gpus, devices)
-
-    def _run_command(self) -> Reading:
-        assert self._command is not None
-        return verdict.command_reading(*self._command.run())
+        self._seen_gpus = rules.gpu_base(self._seen_gpus, devices)
+        return rules.gpu_reading(self._seen_gpus, devices)
 
 
 def _guarded(check: str, read: Callable[[], Reading]) -> Reading:
@@ -162,56 +147,47 @@ def _guarded(check: str, read: Callable[[], Reading]) -> Reading:
     try:
         return read()
     except readers.CannotRead as error:
-        return verdict.skipped(check, str(error))
+        return rules.skipped(check, str(error))
     except Exception as error:
-        return verdict.skipped(check, f"the check itself failed: {error!r}")
+        return rules.skipped(check, f"the check itself failed: {error!r}")
 
 
+@dataclass(slots=True)
 class _SlowCheck:
     """A check that may block. Each run has its own thread, and only one runs at a time."""
 
-    def __init__(self, check: str, read: Callable[[], Reading], limit_s: float) -> None:
-        self._check = check
-        self._read = read
-        self._limit_s = limit_s
-        self._since_s = 0.0
-        self._reading: Reading | None = None
-        self._thread: threading.Thread | None = None
+    check: str
+    read: Callable[[], Reading]
+    limit_s: float
+    _since_s: float = 0.0
+    _readings: SimpleQueue[Reading] = field(default_factory=SimpleQueue)
+    _is_running: bool = False
 
     def ask(self) -> None:
         """Start the check, unless it still runs."""
-        if self._thread is None:
-            self._since_s = time.monotonic()
-            self._thread = threading.Thread(target=self._run, name=f"lmres-health-{self._check}", daemon=True)
-            self._thread.start()
+        if not self._is_running:
+            self._is_running, self._since_s = True, time.monotonic()
+            threading.Thread(target=self._run, name=f"lmres-health-{self.check}", daemon=True).start()
 
     def answer(self, wait_s: float) -> Reading | None:
         """Return the reading, or None if the check still runs within its limit."""
-        assert self._thread is not None
-        self._thread.join(wait_s)
-        if not self._thread.is_alive():
-            self._thread = None
-            return self._reading
-        if time.monotonic() - self._since_s < self._limit_s:
-            return None
-        return verdict.skipped(self._check, f"it has not answered for {self._limit_s:g} s")
+        with suppress(Empty):
+            reading = self._readings.get(timeout=wait_s)
+            self._is_running = False
+            return reading
+        is_late = time.monotonic() - self._since_s >= self.limit_s
+        return rules.skipped(self.check, f"it has not answered for {self.limit_s:g} s") if is_late else None
 
     def _run(self) -> None:
-        self._reading = _guarded(self._check, self._read)
+        self._readings.put(_guarded(self.check, self.read))
 
 
-def look_once(
-    settings: HealthPolicy, host: CheckedHost, wait_s: float = FIRST_S, *, apart_s: float = 0.5
-) -> list[Reading]:
+def look_once(settings: HealthPolicy, host: CheckedHost, *, apart_s: float = 0.5) -> list[Reading]:
     """Run all checks once, for ``lmres doctor``. Counters are read twice, ``apart_s`` seconds apart."""
     checks = Checks(settings, host)
     try:
-        readings = {r.check: r for r in checks.read(wait_s)}
+        readings = {r.check: r for r in checks.read(FIRST_S)}
         time.sleep(apart_s)
         return list({**readings, **{r.check: r for r in checks.rates()}}.values())
     finally:
         checks.close()
-
-
-def _now_ms() -> int:
-    return time.monotonic_ns() // 1_000_000

@@ -15,6 +15,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 
 import psutil
 
@@ -29,24 +30,18 @@ _NOT_FOUND = (126, 127)
 _AGENT_ENDS = "the agent is shutting down"
 
 
+@dataclass
 class SiteCommand:
     """``run`` is for one thread, ``close`` for any. ``on_spawn`` and ``on_gone`` get the command's process id."""
 
-    def __init__(
-        self,
-        command: str,
-        *,
-        timeout_s: float,
-        env: Mapping[str, str] | None = None,
-        on_spawn: Callable[[int], None] = lambda pid: None,
-        on_gone: Callable[[int], None] = lambda pid: None,
-    ) -> None:
-        self._command = command
-        self._timeout_s = timeout_s
-        self._env = env
+    command: str
+    timeout_s: float
+    env: Mapping[str, str] = field(default_factory=dict)
+    on_spawn: Callable[[int], None] = lambda pid: None
+    on_gone: Callable[[int], None] = lambda pid: None
+
+    def __post_init__(self) -> None:
         self._mark = uuid.uuid4().hex
-        self._on_spawn = on_spawn
-        self._on_gone = on_gone
         self._stopped = threading.Event()
         self._idle = threading.Event()
         self._idle.set()
@@ -61,11 +56,11 @@ class SiteCommand:
                 raise CannotRead(_AGENT_ENDS)
             try:
                 process = subprocess.Popen(
-                    ["/bin/sh", "-c", self._command],
+                    ["/bin/sh", "-c", self.command],
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.PIPE,
                     stderr=subprocess.STDOUT,
-                    env={**os.environ, **(self._env or {}), MARK: self._mark},
+                    env={**os.environ, **self.env, MARK: self._mark},
                     start_new_session=True,
                 )
             except OSError as error:
@@ -73,31 +68,34 @@ class SiteCommand:
             self._has_run = True
             self._idle.clear()
         try:
-            self._on_spawn(process.pid)
+            self.on_spawn(process.pid)
             return self._watch(process)
         finally:
             _end(process)
             self._idle.set()
-            self._on_gone(process.pid)
+            self.on_gone(process.pid)
 
     def close(self, bound_s: float = CLOSE_S) -> None:
         """Kill the command and all that it started, for good. ``bound_s``: how long to wait for ``run`` to end."""
         with self._lock:
             self._stopped.set()
         self._idle.wait(bound_s)
-        if self._has_run:
-            _end_marked(self._mark)
+        for process in psutil.process_iter() if self._has_run else ():
+            with contextlib.suppress(psutil.Error, OSError):
+                if process.environ().get(MARK) == self._mark:
+                    process.kill()
 
     def _watch(self, process: subprocess.Popen[bytes]) -> tuple[int, str]:
         assert process.stdout is not None
         output = process.stdout.fileno()
         os.set_blocking(output, False)
-        head, end_s = b"", time.monotonic() + self._timeout_s
-        while not _has_ended(process.pid):
+        head, end_s = b"", time.monotonic() + self.timeout_s
+        # The process is not reaped here: its pid and group must stay reserved until ``_end``.
+        while os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             if self._stopped.wait(_POLL_S):
                 raise CannotRead(_AGENT_ENDS)
             if time.monotonic() >= end_s:
-                raise CannotRead(f"the health command did not end within {self._timeout_s:g} s")
+                raise CannotRead(f"the health command did not end within {self.timeout_s:g} s")
             head = _read(output, head)
         head = _read(output, head)
         _end(process)
@@ -109,24 +107,12 @@ class SiteCommand:
         return code, text
 
 
-def _has_ended(pid: int) -> bool:
-    """Return whether the process has ended, without reaping it: its pid and group must stay reserved until ``_end``."""
-    return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-
-
 def _read(output: int, head: bytes) -> bytes:
     """Read the output that is there. Return its first ``KEPT_BYTES``; the rest is dropped."""
     with contextlib.suppress(BlockingIOError):
         for _ in range(_MAX_READS):  # a command may write without end
             head = (head + os.read(output, 1 << 16))[:KEPT_BYTES]
     return head
-
-
-def _end_marked(mark: str) -> None:
-    for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error, OSError):
-            if process.environ().get(MARK) == mark:
-                process.kill()
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

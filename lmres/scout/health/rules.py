@@ -1,5 +1,5 @@
 """Decide whether a host is healthy enough for training. The module turns measurements into readings, and readings into
-a verdict. It does no I/O.
+the host's fitness. It does no I/O.
 
 - *Facts* (a lost device, a link without carrier, the result of the site's command) count at once.
 - *Trends* (little memory, rising errors) count after ``TREND_READINGS`` bad readings in a row.
@@ -14,7 +14,7 @@ of 2 TB is still plenty.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -187,18 +187,13 @@ def cpu_reading(before: Cpu | None, now: Cpu) -> Reading:
     if waited > MAX_QUOTA_WAIT:
         warning = f"the control group's processor quota stopped its processes for {waited:.0%} of the time"
     hot = _rise(before.hot_ms, now.hot_ms) / passed_ms
-    if hot > MAX_HOT:
-        return _hot(f"a core was throttled by heat for {min(hot, 1):.0%} of the time", warning)
     events = _rise(before.hot_events, now.hot_events) * 1000 / passed_ms
-    if now.hot_ms is None and events > MAX_HOT_EVENTS_PER_S:
-        return _hot(f"a core was throttled by heat {events:.0f} times a second", warning)
+    if hot > MAX_HOT or (now.hot_ms is None and events > MAX_HOT_EVENTS_PER_S):
+        how = f"for {min(hot, 1):.0%} of the time" if hot > MAX_HOT else f"{events:.0f} times a second"
+        return Reading(check="cpu", status="unfit", found=f"a core was throttled by heat {how}", warning=warning)
     is_known = now.hot_ms is not None or now.hot_events is not None
     found = "no throttling by heat" if is_known else "this system does not report throttling by heat"
     return Reading(check="cpu", found=found, warning=warning)
-
-
-def _hot(found: str, warning: str) -> Reading:
-    return Reading(check="cpu", status="unfit", found=found, warning=warning)
 
 
 def _rise(before: int | None, now: int | None) -> int:
@@ -207,9 +202,10 @@ def _rise(before: int | None, now: int | None) -> int:
 
 
 def network_reading(before: Network | None, now: Network) -> Reading:
-    same = before is not None and before.address == now.address
+    if before is not None and before.address != now.address:
+        before = None
     if not now.interface:
-        if same and before is not None and before.interface:
+        if before is not None and before.interface:
             found = f"{before.interface} no longer has the address {now.address}"
             return Reading(check="network", status="unfit", found=found, fact=True)
         return skipped("network", f"no interface of this host has the address {now.address}")
@@ -217,17 +213,16 @@ def network_reading(before: Network | None, now: Network) -> Reading:
         state = "is down" if not now.up else "has lost its carrier"
         return Reading(check="network", status="unfit", found=f"{now.interface} ({now.address}) {state}", fact=True)
     found = f"{now.interface} has the address {now.address} and is up"
-    if not same or before is None or before.interface != now.interface or now.at_ms <= before.at_ms:
+    if before is None or before.interface != now.interface or now.at_ms <= before.at_ms:
         return Reading(check="network", found=found)
     seconds, packets = (now.at_ms - before.at_ms) / 1000, max(1, now.packets - before.packets)
     for word, rise, fraction, least in (
         ("errors", _rise(before.errors, now.errors), MAX_ERROR_FRACTION, MIN_ERRORS_PER_S),
         ("drops", _rise(before.drops, now.drops), MAX_DROP_FRACTION, MIN_DROPS_PER_S),
     ):
-        if rise / seconds > least and rise / (packets + rise) > fraction:
-            found = (
-                f"{now.interface}: {rise / seconds:.0f} {word} a second, {rise / (packets + rise):.0%} of the packets"
-            )
+        rate, share = rise / seconds, rise / (packets + rise)
+        if rate > least and share > fraction:
+            found = f"{now.interface}: {rate:.0f} {word} a second, {share:.0%} of the packets"
             return Reading(check="network", status="unfit", found=found)
     return Reading(check="network", found=found)
 
@@ -301,11 +296,11 @@ def command_reading(code: int, output: str) -> Reading:
     return Reading(check="command", status="unfit", found=found, fact=True)
 
 
-# -- from readings to a verdict ---------------------------------------------------------------------------------------
+# -- from readings to the host's fitness------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HealthVerdict:
+class Fitness:
     """``reason``: one line that says why the host is unfit; empty while it is fit. It keeps the numbers of the first
     bad reading while the same checks fail, so that it does not change with every reading."""
 
@@ -326,13 +321,34 @@ class HealthMessage:
 
 @dataclass(slots=True)
 class _CheckHistory:
-    unfit: bool = False
-    reason: str = ""
+    reason: str | None = None
+    """Why the check makes the host unfit, None if it does not."""
     bad: int = 0
     good: int = 0
     until_ms: int = 0
     skipped: bool = False
     warnings: int = 0
+
+    def take(self, reading: Reading, now_ms: int) -> Iterator[HealthMessage]:
+        was_skipped, self.skipped = self.skipped, reading.status == "skipped"
+        if self.skipped != was_skipped:
+            yield HealthMessage(check=reading.check, kind="skipped" if self.skipped else "runs", text=reading.found)
+        if self.skipped:
+            return
+        if reading.status == "unfit":
+            self.good, self.bad = 0, self.bad + 1
+            self.until_ms = max(self.until_ms, now_ms + reading.lasting_ms)
+            if self.reason is None and (reading.fact or self.bad >= TREND_READINGS):
+                self.reason = reading.found
+        else:
+            self.bad = 0
+            self.good += now_ms >= self.until_ms
+            if self.good >= GOOD_READINGS:
+                self.reason = None
+        # A lasting state is reported once, an event each time.
+        self.warnings = self.warnings + 1 if reading.warning else 0
+        if reading.warning and (reading.check not in LASTING_WARNINGS or self.warnings == TREND_READINGS):
+            yield HealthMessage(check=reading.check, kind="warning", text=reading.warning)
 
 
 @dataclass(slots=True)
@@ -341,58 +357,15 @@ class Judge:
 
     _checks: dict[str, _CheckHistory] = field(default_factory=dict)
 
-    def take(self, readings: Iterable[Reading], now_ms: int) -> tuple[HealthVerdict, tuple[HealthMessage, ...]]:
+    def take(self, readings: Iterable[Reading], now_ms: int) -> tuple[Fitness, tuple[HealthMessage, ...]]:
         messages: list[HealthMessage] = []
         for reading in readings:
-            messages += self._take(reading, now_ms)
-        return self.verdict(), tuple(messages)
+            messages += self._checks.setdefault(reading.check, _CheckHistory()).take(reading, now_ms)
+        return self.fitness(), tuple(messages)
 
-    def verdict(self) -> HealthVerdict:
-        reasons = {name: f"{name}: {check.reason}" for name, check in sorted(self._checks.items()) if check.unfit}
-        return HealthVerdict(fit=not reasons, reason=one_line("; ".join(reasons.values())), failed=frozenset(reasons))
-
-    def _take(self, reading: Reading, now_ms: int) -> list[HealthMessage]:
-        check = self._checks.setdefault(reading.check, _CheckHistory())
-        if reading.status == "skipped":
-            first, check.skipped = not check.skipped, True
-            return [HealthMessage(check=reading.check, kind="skipped", text=reading.found)] if first else []
-        messages = []
-        if check.skipped:
-            check.skipped = False
-            messages.append(HealthMessage(check=reading.check, kind="runs", text=reading.found))
-        if reading.status == "unfit":
-            _add_bad(check, reading, now_ms)
-        else:
-            _add_good(check, now_ms)
-        return [*messages, *_warnings(check, reading)]
-
-
-def _add_bad(check: _CheckHistory, reading: Reading, now_ms: int) -> None:
-    check.good = 0
-    check.bad += 1
-    check.until_ms = max(check.until_ms, now_ms + reading.lasting_ms)
-    if not check.unfit and (reading.fact or check.bad >= TREND_READINGS):
-        check.unfit = True
-        check.reason = reading.found
-
-
-def _add_good(check: _CheckHistory, now_ms: int) -> None:
-    check.bad = 0
-    if now_ms >= check.until_ms:
-        check.good += 1
-        if check.good >= GOOD_READINGS:
-            check.unfit, check.reason = False, ""
-
-
-def _warnings(check: _CheckHistory, reading: Reading) -> list[HealthMessage]:
-    """Return the warning if it is due: for a lasting state once, after ``TREND_READINGS``; for an event each time."""
-    if not reading.warning:
-        check.warnings = 0
-        return []
-    check.warnings += 1
-    if reading.check in LASTING_WARNINGS and check.warnings != TREND_READINGS:
-        return []
-    return [HealthMessage(check=reading.check, kind="warning", text=reading.warning)]
+    def fitness(self) -> Fitness:
+        reasons = {name: f"{name}: {c.reason}" for name, c in sorted(self._checks.items()) if c.reason is not None}
+        return Fitness(fit=not reasons, reason=one_line("; ".join(reasons.values())), failed=frozenset(reasons))
 
 
 # -- words ------------------------------------------------------------------------------------------------------------
