@@ -12,7 +12,6 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Protocol
 from urllib.parse import unquote
 
 from lmres.errors import (
@@ -34,7 +33,7 @@ from lmres.rendezvous.protocol.records import Keys, Lease, Removed, RunConfig
 from lmres.rendezvous.protocol.store_cache import PAGE
 from lmres.rendezvous.protocol.view import View
 from lmres.store.address import StoreAddress
-from lmres.store.api import ROOT, Compare, Get, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.api import ROOT, Get, Put, Range, Store, StoreEntry, Txn, TxnResult
 from lmres.store.open import open_store
 
 TIMEOUT_MS = 5_000
@@ -42,7 +41,6 @@ MAX_TRIES = 8
 
 MIN_WATCH_S = 0.5
 MAX_WATCH_S = 5.0
-_READS_PER_INTERVAL = 5
 
 
 class NoSuchRun(LmresError):
@@ -57,16 +55,6 @@ class NoAnswer(NoSuchRun):
 
 class NothingListens(NoAnswer):
     """No process listens at the store's endpoint."""
-
-
-class StoreAccess(Protocol):
-    """The part of a store that an observer uses."""
-
-    def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult: ...
-
-    def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool: ...
-
-    def close(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +87,7 @@ class RunAddress:
 class Observer:
     """Reads a run and writes the records of an operator. For one thread. Each request takes at most ``TIMEOUT_MS``."""
 
-    def __init__(self, run: RunAddress, store: StoreAccess | None = None) -> None:
+    def __init__(self, run: RunAddress, store: Store | None = None) -> None:
         """``store`` replaces the run's store, for tests."""
         self.run = run
         self.keys = run.keys
@@ -117,10 +105,15 @@ class Observer:
         """Read all records of the run. Raises NoSuchRun."""
         result = self._transact(Txn(success=self._ranges(after=0)))
         if not any(result.reads[:2]):
-            raise NoSuchRun(self._no_run_message())
-        return self._with_changes(
-            RunSnapshot(view=View(keys=self.keys), leases={}, store_host=self.run.store_host), result
-        )
+            others: set[str] = set()
+            with suppress(LmresError):
+                (entries,) = self._transact(Txn(success=(Range(prefix=f"{ROOT}/"),))).reads
+                others = {entry.key[len(ROOT) + 1 :].partition("/")[0] for entry in entries}
+            where = f"the store at {shown(self.run.endpoint)} (--rdzv-id)"
+            there = f"; runs there: {listed(sorted(map(unquote, others)))}" if others else ""
+            raise NoSuchRun(f"no run {shown(self.run.run_id)} in {where}{there}")
+        empty = RunSnapshot(view=View(keys=self.keys), leases={}, store_host=self.run.store_host)
+        return self._with_changes(empty, result)
 
     def read_changes(self, before: RunSnapshot) -> RunSnapshot:
         """Bring a snapshot up to date. The store sends only the records that have changed since. Raises NoSuchRun."""
@@ -241,15 +234,6 @@ class Observer:
         except StoreProtocolError as error:
             raise NoSuchRun(f"{where}: {error}") from error
 
-    def _no_run_message(self) -> str:
-        """Say that the run is not in the store, and name the runs that are."""
-        others: set[str] = set()
-        with suppress(LmresError):
-            result = self._transact(Txn(success=(Range(prefix=f"{ROOT}/"),)))
-            others = {entry.key[len(ROOT) + 1 :].partition("/")[0] for entry in result.reads[0]}
-        there = f"; runs there: {listed(sorted(map(unquote, others)))}" if others else ""
-        return f"no run {shown(self.run.run_id)} in the store at {shown(self.run.endpoint)} (--rdzv-id){there}"
-
 
 def watch_heartbeats(
     read: Callable[[], dict[str, LeaseEntry]],
@@ -264,8 +248,8 @@ def watch_heartbeats(
     heartbeats = Heartbeats()
     heartbeats.observe(read(), start)
     limit_s = min(MAX_WATCH_S, max(MIN_WATCH_S, INTERVALS * interval_s))
-    pause_s = min(0.5, max(0.02, interval_s / _READS_PER_INTERVAL))
-    while not heartbeats.moved(nodes) and clock() - start < limit_s:
+    pause_s = min(0.5, max(0.02, interval_s / 5))
+    while not all(age.moved for age in heartbeats.ages(nodes, clock()).values()) and clock() - start < limit_s:
         sleep(pause_s)
         heartbeats.observe(read(), clock(), time.time())
     return heartbeats.ages(nodes, clock())

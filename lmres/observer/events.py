@@ -14,14 +14,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from lmres.errors import ConfigError, RecordError
-from lmres.observer.incidents import (
-    FailureReport,
-    Incident,
-    NodePhases,
-    Observation,
-    planned_incident,
-    worker_activities,
-)
+from lmres.observer.incidents import Incident, NodePhases, Observation, pending_incident, with_plan
 from lmres.policy.messages import nearest_name, shown
 from lmres.rendezvous.protocol.levels import NOT_REPORTED, depth
 from lmres.rendezvous.protocol.plan import Plan
@@ -70,9 +63,7 @@ class AgentEvent:
 
     @property
     def is_relevant(self) -> bool:
-        return self.event == "run_finished" or bool(
-            self.fault or self.plan or self.phases or self.degraded or self.output
-        )
+        return self.event == "run_finished" or any((self.fault, self.plan, self.phases, self.degraded, self.output))
 
 
 def parse_event(line: bytes) -> AgentEvent:
@@ -83,7 +74,11 @@ def parse_event(line: bytes) -> AgentEvent:
         event |= {name: body[name] for name in ("replica", "run_token") if name in body}
         match event["event"]:
             case "fault_detected":
-                event |= _fault(body)
+                first = body["evidence"][0] if body["evidence"] else {}
+                suspect = body["suspects"][0] if body["suspects"] else {}
+                blame = {"node_id": suspect.get("node_id"), "rank": suspect.get("rank")}
+                event["fault"] = {**first, **blame, "failure_class": body["failure_class"], "headline": body["detail"]}
+                event["sights"] = [(item["reporter"], item) for item in body["evidence"] if "phase" in item]
             case "plan_committed":
                 event |= _plan(body)
             case "last_output":
@@ -97,14 +92,6 @@ def parse_event(line: bytes) -> AgentEvent:
         return msgspec.convert(event, AgentEvent)
     except (msgspec.MsgspecError, LookupError, TypeError, ValueError, AttributeError, RecursionError) as error:
         raise RecordError("incomplete, or not an event") from error
-
-
-def _fault(body: EventFields) -> dict[str, object]:
-    first = body["evidence"][0] if body["evidence"] else {}
-    suspect = body["suspects"][0] if body["suspects"] else {}
-    blame = {"node_id": suspect.get("node_id"), "rank": suspect.get("rank")}
-    fault = {**first, **blame, "failure_class": body["failure_class"], "headline": body["detail"]}
-    return {"fault": fault, "sights": [(item["reporter"], item) for item in body["evidence"] if "phase" in item]}
 
 
 def _plan(body: EventFields) -> dict[str, object]:
@@ -182,15 +169,11 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
         if plan.action != "start":
             ended, part = [(part.replica, part.from_generation) for part in event.parts], event.parts[0]
             faults = [e for e in events if e.fault is not None and (e.replica, e.generation) in ended]
-            is_one = len(ended) == 1
-            incident = planned_incident(
-                _failure(faults, plan.reason, output.get(ended[0], ()), part.replica if is_one else None),
-                plan,
-                plans[generation - 1][0] if generation - 1 in plans else None,
-                _phases([e for e in events if e.generation == generation], faults[0].time if faults else None),
-                has_failed=newest[part.replica] > generation,
-                slots=part.slots if is_one else (),
-            )
+            replica, slots = (part.replica, part.slots) if len(ended) == 1 else (None, ())
+            pending = _from_faults(faults, generation, plan.reason, output.get(ended[0], ()), replica)
+            before = plans[generation - 1][0] if generation - 1 in plans else None
+            phases = _phases([e for e in events if e.generation == generation], faults[0].time if faults else None)
+            incident = with_plan(pending, plan, before, phases, slots, has_failed=newest[part.replica] > generation)
             plan_at_s = round(event.time - faults[0].time, 3) if faults else None
             run_s = round(event.time - began, 3) if began is not None else None
             found.append(replace(incident, plan_at_s=plan_at_s, run_s=run_s, time=event.time))
@@ -200,11 +183,11 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     # Without plans, the events of a replica's lost node are missing.
     for replica, generation in (newest or {e.replica: e.generation for e in events if e.replica is not None}).items():
         faults = [e for e in events if e.fault is not None and (e.replica, e.generation) == (replica, generation)]
-        failure = _failure(faults, "", output.get((replica, generation), ()), replica)
-        is_lost = replica is not None and any(o.failure_class == "node_lost" for o in failure.evidence)  # others go on
+        number, reason = max(plans, default=generation) + 1, "these events contain no plan for this failure"
+        pending = _from_faults(faults, number, reason, output.get((replica, generation), ()), replica)
+        is_lost = replica is not None and any(o.failure_class == "node_lost" for o in pending.evidence)  # others go on
         if faults and (is_lost or not is_over):
-            number = max(plans, default=generation) + 1
-            found.append(failure.incident(number, "these events contain no plan for this failure"))
+            found.append(pending)
     return found
 
 
@@ -221,40 +204,26 @@ def _phases(events: Sequence[AgentEvent], fault_s: float | None) -> tuple[NodePh
     for e in events:
         node = found.get(e.node_id)
         if e.degraded is not None and node is not None and depth(e.degraded.level) > depth(node.level):
+            worse = e.degraded
             found[e.node_id] = replace(
-                e.degraded,
-                phases=node.phases,
-                at_s=node.at_s,
-                healed_from=node.healed_from,
-                start_parts=node.start_parts,
+                node, level=worse.level, reason=worse.reason, steps_lost=worse.steps_lost, verified=worse.verified
             )
     return tuple(found[node_id] for node_id in sorted(found))
 
 
-def _failure(faults: Sequence[AgentEvent], reason: str, output: tuple[str, ...], replica: int | None) -> FailureReport:
-    """Return what the faults of one generation say. Of each worker the first report counts."""
-    workers = {worker.rank: (node_id, worker) for e in reversed(faults) for node_id, worker in reversed(e.sights)}
-    return FailureReport(
-        evidence=_evidence(faults, reason),
-        workers=worker_activities(workers.values()),
-        rank0_output=output,
-        replica=replica,
-    )
-
-
-def _evidence(faults: Sequence[AgentEvent], reason: str) -> tuple[Observation, ...]:
-    """Return the faults of a generation, each once. ``reason``: that of the plan, which names the first cause."""
+def _from_faults(
+    faults: Sequence[AgentEvent], number: int, reason: str, output: tuple[str, ...], replica: int | None
+) -> Incident:
+    """Return the pending incident ``number``, with each fault once. The plan's ``reason`` names the first cause."""
     seen: dict[tuple[object, ...], Observation] = {}
-    for e in faults:
-        if e.fault is None:
-            continue
-        fault = e.fault
+    for fault, time in ((e.fault, e.time) for e in faults if e.fault is not None):
         key = (fault.headline, fault.failure_class, fault.pid, fault.weight)
         earlier = seen.get(key)
-        if earlier is None:
-            seen[key] = replace(fault, at_s=round(e.time - faults[0].time, 3))
-        elif not earlier.reporter:
-            seen[key] = replace(fault, at_s=earlier.at_s)
+        if earlier is None or not earlier.reporter:
+            seen[key] = replace(fault, at_s=earlier.at_s if earlier else round(time - faults[0].time, 3))
     blamed = [o for o in seen.values() if o.headline and o.headline in reason]
     best = min(blamed or seen.values(), key=lambda o: WEIGHT_ORDER.get(o.weight, 9), default=None)
-    return tuple(replace(o, first=o is best) for o in seen.values())
+    evidence = tuple(replace(o, first=o is best) for o in seen.values())
+    # Of each worker the first report counts.
+    workers = {worker.rank: (node_id, worker) for e in reversed(faults) for node_id, worker in reversed(e.sights)}
+    return pending_incident(number, reason, evidence, workers.values(), output, replica)

@@ -2,8 +2,6 @@
 
 The agent hands over its events and rounds. A thread of its own computes the values from them, and other threads answer
 requests. So neither a slow client nor a missing collector delays the agent, and a failure here ends only the metrics.
-
-The definitions are those of ``lmres.observer.metrics``, for both.
 """
 
 from __future__ import annotations
@@ -32,7 +30,6 @@ from lmres.system.listen import ANY, Ports, listen_on
 if TYPE_CHECKING:  # they are optional, or slow to import
     from http.server import HTTPServer
 
-    from opentelemetry.metrics import Observation
     from opentelemetry.sdk.metrics import MeterProvider
     from prometheus_client import CollectorRegistry
     from prometheus_client import Metric as MetricFamily
@@ -151,11 +148,13 @@ class AgentMetrics:
 
     def _send(self) -> None:
         """Send the metrics from time to time, in a thread of the library. Its variables say where and how often."""
-        if not sends_to_collector():
+        is_disabled = os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true"
+        if is_disabled or os.environ.get("OTEL_METRICS_EXPORTER") == "none" or not _variable("ENDPOINT"):
             return
         protocol = _variable("PROTOCOL") or "http/protobuf"
         package = "grpc" if protocol == "grpc" else "http"
         try:
+            from opentelemetry.metrics import Observation
             from opentelemetry.sdk.metrics import MeterProvider
             from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
 
@@ -166,27 +165,15 @@ class AgentMetrics:
         logging.getLogger("opentelemetry").setLevel(logging.ERROR)  # else each try to reach a lost collector is logged
         self._provider = MeterProvider([PeriodicExportingMetricReader(exporter())], shutdown_on_exit=False)
         meter = self._provider.get_meter("lmres", __version__)
+
+        def observe(metric: Metric, _options: object) -> Iterable[Observation]:
+            for labels, value in self.values().get(metric.name, {}).items():
+                yield Observation(value, {**self._labels, **dict(zip(metric.labels, labels, strict=True))})
+
         for metric in METRICS:
-            callbacks = [partial(self._observe, metric)]
-            if metric.kind == "counter":
-                meter.create_observable_counter(metric.name, callbacks, description=metric.help)
-            else:
-                meter.create_observable_gauge(metric.name, callbacks, description=metric.help)
+            create = meter.create_observable_counter if metric.kind == "counter" else meter.create_observable_gauge
+            create(metric.name, [partial(observe, metric)], description=metric.help)
         log.debug("the metrics are sent to the OTLP endpoint")
-
-    def _observe(self, metric: Metric, _options: object) -> Iterable[Observation]:
-        from opentelemetry.metrics import Observation
-
-        for labels, value in self.values().get(metric.name, {}).items():
-            yield Observation(value, {**self._labels, **dict(zip(metric.labels, labels, strict=True))})
-
-
-def sends_to_collector() -> bool:
-    """Return whether the variables of OpenTelemetry name a place for metrics."""
-    is_off = (
-        os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true" or os.environ.get("OTEL_METRICS_EXPORTER") == "none"
-    )
-    return bool(_variable("ENDPOINT")) and not is_off
 
 
 def _variable(name: str) -> str:

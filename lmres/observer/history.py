@@ -71,7 +71,12 @@ def history_of(snapshot: RunSnapshot, step: int | None) -> StepHistory:
             blamed = clocks.get(incident.evidence[0].node_id or "") if incident.evidence else None
             began.append((min(blamed or now, moved if incident.replica is None else now), incident))
         elif incident.time is not None and (incident.action != "stop" or incident.failure_class != "none"):
-            began.append((incident.time - _unplanned_s(view, incident), incident))
+            # The time from the failure to the plan includes a wait for a standby, once a node has reported it.
+            plan = view.get(Plan, incident.id)
+            detect_ms = plan.cause.detect_ms if plan is not None and plan.cause is not None else None
+            spans = ((n.phases.get("detect_s") or 0.0) + (n.phases.get("decide_s") or 0.0) for n in incident.phases)
+            unplanned_s = max(spans, default=min(max(0, detect_ms or 0), MAX_NUMBER) / 1000)
+            began.append((incident.time - unplanned_s, incident))
     began = [(time, incident) for time, incident in began if _is_sane(time)]
     now = max(now, moved, *(time for time, _ in began))
     found = []
@@ -91,21 +96,15 @@ def _is_sane(number: float | None) -> bool:
     return number is not None and 0 <= number < MAX_NUMBER
 
 
-def _unplanned_s(view: View, incident: Incident) -> float:
-    """Return the time from the failure to the plan. It includes a wait for a standby once a node has reported."""
-    plan = view.get(Plan, incident.id)
-    detect_ms = plan.cause.detect_ms if plan is not None and plan.cause is not None else None
-    reported = ((node.phases.get("detect_s") or 0.0) + (node.phases.get("decide_s") or 0.0) for node in incident.phases)
-    return max(reported, default=min(max(0, detect_ms or 0), MAX_NUMBER) / 1000)
-
-
 def _interruption(incident: Incident, time: float, next_time: float | None, now: float) -> ChartedIncident:
     """``next_time``: that of the next incident of the same workers."""
     has_stopped, lost = incident.action == "stop", incident.steps_lost
     is_open = incident.total_s is None and next_time is None and not has_stopped
     end = (incident.time or time) if has_stopped else now if next_time is None else next_time
     total_s = round(min(max(0.0, end - time if incident.total_s is None else incident.total_s), MAX_NUMBER), 3)
-    cost = duration_text(total_s) if incident.replica is None else f"replica out for {duration_text(total_s)}"
+    long = f"{total_s / 60:.0f} min" if total_s < 7200 else f"{total_s / 3600:.1f} h"
+    duration = f"{total_s:.1f} s" if total_s < 120 else long
+    cost = duration if incident.replica is None else f"replica out for {duration}"
     if has_stopped:
         cost = "the run was stopped"
     elif incident.total_s is None:
@@ -138,9 +137,3 @@ def _corners(view: View, incident: Incident, found: ChartedIncident) -> list[Poi
 
 def lost_text(steps: int) -> str:
     return f"{counted(steps, 'step')} lost"
-
-
-def duration_text(seconds: float) -> str:
-    if seconds < 120:
-        return f"{seconds:.1f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"

@@ -1,7 +1,7 @@
 """The incidents of a run: what failed, the evidence, the plan, and how long the recovery took.
 
-There are two sources: the run's records, read here, and its agents' events (``events.py``). Each gives a
-``FailureReport`` and a plan, and from there on the way is the same.
+There are two sources: the run's records, read here, and its agents' events (``events.py``). Each builds a pending
+incident from the evidence, and adds the plan to it.
 """
 
 from __future__ import annotations
@@ -192,61 +192,68 @@ class Incident:
         return self.action not in ("stop", PENDING) and all(move.after for move in self.moves)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FailureReport:
-    """What records or events say about the end of a generation. The fields are those of ``Incident``."""
+def pending_incident(
+    generation: int,
+    reason: str,
+    evidence: tuple[Observation, ...],
+    sights: Iterable[tuple[str, WorkerObservation]],
+    output: tuple[str, ...],
+    replica: int | None,
+) -> Incident:
+    """Return an incident as it is before its plan, which will start this generation.
 
-    evidence: tuple[Observation, ...]
-    workers: tuple[WorkerActivity, ...]
-    rank0_output: tuple[str, ...]
-    replica: int | None
+    ``sights``: what agents saw of their workers, each with its node. ``output``: the last lines of rank 0.
+    """
+    first = next((o for o in evidence if o.first), evidence[0] if evidence else None)
+    decision = reason  # it names a failure by its headline, or by the detail of that in brackets
+    for headline in (o.headline for o in evidence if o.headline):
+        detail = re.sub(r"(; last seen at| after) step \d+$", "", headline.partition("): ")[2])
+        decision = decision.replace(f" ({headline})", "").replace(f" ({detail})", "").replace(f"{headline}; ", "", 1)
+        decision = decision.replace(headline, "see the evidence")
+    return Incident(
+        id=generation,
+        action=PENDING,
+        failure_class=first.failure_class if first is not None else "drain",
+        cause=first.headline if first is not None else reason,
+        reason=reason,
+        evidence=evidence,
+        workers=tuple(_activity(node_id, seen) for node_id, seen in sorted(sights, key=lambda pair: pair[1].rank)),
+        rank0_output=output,
+        replica=replica,
+        decision=decision,
+    )
 
-    def incident(self, generation: int, reason: str) -> Incident:
-        """Return the incident as it is before its plan, which will start this generation."""
-        first = next((o for o in self.evidence if o.first), self.evidence[0] if self.evidence else None)
-        return Incident(
-            id=generation,
-            action=PENDING,
-            failure_class=first.failure_class if first is not None else "drain",
-            cause=first.headline if first is not None else reason,
-            reason=reason,
-            evidence=self.evidence,
-            workers=self.workers,
-            rank0_output=self.rank0_output,
-            replica=self.replica,
-            decision=_decision(reason, self.evidence),
-        )
 
-
-def planned_incident(
-    failure: FailureReport,
+def with_plan(
+    pending: Incident,
     plan: Plan,
     before: Plan | None,
     phases: tuple[NodePhases, ...],
+    slots: Collection[int],
     *,
     has_failed: bool,
-    slots: Collection[int],
 ) -> Incident:
-    """Return the incident that led to a plan. Its times are left to the caller, because each source has others.
+    """Add the plan and the recovery to an incident. Its times are left to the caller, because each source has others.
 
-    Args:
-        failure: what has ended the generation before.
-        plan: the answer to that.
-        before: the plan before it, None if not known.
-        phases: how the recovery went on each node.
-        has_failed: the plan's generation has ended without a step.
-        slots: those of the replica that the plan is for, empty if it is for all.
+    ``before``: the plan before, None if not known. ``slots``: of the replica that the plan is for, empty for all.
+    ``has_failed``: the plan's generation has ended without a step.
     """
     active = [n for n in plan.active if n.slot in slots or not slots]
-    has_failed = has_failed and all(n.node_id for n in active)
-    worst = lowest(phases)
+    worst, parts = lowest(phases), combined(node.start_parts or {} for node in phases)
+    part = max(parts, key=parts.__getitem__, default=None)
+    result: Result | None = None
+    if worst is not None:  # agents of older versions report neither level nor reason, and call each restart a recovery
+        result = "recovered" if worst.level in RESTORED or not (worst.level or worst.reason) else "restarted"
+    elif has_failed and all(n.node_id for n in active):
+        result = "failed"
+    verified = (p.verified if p.verified in VERIFIED else "none" for p in phases)
     holders = {n.slot: n.node_id for n in before.active} if before is not None else {}
     earlier = {q.node_id for q in before.quarantined} if before is not None else set()
     return replace(
-        failure.incident(plan.generation, plan.reason),
+        pending,
         action=plan.action,
         failure_class=plan.failure_class,
-        cause=next((o.headline for o in failure.evidence if o.first), plan.reason),
+        cause=next((o.headline for o in pending.evidence if o.first), plan.reason),
         verdict=plan.verdict,
         plan_id=plan.plan_id,
         # Training continues only when all nodes do.
@@ -262,41 +269,12 @@ def planned_incident(
         rollback=bool(plan.rollback),
         healed_from=next((p.healed_from for p in phases if p.healed_from is not None), None),
         newcomers=plan.newcomers,
-        result=_result(worst) if worst is not None else "failed" if has_failed else None,
+        result=result,
         level=worst.level or None if worst is not None else None,
         level_reason=worst.reason if worst is not None else "",
         steps_lost=max((p.steps_lost for p in phases if p.steps_lost is not None), default=None),
-        verified=max(
-            (p.verified if p.verified in VERIFIED else "none" for p in phases), key=VERIFIED.index, default=None
-        ),
-        largest_part=_largest_part(phases),
-    )
-
-
-def _decision(reason: str, evidence: Iterable[Observation]) -> str:
-    """A reason names a failure by its headline, or by the detail of that in brackets."""
-    for headline in (o.headline for o in evidence if o.headline):
-        detail = re.sub(r"(; last seen at| after) step \d+$", "", headline.partition("): ")[2])
-        reason = reason.replace(f" ({headline})", "").replace(f" ({detail})", "").replace(f"{headline}; ", "", 1)
-        reason = reason.replace(headline, "see the evidence")
-    return reason
-
-
-def _largest_part(nodes: Iterable[NodePhases]) -> LargestPart | None:
-    parts = combined(node.start_parts or {} for node in nodes)
-    part = max(parts, key=parts.__getitem__, default=None)
-    return None if part is None else LargestPart(part=part, time_s=parts[part], advice=START_PARTS[part])
-
-
-def _result(node: NodePhases) -> Result:
-    """Agents of older versions report neither a level nor a reason, and call each restart a recovery."""
-    return "recovered" if node.level in RESTORED or not (node.level or node.reason) else "restarted"
-
-
-def worker_activities(sights: Iterable[tuple[str, WorkerObservation]]) -> tuple[WorkerActivity, ...]:
-    """Return what each worker was doing, by rank, from pairs of a node id and what its agent saw."""
-    return tuple(
-        _activity(node_id, observation) for node_id, observation in sorted(sights, key=lambda pair: pair[1].rank)
+        verified=max(verified, key=VERIFIED.index, default=None),
+        largest_part=None if part is None else LargestPart(part=part, time_s=parts[part], advice=START_PARTS[part]),
     )
 
 
@@ -319,12 +297,12 @@ def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
 
 def incidents_of_run(view: View) -> list[Incident]:
     """Return the incidents that the store keeps, oldest first. The last ones may have no plan yet."""
-    return list(view.derived("incidents", lambda: _incidents(view)))
 
+    def found() -> list[Incident]:
+        plans = [p for p in view.plans_after(0) if p.from_generation >= max(1, view.removed_generation)]
+        return [*(_planned(view, p) for p in plans), *filter(None, (_pending(view, own) for own in group_views(view)))]
 
-def _incidents(view: View) -> list[Incident]:
-    plans = [p for p in view.plans_after(0) if p.from_generation >= max(1, view.removed_generation)]
-    return [*(_planned(view, p) for p in plans), *filter(None, (_pending(view, own) for own in group_views(view)))]
+    return list(view.derived("incidents", found))
 
 
 def _planned(view: View, plan: Plan) -> Incident:
@@ -332,14 +310,11 @@ def _planned(view: View, plan: Plan) -> Incident:
     part = next((each for each in parts if each.cause == plan.cause), parts[0])
     own, replica = group_view(view, part.group), part.group if len(parts) == 1 else None
     phases = tuple(msgspec.convert(r, NodePhases, from_attributes=True) for r in recoveries(view, plan.generation))
-    incident = planned_incident(
-        _failure(own, part.from_generation, plan.cause, replica, until=view.revision_of(Plan, plan.generation)),
-        plan,
-        view.get(Plan, plan.from_generation),
-        phases,
-        has_failed=has_made_no_step(own, plan.generation),
-        slots=range(part.first_slot, part.first_slot + len(part.active)) if replica is not None else (),
-    )
+    until = view.revision_of(Plan, plan.generation)
+    pending = _from_records(own, part.from_generation, plan.cause, until, plan.generation, plan.reason, replica)
+    slots = range(part.first_slot, part.first_slot + len(part.active)) if replica is not None else ()
+    before, has_failed = view.get(Plan, plan.from_generation), has_made_no_step(own, plan.generation)
+    incident = with_plan(pending, plan, before, phases, slots, has_failed=has_failed)
     return replace(incident, run_s=min(part.run_ms, MAX_MS) / 1000, time=plan.time)
 
 
@@ -357,22 +332,14 @@ def _pending(view: View, own: View) -> Incident | None:
         return None
     cause = decision.plan.cause if isinstance(decision, Commit) else None
     reason = reason_of(decision) or reason_of(decisions[None]) or "the run ends without this replica"
-    return _failure(own, generation, cause, own.group, until=view.revision).incident(view.generation + 1, reason)
+    return _from_records(own, generation, cause, view.revision, view.generation + 1, reason, own.group)
 
 
-def _failure(view: View, generation: int, cause: Cause | None, replica: int | None, *, until: int) -> FailureReport:
-    """Return what the records up to the revision ``until`` say about the end of a generation."""
-    reports, outputs = view.by_node(HangReport, generation).values(), view.by_node(LastOutput, generation).values()
-    return FailureReport(
-        evidence=_evidence(view, generation, cause, until=until),
-        workers=worker_activities((report.node_id, worker) for report in reports for worker in report.workers),
-        rank0_output=next((output.lines for output in outputs), ()),
-        replica=replica,
-    )
-
-
-def _evidence(view: View, generation: int, cause: Cause | None, *, until: int) -> tuple[Observation, ...]:
-    """Return the evidence and lost nodes of this generation, in order of arrival. ``cause``: that of the plan."""
+def _from_records(
+    view: View, generation: int, cause: Cause | None, until: int, number: int, reason: str, replica: int | None
+) -> Incident:
+    """Return the pending incident ``number`` from what the records say about the end of ``generation``: its evidence
+    and its lost nodes up to the revision ``until``, in order of arrival. ``cause``, ``reason``: those of the plan."""
     evidence = sorted(view.under(Evidence, generation), key=lambda pair: pair[0].created)
     # Times are those of the first reporter's host. Clocks of other hosts can not be compared with it.
     boot = evidence[0][1].boot_id if evidence else ""
@@ -392,7 +359,10 @@ def _evidence(view: View, generation: int, cause: Cause | None, *, until: int) -
     if cause is not None and not any(o.first for _, o in found):
         # The record was overwritten, because the node came back and left again. The plan still has the cause.
         found.append((until, _observation(cause, "", "primary", first=True)))
-    return tuple(o for _, o in sorted(found, key=lambda item: item[0]))
+    observations = tuple(o for _, o in sorted(found, key=lambda item: item[0]))
+    sights = ((r.node_id, worker) for r in view.by_node(HangReport, generation).values() for worker in r.workers)
+    output = next((each.lines for each in view.by_node(LastOutput, generation).values()), ())
+    return pending_incident(number, reason, observations, sights, output, replica)
 
 
 def _observation(cause: Cause, reporter: str, weight: str, *, first: bool, at_s: float | None = None) -> Observation:

@@ -43,11 +43,7 @@ class LastResume:
 def last_resume(view: View) -> LastResume:
     """Return the last try that is over, with the first warning of a node about the next one."""
     warnings = (record.warning for _, record in sorted(view.by_node(Unsought, view.generation).items()))
-    return replace(_last_try(view), unsought=next(filter(None, warnings), ""))
-
-
-def _last_try(view: View) -> LastResume:
-    """Return the last try that is over."""
+    unsought = next(filter(None, warnings), "")
     for plan in reversed(view.plans_after(0)):
         reports = recoveries(view, plan.generation)
         worst = lowest(reports)
@@ -59,12 +55,13 @@ def _last_try(view: View) -> LastResume:
                 steps_lost=most_steps_lost(reports),
                 reason=worst.reason,
                 proved_by=worst.proved_by or "",
+                unsought=unsought,
             )
         following = next(iter(view.plans_after(plan.generation)), None)
         if plan.recovery_step and following is not None and has_made_no_step(view, plan.generation):
             reason = following.cause.headline() if following.cause is not None else following.reason
-            return LastResume(level="failed", generation=plan.generation, reason=reason)
-    return LastResume()
+            return LastResume(level="failed", generation=plan.generation, reason=reason, unsought=unsought)
+    return LastResume(unsought=unsought)
 
 
 def worst_resume(replicas: Sequence[LastResume]) -> LastResume:

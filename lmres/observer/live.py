@@ -47,17 +47,12 @@ class Heartbeats:
         self._revisions = {n: entry.revision for n, entry in leases.items()}
         self._read_s = now_s
 
-    def moved(self, nodes: Collection[str]) -> bool:
-        """Return whether each of these nodes has sent a heartbeat."""
-        return all(n in self._moved_s for n in nodes)
-
     def ages(self, nodes: Collection[str], now_s: float) -> dict[str, LeaseAge]:
-        since_s = now_s if self._since_s is None else self._since_s
-        ages = {n: max(0.0, now_s - self._moved_s.get(n, since_s)) for n in nodes}
-        return {
-            n: LeaseAge(moved=n in self._moved_s, age_s=round(age_s, 3), clock_ahead_s=self._ahead_s.get(n))
-            for n, age_s in ages.items()
-        }
+        ages = {}
+        for n in nodes:
+            age_s = max(0.0, now_s - self._moved_s.get(n, now_s if self._since_s is None else self._since_s))
+            ages[n] = LeaseAge(moved=n in self._moved_s, age_s=round(age_s, 3), clock_ahead_s=self._ahead_s.get(n))
+        return ages
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ counter that appears later.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import product
 from typing import Literal, get_args
@@ -33,7 +33,7 @@ KEPT = ("restorable", "verified", "durable")
 SOURCES = ("steps", "captures", "replays", "beside")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Metric:
     """``labels``: the values of each label."""
 
@@ -49,72 +49,68 @@ class Metric:
 COMMON_LABELS = ("run_id", "node_id")
 METRICS = (
     # the node
-    Metric(name="lmres_mode", help="1 for the mode of the run, 0 for the other.", labels={"mode": MODES}),
-    Metric(name="lmres_role", help="1 for the role that this node has, 0 for the others.", labels={"role": ROLES}),
-    Metric(name="lmres_slot", help="Slot that this node holds; in quorum mode that of its replica."),
-    Metric(name="lmres_generation", help="Number of the newest recovery plan; in quorum mode that for this replica."),
-    Metric(name="lmres_restarts_left", help="Crashes of a worker that this agent can still survive."),
-    Metric(name="lmres_heartbeat_age_seconds", help="Time since the store has answered this agent."),
-    Metric(name="lmres_waiting_for_node", help="1 while the run waits for an agent to join."),
+    Metric("lmres_mode", "1 for the mode of the run, 0 for the other.", {"mode": MODES}),
+    Metric("lmres_role", "1 for the role that this node has, 0 for the others.", {"role": ROLES}),
+    Metric("lmres_slot", "Slot that this node holds; in quorum mode that of its replica."),
+    Metric("lmres_generation", "Number of the newest recovery plan; in quorum mode that for this replica."),
+    Metric("lmres_restarts_left", "Crashes of a worker that this agent can still survive."),
+    Metric("lmres_heartbeat_age_seconds", "Time since the store has answered this agent."),
+    Metric("lmres_waiting_for_node", "1 while the run waits for an agent to join."),
     # training
-    Metric(name="lmres_step", help="Newest step that a worker of this node has completed."),
-    Metric(
-        name="lmres_steps_total", help="Completed steps; repeated: again after a recovery.", labels={"steps": STEPS}
-    ),
-    Metric(name="lmres_training_seconds_total", help="Time that new and repeated steps took.", labels={"steps": STEPS}),
-    Metric(name="lmres_active_seconds_total", help="Time in which this node held a slot."),
-    Metric(
-        name="lmres_goodput_ratio", help="Share of the time with a slot that new steps took, since the agent began."
-    ),
+    Metric("lmres_step", "Newest step that a worker of this node has completed."),
+    Metric("lmres_steps_total", "Completed steps; repeated: again after a recovery.", {"steps": STEPS}),
+    Metric("lmres_training_seconds_total", "Time that new and repeated steps took.", {"steps": STEPS}),
+    Metric("lmres_active_seconds_total", "Time in which this node held a slot."),
+    Metric("lmres_goodput_ratio", "Share of the time with a slot that new steps took, since the agent began."),
     # failures
     Metric(
-        name="lmres_faults_total",
-        help="Faults that were detected in the run.",
-        labels={"failure_class": CLASSES, "verdict": ("attributed", "inconclusive")},
+        "lmres_faults_total",
+        "Faults that were detected in the run.",
+        {"failure_class": CLASSES, "verdict": ("attributed", "inconclusive")},
     ),
     Metric(
-        name="lmres_recoveries_total",
-        help="Recovery plans of the run, without its start, its end, rehearsals, rollbacks and growth.",
-        labels={"failure_class": CLASSES, "action": ACTIONS},
+        "lmres_recoveries_total",
+        "Recovery plans of the run, without its start, its end, rehearsals, rollbacks and growth.",
+        {"failure_class": CLASSES, "action": ACTIONS},
     ),
     Metric(
-        name="lmres_recovery_seconds_total",
-        help="Time that recoveries took on this node.",
-        labels={"failure_class": CLASSES, "phase": PHASES},
+        "lmres_recovery_seconds_total",
+        "Time that recoveries took on this node.",
+        {"failure_class": CLASSES, "phase": PHASES},
     ),
-    Metric(name="lmres_steps_lost_total", help="Steps that the recoveries of this node have lost."),
+    Metric("lmres_steps_lost_total", "Steps that the recoveries of this node have lost."),
     Metric(
-        name="lmres_recovery_level",
-        help="1 for the level at which this node last came back, 0 for the others.",
-        labels={"level": tuple(LEVELS)},
+        "lmres_recovery_level",
+        "1 for the level at which this node last came back, 0 for the others.",
+        {"level": tuple(LEVELS)},
     ),
     # the training state
-    Metric(name="lmres_unprotected", help="1 while this node trains without captures that can be restored."),
+    Metric("lmres_unprotected", "1 while this node trains without captures that can be restored."),
     Metric(
-        name="lmres_kept_step",
-        help="Newest step that every rank can restore from memory, that has been verified, or that is in files.",
-        labels={"state": KEPT},
+        "lmres_kept_step",
+        "Newest step that every rank can restore from memory, that has been verified, or that is in files.",
+        {"state": KEPT},
     ),
-    Metric(name="lmres_lag_steps", help="Completed steps since the kept one.", labels={"state": KEPT}),
-    Metric(name="lmres_worst_lag_seconds", help="Most training time that a fault would have cost in the last minute."),
-    Metric(name="lmres_worst_lag_steps", help="Most steps that a fault would have cost in the last minute."),
-    Metric(name="lmres_safe_after_seconds", help="Longest time from a capture until it was safe, in the last minute."),
-    Metric(name="lmres_state_copies", help="Copies of this node's newest state in memory, its own included."),
-    Metric(name="lmres_state_copies_wanted", help="Copies that the policy asks for."),
-    Metric(name="lmres_vault_memory_bytes", help="Memory that the vault of this node uses."),
-    Metric(name="lmres_vault_memory_limit_bytes", help="Memory that the vault of this node may use."),
+    Metric("lmres_lag_steps", "Completed steps since the kept one.", {"state": KEPT}),
+    Metric("lmres_worst_lag_seconds", "Most training time that a fault would have cost in the last minute."),
+    Metric("lmres_worst_lag_steps", "Most steps that a fault would have cost in the last minute."),
+    Metric("lmres_safe_after_seconds", "Longest time from a capture until it was safe, in the last minute."),
+    Metric("lmres_state_copies", "Copies of this node's newest state in memory, its own included."),
+    Metric("lmres_state_copies_wanted", "Copies that the policy asks for."),
+    Metric("lmres_vault_memory_bytes", "Memory that the vault of this node uses."),
+    Metric("lmres_vault_memory_limit_bytes", "Memory that the vault of this node may use."),
     Metric(
-        name="lmres_protection_cost_ratio",
-        help="Share of the time that protection takes on one rank. captures and replays are timed, the rest estimated.",
-        labels={"source": SOURCES},
+        "lmres_protection_cost_ratio",
+        "Share of the time that protection takes on one rank. captures and replays are timed, the rest estimated.",
+        {"source": SOURCES},
     ),
     # quorum mode
-    Metric(name="lmres_quorum_replicas", help="Replicas that take part in the training."),
-    Metric(name="lmres_quorum_changes_total", help="Changes of the replicas that take part."),
-    Metric(name="lmres_quorum_epoch", help="Number of the newest epoch."),
-    Metric(name="lmres_quorum_starts", help="How often the workers of this replica were started."),
-    Metric(name="lmres_quorum_heals_from", help="The replica that gives this one its state now."),
-    Metric(name="lmres_quorum_untrained_ratio", help="Share of the batches whose replica was missing."),
+    Metric("lmres_quorum_replicas", "Replicas that take part in the training."),
+    Metric("lmres_quorum_changes_total", "Changes of the replicas that take part."),
+    Metric("lmres_quorum_epoch", "Number of the newest epoch."),
+    Metric("lmres_quorum_starts", "How often the workers of this replica were started."),
+    Metric("lmres_quorum_heals_from", "The replica that gives this one its state now."),
+    Metric("lmres_quorum_untrained_ratio", "Share of the batches whose replica was missing."),
 )
 
 
@@ -174,7 +170,7 @@ class Figures:
             for metric in METRICS
             if metric.kind == "counter"
         }
-        self._gauges: Values = {"lmres_role": _chosen("joining")}
+        self._gauges: Values = {"lmres_role": _chosen("joining", ROLES)}
         self._epoch: Values = {}
         self._classes: dict[int, str] = {}
         """The failure class of each plan, by its generation."""
@@ -226,8 +222,8 @@ class Figures:
         levels = [fact.level for fact in inputs.facts if isinstance(fact, Recovered) and fact.level]
         is_exposed = any(isinstance(fact, Unprotected) and fact.reason for fact in inputs.facts)
         self._gauges = {
-            "lmres_recovery_level": {(each,): float(each == levels[-1]) for each in LEVELS} if levels else {},
-            "lmres_role": _chosen(outcome.standing),
+            "lmres_recovery_level": _chosen(levels[-1], LEVELS) if levels else {},
+            "lmres_role": _chosen(outcome.standing, ROLES),
             **_plain(
                 lmres_slot=slot,
                 lmres_generation=plan.generation if plan is not None else None,
@@ -263,8 +259,9 @@ def _known(failure_class: str) -> str:
     return failure_class if failure_class in CLASSES else "unknown"
 
 
-def _chosen(role: str) -> dict[tuple[str, ...], float]:
-    return {(each,): float(each == role) for each in ROLES}
+def _chosen(value: str, among: Iterable[str]) -> dict[tuple[str, ...], float]:
+    """Return 1 for this value of a label, and 0 for the others."""
+    return {(each,): float(each == value) for each in among}
 
 
 def _plain(**values: float | None) -> Values:
@@ -278,7 +275,7 @@ def _of_replica(plan: Plan, inputs: Inputs) -> Values:
     has_stepped = any(isinstance(fact, Stepped) and fact.generation == plan.generation for fact in inputs.facts)
     batches, missed = told.counts(inputs.lease.step or 0)
     return {
-        "lmres_mode": {(each,): float(each == mode) for each in MODES},
+        "lmres_mode": _chosen(mode, MODES),
         **_plain(
             lmres_quorum_starts=plan.starts,
             lmres_quorum_heals_from=None if has_stepped else told.sender,
@@ -291,11 +288,8 @@ def _kept(keeping: VaultSummary, step: int | None) -> Values:
     """Return the metrics about the training state that a vault keeps. ``step``: the newest completed one."""
     newest = dict(zip(KEPT, (keeping.safe_step, keeping.verified_step, keeping.durable_step), strict=True))
     kept: dict[tuple[str, ...], float] = {(name,): at for name, at in newest.items() if at is not None}
-    costs: dict[tuple[str, ...], float] = {
-        (source,): keeping.overhead[source] for source in SOURCES if source in keeping.overhead
-    }
     return {
-        "lmres_protection_cost_ratio": costs,
+        "lmres_protection_cost_ratio": {(name,): cost for name, cost in keeping.overhead.items() if name in SOURCES},
         "lmres_kept_step": kept,
         "lmres_lag_steps": {name: max(0, step - at) for name, at in kept.items()} if step is not None else {},
         **_plain(

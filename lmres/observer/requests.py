@@ -7,21 +7,13 @@ A request is a record in the store, and the agents act on it. The answer also sa
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
 from lmres.errors import ConfigError, ExitCode, LmresError
 from lmres.observer.client import NoSuchRun, Observer
-from lmres.observer.run import (
-    Role,
-    all_members,
-    next_decisions,
-    node_role,
-    reason_of,
-    run_policy,
-    run_state,
-)
+from lmres.observer.run import Role, all_members, next_decisions, node_role, reason_of, run_policy, run_state
 from lmres.policy.messages import listed, nearest_name, shown
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, is_complete
 from lmres.rendezvous.protocol.plan import Plan
@@ -33,7 +25,6 @@ from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
 
 Kind = Literal["drain", "readmit"]
-_POLL_S = 0.25
 
 
 class NotEnded(LmresError):
@@ -71,18 +62,19 @@ class StopResult:
 
 def hold_node(observer: Observer, node_id: str, kind: Kind, reason: str) -> HoldResult:
     """Write the Hold record if it changes anything. Raises ConfigError (no such node) or NoSuchRun (run over)."""
-    keys = observer.keys
 
     def change(view: View) -> tuple[object, tuple[str, ...]] | None:
         _member(view, node_id)  # raises ConfigError for an unknown node
         if view.is_over:
             raise NoSuchRun(f"the run {shown(observer.run.run_id)} is over: {run_state(view).reason}")
-        if _is_held(view, node_id, kind):
+        before = view.hold(node_id)
+        is_drained = before is not None and before.kind == "drain"
+        is_usable = not is_drained and view.quarantine_reason(node_id) is None
+        if is_drained if kind == "drain" else is_usable:
             return None
-        generation = view.generation
-        hold = Hold(node_id=node_id, kind=kind, generation=generation, reason=reason)
+        hold = Hold(node_id=node_id, kind=kind, generation=view.generation, reason=reason)
         # Fail if a new plan was committed meanwhile: a readmission must not undo a later quarantine.
-        return hold, (keys.of(Finished), keys.of(Plan, generation + 1))
+        return hold, (view.keys.of(Finished), view.keys.of(Plan, view.generation + 1))
 
     snapshot, changed = observer.update(change)
     view = snapshot.view
@@ -107,21 +99,11 @@ def hold_node(observer: Observer, node_id: str, kind: Kind, reason: str) -> Hold
 def _member(view: View, node_id: str) -> Member:
     member = view.member(node_id)
     if member is None:
-        raise no_such_node(node_id, [m.node_id for m in all_members(view)])
+        known = [m.node_id for m in all_members(view)]
+        near = nearest_name(node_id, known)
+        there = "" if near.startswith("valid here") else f" valid here: {listed(known)}"
+        raise ConfigError(f"no node {shown(node_id)} in this run; {near}{there}")
     return member
-
-
-def no_such_node(node_id: str, known: Sequence[str]) -> ConfigError:
-    """Return the error for a node id that the run does not have."""
-    near = nearest_name(node_id, known)
-    there = "" if near.startswith("valid here") else f" valid here: {listed(known)}"
-    return ConfigError(f"no node {shown(node_id)} in this run; {near}{there}")
-
-
-def _is_held(view: View, node_id: str, kind: Kind) -> bool:
-    hold = view.hold(node_id)
-    drained = hold is not None and hold.kind == "drain"
-    return drained if kind == "drain" else not drained and view.quarantine_reason(node_id) is None
 
 
 def _heirs(view: View) -> dict[int, str]:
@@ -185,12 +167,11 @@ def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
 
 def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopResult:
     """Write a stop request, unless there is one already or the run is over. ``discard``: see ``StopRequest``."""
-    keys = observer.keys
 
     def change(view: View) -> tuple[object, tuple[str, ...]] | None:
         if view.is_over or view.stop_request() is not None:
             return None
-        return StopRequest(reason=reason, discard=discard or None), (keys.of(Finished),)
+        return StopRequest(reason=reason, discard=discard or None), (view.keys.of(Finished),)
 
     snapshot, changed = observer.update(change)
     view = snapshot.view
@@ -233,4 +214,4 @@ def wait_for_end(
             return waited
         if waited >= timeout_s:
             raise NotEnded(f"the run has not ended within {timeout_s:g} s; agents still running: {listed(left)}")
-        sleep(min(_POLL_S, timeout_s - waited))
+        sleep(min(0.25, timeout_s - waited))

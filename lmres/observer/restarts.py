@@ -28,7 +28,9 @@ from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
 
 Result = TypeVar("Result")
-_WAIT_MS = 1_000
+ResultOf = Callable[[View, Request, str, str], Result | None]
+"""Returns the result for the records, the request and the run id, or None while it is still to come. The last argument
+says when the wait has ended; with it there is always a result."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,9 +77,6 @@ class RollbackResult:
     message: str
 
 
-# -- what both have in common -----------------------------------------------------------------------------------------
-
-
 def _obstacle(view: View, run_id: str, rule: Callable[[View, Plan, Checkpointing], str]) -> str:
     """Return why the run is not asked at all, or "". Raises NoSuchRun if it is over."""
     if view.is_over:
@@ -117,38 +116,25 @@ def _withdraw(observer: Observer, request: Request, why: str) -> View:
 
 
 def _await_result(
-    observer: Observer,
-    snapshot: RunSnapshot,
-    request: Request,
-    result_of: Callable[[View, Request, str], Result | None],
-    unfinished: Callable[[View, Request, str, str], Result],
-    timeout_s: float,
+    observer: Observer, snapshot: RunSnapshot, request: Request, result_of: ResultOf[Request, Result], timeout_s: float
 ) -> Result:
-    """Follow the run until its records show a result.
-
-    Args:
-        observer: the connection to the run.
-        snapshot: the records that were read last.
-        request: it is withdrawn if it has not begun in time.
-        result_of: returns the result for the records and the run id, None while it is still to come.
-        unfinished: returns the result if the wait ends without one. Its last argument says when it has ended.
-        timeout_s: the time limit of the wait.
-    """
+    """Follow the run from ``snapshot`` until it shows a result. A request that has not begun in time is withdrawn."""
     keys, run_id, end_s = observer.keys, observer.run.run_id, time.monotonic() + timeout_s
-    view, when = snapshot.view, f"within {timeout_s:g} s"
-    while (result := result_of(view, request, run_id)) is None:
+    view, ended = snapshot.view, ""
+    while (result := result_of(view, request, run_id, ended)) is None:
         if view.is_over:
-            return unfinished(view, request, run_id, f"before the run ended ({run_state(view).reason})")
-        if time.monotonic() >= end_s:
+            ended = f"before the run ended ({run_state(view).reason})"
+        elif time.monotonic() >= end_s:
+            ended = f"within {timeout_s:g} s"
             needs = "; it needs workers that make steps, and no other change" if isinstance(request, Rehearsal) else ""
-            view = _withdraw(observer, request, f"it has not begun {when}{needs}")
-            return result_of(view, request, run_id) or unfinished(view, request, run_id, when)
-        try:
-            observer.wait((keys.ctl, keys.reg, keys.reports), _WAIT_MS)
-            snapshot = observer.read_changes(snapshot)
-        except NoSuchRun as error:
-            return unfinished(view, request, run_id, f"before the run was out of reach ({error})")
-        view = snapshot.view
+            view = _withdraw(observer, request, f"it has not begun {ended}{needs}")
+        else:
+            try:
+                observer.wait((keys.ctl, keys.reg, keys.reports), 1_000)
+                snapshot = observer.read_changes(snapshot)
+                view = snapshot.view
+            except NoSuchRun as error:
+                ended = f"before the run was out of reach ({error})"
     return result
 
 
@@ -173,61 +159,48 @@ def rehearse(observer: Observer, reason: str, timeout_s: float) -> RehearsalResu
     if obstacle := _obstacle(view, run_id, obstacle_to_pause):
         return _no_rehearsal(run_id, obstacle)
     snapshot, request = _ask(observer, Rehearsal(number=1, generation=view.generation, reason=reason))
-    return _await_result(observer, snapshot, request, rehearsal_result, _unfinished_rehearsal, timeout_s)
+    return _await_result(observer, snapshot, request, rehearsal_result, timeout_s)
 
 
-def rehearsal_result(view: View, request: Rehearsal, run_id: str) -> RehearsalResult | None:
-    """Return the result that these records show, None if they have none yet."""
+def rehearsal_result(view: View, request: Rehearsal, run_id: str, ended: str = "") -> RehearsalResult | None:
+    """See ``ResultOf``."""
     declined, plans = why_declined(view, request), view.plans_after(request.generation)
     if declined is not None:
         return _no_rehearsal(run_id, declined)
-    if plans and not plans[0].rehearsal:
+    if not plans:
+        return _no_rehearsal(run_id, f"it has not begun {ended}") if ended else None
+    if not plans[0].rehearsal:
         return _no_rehearsal(run_id, f"another plan came first: {plans[0].reason}")
-    group = plans[0].parts[0].group if plans and plans[0].parts else None  # other replicas have their own plans
-    plans = tuple(plan for plan in plans if group is None or plan.generations[group] == plan.generation)
-    for attempts, reports, worst in _attempts(view, plans):
+    step, group = plans[0].recovery_step, plans[0].parts[0].group if plans[0].parts else None
+    own = tuple(plan for plan in plans if group is None or plan.generations[group] == plan.generation)
+    for attempts, reports, worst in _attempts(view, own):
         is_compared = worst.level == "exact" and group is None and any(r.proved_by is None for r in reports)
-        if is_compared and (is_unproved(plans[attempts].cause) if plans[attempts:] else not view.is_over):
+        if is_compared and (is_unproved(own[attempts].cause) if own[attempts:] else not view.is_over):
             continue
         total_s, lost = slowest_s(reports), most_steps_lost(reports)
         how = f"at the level {worst.level}" if worst.level else "at a level that is not known"
         who = "the workers" if group is None else f"the workers of replica {group}"
-        message = f"{who} restarted at step {plans[0].recovery_step} and came back {how}"
+        message = f"{who} restarted at step {step} and came back {how}"
         message += f" in {total_s:.1f} s" if total_s is not None else ""
         message += f", at attempt {attempts} (see lmres incidents)" if attempts > 1 else ""
         message += f"; {counted(lost, 'step is', 'steps are')} repeated" if lost else ""
         message += f"; the resume is proved, by {worst.proved_by}" if worst.proved_by else ""
         message += f": {worst.reason}" if worst.reason else ""
-        found = _rehearsed(run_id, plans[:attempts], worst.reason, message)
-        return replace(
-            found, level=worst.level or None, steps_lost=lost, total_s=total_s, proved_by=worst.proved_by or ""
-        )
-    return None
-
-
-def _no_rehearsal(run_id: str, reason: str) -> RehearsalResult:
-    return RehearsalResult(run_id=run_id, reason=reason, message=f"no rehearsal, nothing was restarted: {reason}")
-
-
-def _unfinished_rehearsal(view: View, request: Rehearsal, run_id: str, when: str) -> RehearsalResult:
-    plans = view.plans_after(request.generation)
-    if not plans or not plans[0].rehearsal:
-        return _no_rehearsal(run_id, f"it has not begun {when}")
-    reason = f"not all workers have made a step {when}"
-    return _rehearsed(run_id, plans, reason, f"the workers restarted at step {plans[0].recovery_step}, but {reason}")
+        found = _rehearsed(run_id, own[:attempts], worst.reason, message)
+        level, proved_by = worst.level or None, worst.proved_by or ""
+        return replace(found, level=level, steps_lost=lost, total_s=total_s, proved_by=proved_by)
+    reason = f"not all workers have made a step {ended}"
+    return _rehearsed(run_id, plans, reason, f"the workers restarted at step {step}, but {reason}") if ended else None
 
 
 def _rehearsed(run_id: str, plans: tuple[Plan, ...], reason: str, message: str) -> RehearsalResult:
     starts = [plan for plan in plans if plan.action != "stop"]
-    return RehearsalResult(
-        run_id=run_id,
-        restarted=True,
-        reason=reason,
-        generation=starts[-1].generation,
-        step=starts[0].recovery_step,
-        attempts=len(starts),
-        message=message,
-    )
+    found = RehearsalResult(run_id=run_id, restarted=True, reason=reason, message=message)
+    return replace(found, generation=starts[-1].generation, step=starts[0].recovery_step, attempts=len(starts))
+
+
+def _no_rehearsal(run_id: str, reason: str) -> RehearsalResult:
+    return RehearsalResult(run_id=run_id, reason=reason, message=f"no rehearsal, nothing was restarted: {reason}")
 
 
 # -- a rollback -------------------------------------------------------------------------------------------------------
@@ -249,18 +222,20 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float) -> R
         if request.step != step:
             return _no_rollback(run_id, step, f"a rollback to step {request.step} is under way ({request.reason})")
         try:
-            return _await_result(observer, snapshot, request, rollback_result, _unfinished_rollback, timeout_s)
+            return _await_result(observer, snapshot, request, rollback_result, timeout_s)
         except KeyboardInterrupt:
             _withdraw(observer, request, "the command was interrupted")
             raise
 
 
-def rollback_result(view: View, request: Rollback, run_id: str) -> RollbackResult | None:
-    """Return the result that these records show, None if they have none yet."""
+def rollback_result(view: View, request: Rollback, run_id: str, ended: str = "") -> RollbackResult | None:
+    """See ``ResultOf``."""
     declined, plans = why_declined(view, request), view.plans_after(request.generation)
     if declined is not None:
         return _no_rollback(run_id, request.step, declined)
-    if plans and not plans[0].rollback:
+    if not plans:
+        return _no_rollback(run_id, request.step, f"it has not begun {ended}", then="") if ended else None
+    if not plans[0].rollback:
         return _no_rollback(run_id, request.step, f"another plan came first ({plans[0].reason}); ask again", then="")
     for attempts, reports, worst in _attempts(view, plans):
         plan, total_s = plans[attempts - 1], slowest_s(reports)
@@ -278,18 +253,11 @@ def rollback_result(view: View, request: Rollback, run_id: str) -> RollbackResul
         message += f": {worst.reason}" if worst.reason else ""
         message += f"; the state of step {found.set_aside_step} is set aside in files" if found.set_aside_step else ""
         return replace(found, rolled_back=True, level=worst.level or None, total_s=total_s, message=message)
-    return None
+    return _restarted(run_id, plans[0], f"not all workers have made a step {ended}") if ended else None
 
 
 def _no_rollback(run_id: str, step: int, reason: str, then: str = ", training goes on") -> RollbackResult:
     return RollbackResult(run_id=run_id, step=step, reason=reason, message=f"no rollback{then}: {reason}")
-
-
-def _unfinished_rollback(view: View, request: Rollback, run_id: str, when: str) -> RollbackResult:
-    plans = view.plans_after(request.generation)
-    if plans and plans[0].rollback:
-        return _restarted(run_id, plans[0], f"not all workers have made a step {when}")
-    return _no_rollback(run_id, request.step, f"it has not begun {when}", then="")
 
 
 def _restarted(run_id: str, plan: Plan, reason: str) -> RollbackResult:

@@ -10,7 +10,7 @@ import msgspec
 
 from lmres.policy.schema import Policy, Recovery
 from lmres.rendezvous.protocol.groups import group_views, have_all, training
-from lmres.rendezvous.protocol.plan import Plan, some_names
+from lmres.rendezvous.protocol.plan import some_names
 from lmres.rendezvous.protocol.planner.decide import decide
 from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
@@ -139,13 +139,26 @@ def run_state(view: View) -> RunState:
     if plan is not None and plan.action == "stop":
         return _ended(view, plan.exit_code, plan.reason)
     decision = next_decisions(view)[None]
-    match decision:
-        case Finished():
-            return _ended(view, decision.exit_code, decision.reason)
-        case Commit():
-            return RunState(name="forming" if plan is None else "recovering", reason=decision.plan.reason)
-        case Wait():
-            return _of_replicas(view, decision) if plan and plan.generations else _waiting(view, plan, decision)
+    if isinstance(decision, Finished):
+        return _ended(view, decision.exit_code, decision.reason)
+    if isinstance(decision, Commit):
+        return RunState(name="forming" if plan is None else "recovering", reason=decision.plan.reason)
+    if plan is None:
+        return RunState(name="forming", reason=decision.reason)
+    for each in next_decisions(view).values():
+        if isinstance(each, Wait) and each.for_standby:
+            return RunState(name="waiting_for_standby", reason=each.reason)
+    if plan.generations:
+        return _of_replicas(view, decision)
+    if view.formed(plan.generation) is None:
+        ready = view.by_node(Ready, plan.generation)
+        missing = ", ".join(n.node_id for n in plan.active if n.node_id not in ready)
+        reason = f"waiting for these nodes to be ready: {missing}" if missing else "the worker group is forming"
+        return RunState(name="recovering" if plan.generation > 1 else "forming", reason=reason)
+    counts_steps = view.config is not None and view.config.policy is not None
+    is_resuming = counts_steps and plan.generation > 1 and not recoveries(view, plan.generation)
+    reason = f"generation {plan.generation} has started, but has not finished a step yet"
+    return RunState(name="running", reason=reason if is_resuming else decision.reason)
 
 
 def _ended(view: View, code: int | None, reason: str) -> RunState:
@@ -155,9 +168,6 @@ def _ended(view: View, code: int | None, reason: str) -> RunState:
 
 def _of_replicas(view: View, wait: Wait) -> RunState:
     """Return the state of a run in ``mode: quorum``. It is running as long as enough replicas train."""
-    for decision in next_decisions(view).values():
-        if isinstance(decision, Wait) and decision.for_standby:
-            return RunState(name="waiting_for_standby", reason=decision.reason)
     used = [own for own in group_views(view) if (plan := own.newest_plan()) is not None and plan.starts]
     states, policy = [replica_state(view, own) for own in used], run_policy(view.config) or Policy()
     others = {
@@ -170,25 +180,6 @@ def _of_replicas(view: View, wait: Wait) -> RunState:
         return RunState(name="running" if all(own.formed(1) for own in used) else "forming", reason=reason)
     goes_on = "finished" in states or states.count("training") + states.count("leaving") >= policy.quorum.min_replicas
     return RunState(name="running" if goes_on else "recovering", reason=reason)
-
-
-def _waiting(view: View, plan: Plan | None, wait: Wait) -> RunState:
-    if plan is None:
-        return RunState(name="forming", reason=wait.reason)
-    if wait.for_standby:
-        return RunState(name="waiting_for_standby", reason=wait.reason)
-    if view.formed(plan.generation) is None:
-        ready = view.by_node(Ready, plan.generation)
-        missing = ", ".join(n.node_id for n in plan.active if n.node_id not in ready)
-        reason = f"waiting for these nodes to be ready: {missing}" if missing else "the worker group is forming"
-        return RunState(name="recovering" if plan.generation > 1 else "forming", reason=reason)
-    # Without a policy, steps are not counted.
-    counts = view.config is not None and view.config.policy is not None
-    if counts and plan.generation > 1 and not recoveries(view, plan.generation):
-        return RunState(
-            name="running", reason=f"generation {plan.generation} has started, but has not finished a step yet"
-        )
-    return RunState(name="running", reason=wait.reason)
 
 
 def recoveries(view: View, generation: int) -> tuple[Recovered, ...]:

@@ -124,7 +124,7 @@ class ReplicaStatus:
     heals_from: int | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Finding:
     """A problem that was found in this generation but needs no recovery."""
 
@@ -220,10 +220,14 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     mode = policy.mode if policy is not None else "restart"
     can_return = Checkpointing.of(policy).enabled or mode == "quorum" or config is None
     is_dynamic = mode == "quorum" and policy is not None and policy.quorum.world == "dynamic"
-    told = _participations(snapshot, nodes)
+    active = [n for n in nodes if n.role == "active"]
+    there = (n for n in active if n.replica_state in ("healing", "training", "leaving", "finished"))
+    leases = ((n.replica, snapshot.leases[n.node_id].lease) for n in there if n.node_id in snapshot.leases)
+    told = {replica: lease.participation for replica, lease in leases if lease is not None and lease.participation}
     newest = max(told.values(), key=lambda each: each.step, default=Participation())
     batches, missed = newest.counts(step or 0) if newest.replicas > 1 else (0, 0)
-    costs = [n.state.overhead for n in nodes if n.role == "active" and n.state is not None and n.state.overhead]
+    vaults = [n.state for n in active if n.state is not None]
+    reported = (e for own in groups for e in own.evidence(own.generation) if e.reaction != "recover")
     status = RunStatus(
         state=state.name,
         reason=state.reason,
@@ -239,7 +243,10 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         stop_requested=stop.reason if stop is not None else None,
         overhead_budget=budget.overhead_budget if budget is not None else None,
         nodes=tuple(nodes),
-        findings=tuple(finding for own in groups for finding in _findings(own)),
+        findings=tuple(
+            Finding(e.cause.failure_class, e.cause.node_id, e.cause.rank, e.cause.headline(), e.reaction)
+            for e in reported
+        ),
         refused=view.refused(),
         not_covered=(*_unprotected(nodes), *_not_covered(policy, nodes), *total_losses(policy, snapshot.store_host)),
         unreadable=unreadable(snapshot),
@@ -250,23 +257,19 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         epoch=epoch.number if epoch is not None else None,
         untrained_batches=missed if batches else None,
         untrained_share=missed / batches if batches else None,
-        replayed_share=_replayed_share(nodes),
-        waiting_share=max(map(waiting_share, costs), default=None),
+        replayed_share=min((v.replayed_share for v in vaults if v.replayed_share is not None), default=None),
+        waiting_share=max((waiting_share(v.overhead) for v in vaults if v.overhead), default=None),
         history=history_of(snapshot, step),
         restorable_step=restorable,
     )
-    return _judged(status, view, policy)
-
-
-def _judged(status: RunStatus, view: View, policy: Policy | None) -> RunStatus:
-    """Return the status with its health. Every view takes its colour and its warnings from here."""
-    if status.state == "stopped":
+    # Every view takes its colour and its warnings from here.
+    if state.name == "stopped":
         warnings = tuple(_named(unwritten(view)))
         return replace(status, health="warning" if warnings else "stopped", warnings=warnings)
-    if status.state in OVER:
-        return replace(status, health="ok" if status.state == "succeeded" else "failed")
-    warnings = tuple(filter(None, _warnings(status, view, policy))) if status.plan is not None else ()
-    return replace(status, health="ok" if status.state == "running" and not warnings else "warning", warnings=warnings)
+    if is_over:
+        return replace(status, health="ok" if state.name == "succeeded" else "failed")
+    warnings = tuple(filter(None, _warnings(status, view, policy))) if plan is not None else ()
+    return replace(status, health="ok" if state.name == "running" and not warnings else "warning", warnings=warnings)
 
 
 def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[str]:
@@ -336,11 +339,6 @@ def _named(found: Sequence[tuple[str, str]]) -> list[str]:
     return [*lines[:MAX_NAMED], f"and {more} more of this kind"] if more > 1 else lines
 
 
-def _replayed_share(nodes: Sequence[NodeStatus]) -> float | None:
-    shares = (n.state.replayed_share for n in nodes if n.role == "active" and n.state is not None)
-    return min((share for share in shares if share is not None), default=None)
-
-
 def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
     """A vault measures up to its last safe step. If more steps have come since, they count, at the measured pace."""
     states = ((n.step or 0, n.state) for n in nodes if n.role == "active" and n.state is not None)
@@ -354,15 +352,6 @@ def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
         lag_s=max(state.lag_s or 0.0 for _, state in kept) * (steps / measured if measured else 1),
         lag_steps=steps,
     )
-
-
-def _participations(snapshot: RunSnapshot, nodes: Sequence[NodeStatus]) -> dict[int | None, Participation]:
-    """Return what each replica that takes part has reported."""
-    there = (
-        n for n in nodes if n.role == "active" and n.replica_state in ("healing", "training", "leaving", "finished")
-    )
-    leases = ((n.replica, snapshot.leases[n.node_id].lease) for n in there if n.node_id in snapshot.leases)
-    return {replica: lease.participation for replica, lease in leases if lease is not None and lease.participation}
 
 
 def _replicas(
@@ -461,20 +450,6 @@ def _growth_advice(view: View, state: RunState, policy: Policy | None) -> str:
     if growth.requested(view, plan) is not None:
         return f"{size}; the workers pause at a step, so that it can grow"
     return f"{size}; it grows when a healthy standby has waited at least {policy.recovery.grow_after_s:g} s"
-
-
-def _findings(view: View) -> tuple[Finding, ...]:
-    return tuple(
-        Finding(
-            failure_class=e.cause.failure_class,
-            node_id=e.cause.node_id,
-            rank=e.cause.rank,
-            detail=e.cause.headline(),
-            reaction=e.reaction,
-        )
-        for e in view.evidence(view.generation)
-        if e.reaction != "recover"
-    )
 
 
 def _unprotected(nodes: Sequence[NodeStatus]) -> list[str]:

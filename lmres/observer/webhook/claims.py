@@ -39,18 +39,16 @@ class Claim:
     def advance(self, store: Store, folder: str, now_s: float, take_over_s: float) -> None:
         """Make the next request. ``now_s`` is monotonic. Raises StoreError, and may be called again then."""
         key = folder + hashlib.sha256(json.dumps(self.message.key).encode()).hexdigest()[:32]
-        if self.state in ("mine", "posted"):
-            is_posted = self.state == "posted"
-            # Read first: the last write may have had effect without an answer, and a run's keys go when it ends.
-            (found,) = store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_MS).reads
-            if found:
-                _write(store, key, found[0].mod_revision, str(self.message.event["time"]) if is_posted else _POSTING)
-            self.state = "done" if is_posted else "mine"
-            if is_posted:
-                _remove_old(store, folder)
-            return
+        # Always read first: the last write may have had effect without an answer, and a run's keys go when it ends.
         (found,) = store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_MS).reads
         revision = found[0].mod_revision if found else 0
+        if self.state in ("mine", "posted"):
+            if found:
+                _write(store, key, revision, str(self.message.event["time"]) if self.state == "posted" else _POSTING)
+            if self.state == "posted":
+                self.state = "done"
+                _remove_old(store, folder)
+            return
         if not found or found[0].value != _POSTING:
             is_free = self.state == "new" and (not found or self._is_news_again(found[0].value))
             if not is_free:
@@ -70,17 +68,17 @@ class Claim:
         return self.message.again_s is not None and age_s >= self.message.again_s
 
 
-def _write(store: Store, key: str, revision: int, value: str) -> bool:
-    txn = Txn(compares=(Compare(key=key, mod_revision=revision),), success=(Put(key=key, value=value),))
-    return store.transact(txn, timeout_ms=REQUEST_MS).succeeded
-
-
 def _remove_old(store: Store, folder: str) -> None:
     (found,) = store.transact(Txn(success=(Range(prefix=folder),)), timeout_ms=REQUEST_MS).reads
     if old := sorted(found, key=lambda entry: entry.mod_revision)[:-KEPT_KEYS][:MAX_TXN_OPS]:
         unchanged = tuple(Compare(key=entry.key, mod_revision=entry.mod_revision) for entry in old)
         deletions = tuple(Delete(key=entry.key) for entry in old)
         store.transact(Txn(compares=unchanged, success=deletions), timeout_ms=REQUEST_MS)
+
+
+def _write(store: Store, key: str, revision: int, value: str) -> bool:
+    txn = Txn(compares=(Compare(key=key, mod_revision=revision),), success=(Put(key=key, value=value),))
+    return store.transact(txn, timeout_ms=REQUEST_MS).succeeded
 
 
 def is_first_alive(node_id: str, agents: Mapping[str, tuple[str, int]]) -> bool:

@@ -12,9 +12,10 @@ import json
 import os
 import ssl
 import urllib.error
-import urllib.request
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from urllib.parse import unquote, urlsplit
+from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandler, Request, UnknownHandler
 
 from lmres import __version__
 
@@ -28,24 +29,26 @@ def post(
     url: str, body: Mapping[str, object], *, sleep: Callable[[float], object], timeout_s: float = REQUEST_S
 ) -> str:
     """Return why the body was not delivered, or "" if it was."""
-    opener = urllib.request.OpenerDirector()  # without the handlers of redirects, files and FTP
-    for handler in (
-        urllib.request.ProxyHandler,
-        urllib.request.HTTPHandler,
-        urllib.request.HTTPSHandler,
-        urllib.request.UnknownHandler,
-    ):
+    opener = OpenerDirector()  # without the handlers of redirects, files and FTP
+    for handler in (ProxyHandler, HTTPHandler, HTTPSHandler, UnknownHandler):
         opener.add_handler(handler())
+    parts = urlsplit(url)
+    headers = {"Content-Type": "application/json", "User-Agent": f"lmres/{__version__}"}
+    login, _, place = parts.netloc.rpartition("@")
+    if login:
+        headers["Authorization"] = f"Basic {base64.b64encode(unquote(login).encode()).decode()}"
+    target, data = parts._replace(netloc=place).geturl(), json.dumps(body, default=str).encode()
     for pause_s in (*PAUSES_S, None):
         asked_s = 0.0
         try:
-            with opener.open(_request(url, body), timeout=timeout_s) as answer:
+            with opener.open(Request(target, data, headers), timeout=timeout_s) as answer:
                 if 200 <= answer.status < 300:
                     return ""
                 problem = f"the server answered with HTTP status {answer.status}"
                 if answer.status != 429 and answer.status < 500:
                     break
-                asked_s = _retry_after_s(answer.headers.get("Retry-After", ""))
+                with suppress(ValueError):  # a date counts as no wish
+                    asked_s = min(MAX_RETRY_AFTER_S, max(0.0, float(answer.headers.get("Retry-After", ""))))
         except urllib.error.URLError as error:  # the request was not sent
             problem = f"the server cannot be reached ({_cause(error.reason)})"
         except (OSError, ValueError, http.client.HTTPException) as error:
@@ -53,24 +56,6 @@ def post(
         if pause_s is not None:
             sleep(max(pause_s, asked_s))
     return problem
-
-
-def _request(url: str, body: Mapping[str, object]) -> urllib.request.Request:
-    parts = urlsplit(url)
-    headers = {"Content-Type": "application/json", "User-Agent": f"lmres/{__version__}"}
-    login, _, place = parts.netloc.rpartition("@")
-    if login:
-        headers["Authorization"] = f"Basic {base64.b64encode(unquote(login).encode()).decode()}"
-    data = json.dumps(body, default=str).encode()
-    return urllib.request.Request(parts._replace(netloc=place).geturl(), data=data, headers=headers)
-
-
-def _retry_after_s(text: str) -> float:
-    """Return the seconds that the server asks for. A date counts as none."""
-    try:
-        return min(MAX_RETRY_AFTER_S, max(0.0, float(text)))
-    except ValueError:
-        return 0.0
 
 
 def _cause(error: object) -> str:

@@ -31,7 +31,7 @@ _ACTIONS = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Message:
     """``key``: equal on all agents that see the same thing; empty if the store is lost. ``title``: words of lmres only.
     ``detail``: may quote the program. ``again_s``: after this time the same key is news again."""
@@ -75,7 +75,14 @@ class MessageRules:
             case "protection_armed":
                 self._armed.update(event["parts"])
             case "protection_off":
-                self._protection_off(event, token)
+                # Only what the policy asks for or has worked before. A host without GPUs loses no check of GPUs.
+                wanted = {"checkpoint"} if self.policy.checkpoint.enabled else set()
+                if lost := sorted((self._armed | wanted).intersection(event["parts"])):
+                    key, detail = (
+                        (token, "protection", *lost),
+                        f"{', '.join(lost)} on {self.node_id}: {event['reason']}",
+                    )
+                    self._ready.append(Message(key, "protection is off", detail, event, again_s=PROTECTION_AGAIN_S))
             case "run_finished":
                 title = "the run was stopped" if event.get("stopped") else f"the run has {event['outcome']}"
                 self._end((token, "end"), title, event["reason"], event)
@@ -86,10 +93,8 @@ class MessageRules:
         if reason and not self._is_over:
             faults = [message.event for name, (_, message) in self._held.items() if name[0] == "fault"]
             self._explain(token, {None: generation, **{e.get("replica"): e["generation"] for e in faults}})
-            lacks_standby = "standby" in reason
-            name, title = (
-                ("no_standby", "no standby left, training waits") if lacks_standby else ("waiting", "training waits")
-            )
+            name = "no_standby" if "standby" in reason else "waiting"
+            title = "no standby left, training waits" if name == "no_standby" else "training waits"
             event = self._event(name, now_s, generation=generation, reason=reason)
             message = Message(key=(token, name, "waits", generation), title=title, detail=reason, event=event)
             self._held["wait",] = now_s + STANDBY_HELD_S, message
@@ -116,9 +121,7 @@ class MessageRules:
             suspects = event["suspects"] if traits_of(kind).fault_of == "node" else []
             nodes = sorted({suspect["node_id"] for suspect in suspects})
             key = ("fault", token, replica, generation, kind, *nodes)
-            message = Message(
-                key=key, title=_title(kind, replica, "no recovery so far"), detail=event["detail"], event=event
-            )
+            message = Message(key, _title(kind, replica, "no recovery so far"), event["detail"], event)
             held_s = LOSS_HELD_S if kind == "node_lost" and replica is not None else FAULT_HELD_S
             self._held.setdefault(key, (event["time"] + held_s, message))
 
@@ -127,24 +130,18 @@ class MessageRules:
         self._explain(token, {part.get("replica"): part["from_generation"] for part in parts})
         self._held.pop(("wait",), None)
         if event.get("newcomers"):
-            self._post((token, "plan", event["generation"]), "the group grows again", event["reason"], event)
+            self._ready.append(
+                Message((token, "plan", event["generation"]), "the group grows again", event["reason"], event)
+            )
         if kind == "none" or action not in _ACTIONS:  # the end has a message of its own
             return
         replica = parts[0].get("replica") if len(parts) == 1 else None
         is_shared = replica is not None and kind == "user_exception"  # it strikes all replicas at one step
         key = (kind, action, event["starts"], event["steps_made"]) if is_shared else ("plan", event["generation"])
-        self._post((token, *key), _title(kind, replica, _ACTIONS[action]), event["reason"], event)
-
-    def _protection_off(self, event: EventFields, token: str) -> None:
-        """Post what the policy asks for or has worked before. A host without GPUs loses no check of GPUs."""
-        wanted = {"checkpoint"} if self.policy.checkpoint.enabled else set()
-        if lost := sorted((self._armed | wanted).intersection(event["parts"])):
-            detail = f"{', '.join(lost)} on {self.node_id}: {event['reason']}"
-            key, title = (token, "protection", *lost), "protection is off"
-            self._ready.append(Message(key=key, title=title, detail=detail, event=event, again_s=PROTECTION_AGAIN_S))
+        self._ready.append(Message((token, *key), _title(kind, replica, _ACTIONS[action]), event["reason"], event))
 
     def _end(self, key: tuple[object, ...], title: str, detail: str, event: EventFields) -> None:
-        self._post(key, title, detail, event)
+        self._ready.append(Message(key, title, detail, event))
         self._is_over = True
         self._held.clear()
 
@@ -154,9 +151,6 @@ class MessageRules:
         self._held = {
             name: held for name, held in self._held.items() if name[0] != "fault" or name[2] not in generations
         }
-
-    def _post(self, key: tuple[object, ...], title: str, detail: str, event: EventFields) -> None:
-        self._ready.append(Message(key=key, title=title, detail=detail, event=event))
 
     def _event(self, name: str, now_s: float, **fields: object) -> EventFields:
         return {"time": now_s, "event": name, "run_id": self.run_id, "node_id": self.node_id, **fields}

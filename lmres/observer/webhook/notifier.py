@@ -15,7 +15,7 @@ from lmres.errors import StoreError
 from lmres.observer.events import EventFields
 from lmres.observer.webhook import delivery
 from lmres.observer.webhook.claims import REQUEST_MS, Claim, is_first_alive
-from lmres.observer.webhook.messages import EVENTS, Message, MessageRules
+from lmres.observer.webhook.messages import EVENTS, MessageRules
 from lmres.observer.webhook.payload import payload
 from lmres.store.api import Get, Store, Txn
 
@@ -36,18 +36,9 @@ class WebhookNotifier:
     ``store``: a connection of its own. ``folder``: the prefix of its keys, the same on all agents.
     """
 
-    def __init__(
-        self,
-        url: str,
-        rules: MessageRules,
-        store: Store,
-        folder: str,
-        *,
-        look_s: float = LOOK_S,
-        take_over_s: float = TAKE_OVER_S,
-    ) -> None:
+    def __init__(self, url: str, rules: MessageRules, store: Store, folder: str, *, look_s: float = LOOK_S) -> None:
         self._url, self._rules, self._store, self._folder = url, rules, store, folder
-        self._look_s, self._take_over_s = look_s, take_over_s
+        self._look_s = look_s
         self._inbox: queue.Queue[Callable[[], None]] = queue.Queue(MAX_QUEUED)
         self._outbox: queue.Queue[Claim | None] = queue.Queue()  # at most MAX_MESSAGES, see ``_hand_over``
         self._claims: dict[tuple[object, ...], Claim] = {}
@@ -138,14 +129,19 @@ class WebhookNotifier:
     def _advance(self, *, everything: bool) -> None:
         """Claim the new messages. ``everything``: also follow the older ones, and see whether the store answers."""
         for message in self._rules.take(time.time()):
-            self._add(message)
+            if message.key:
+                self._claims.setdefault(message.key, Claim(message=message))
+            elif self._speaks_for_all():
+                self._hand_over(Claim(message=message, state="mine"))
+            if len(self._claims) > MAX_MESSAGES:
+                del self._claims[next(iter(self._claims))]
         due = [claim for claim in self._claims.values() if everything or claim.state in ("new", "posted")]
         if not self._agents or not (due or everything):
             return
         try:
             for claim in due:
                 was_mine = claim.state == "mine"
-                claim.advance(self._store, self._folder, time.monotonic(), self._take_over_s)
+                claim.advance(self._store, self._folder, time.monotonic(), TAKE_OVER_S)
                 if claim.state == "mine" and not was_mine:
                     self._hand_over(claim)
             if not due:
@@ -160,15 +156,6 @@ class WebhookNotifier:
         if self._is_first is None:
             self._is_first = bool(self._agents) and is_first_alive(self._rules.node_id, self._agents)
         return self._is_first
-
-    def _add(self, message: Message) -> None:
-        if not message.key:
-            if self._speaks_for_all():
-                self._hand_over(Claim(message=message, state="mine"))
-            return
-        self._claims.setdefault(message.key, Claim(message=message))
-        if len(self._claims) > MAX_MESSAGES:
-            del self._claims[next(iter(self._claims))]
 
     def _hand_over(self, claim: Claim) -> None:
         if self._outbox.qsize() >= MAX_MESSAGES:

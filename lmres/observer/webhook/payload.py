@@ -34,7 +34,11 @@ def payload(message: Message, url: str) -> dict[str, object]:
     if host.endswith(_DISCORD) and not parts.path.endswith("/slack"):
         return {"content": text, "allowed_mentions": {"parse": []}}
     if host.endswith(_TEAMS):
-        return _card(f"lmres, run {name}: {title}", detail)
+        lines = (f"lmres, run {name}: {title}", detail)  # unlike a TextBlock, a TextRun has no markup
+        body = [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]} for line in lines]
+        card = {"type": "AdaptiveCard", "version": "1.2", "body": body}
+        attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "content": card}
+        return {"type": "message", "attachments": [attachment]}
     fields = {
         key: value for key, value in message.event.items() if len(json.dumps(value, default=str)) <= MAX_FIELD_CHARS
     }
@@ -45,13 +49,3 @@ def _plain(text: str, most: int) -> str:
     """Return one line of limited length in which nothing ends a code block or mentions a person."""
     line = "".join(c if c.isprintable() else " " for c in text[:most]).translate(_HARMLESS)
     return line if len(text) <= most else f"{line}…"
-
-
-def _card(*lines: str) -> dict[str, object]:
-    """Return an Adaptive Card. Unlike a TextBlock, a TextRun has no markup."""
-    body = [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]} for line in lines]
-    card = {"type": "AdaptiveCard", "version": "1.2", "body": body}
-    return {
-        "type": "message",
-        "attachments": [{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}],
-    }
