@@ -8,14 +8,12 @@ agent, and the same command must be started on the other hosts. Each host prints
 from __future__ import annotations
 
 import argparse
-import contextlib
 import re
 import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
-from lmres.cli.command import Command, CommandOutput, file_to_read, new_folder, up_to
+from lmres.cli.command import CommandOutput, file_to_read, new_folder, up_to
 from lmres.cli.text import columns, seconds, table, wrap
 from lmres.drill.bench import FAULTS, QUIET_S, Bench, TimedRecovery
 from lmres.drill.cluster import Cluster, exit_on_signals
@@ -25,34 +23,21 @@ from lmres.policy.messages import shown
 from lmres.rendezvous.options import parse_endpoint
 from lmres.rendezvous.phases import PHASES
 
-MAX_TIMEOUT_S = 3600.0
+HELP = "kill a worker and a node of a throw-away run, and time the recoveries"
 
 
-def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--policy", metavar="FILE", type=file_to_read, help="policy of the run (default: all defaults)")
-    parser.add_argument(
-        "--faults",
-        nargs="+",
-        metavar="FAULT",
-        default=list(FAULTS),
-        choices=FAULTS,
-        help="worker, node, or both (default), in this order",
-    )
-    parser.add_argument(
-        "--timeout",
-        metavar="SECONDS",
-        default=180.0,
-        type=up_to(MAX_TIMEOUT_S, "seconds"),
-        help="limit for the whole benchmark (default: 180)",
-    )
-    parser.add_argument("--keep", metavar="FOLDER", help="keep logs and events in this new folder")
-    group = parser.add_argument_group("on several hosts (give the same values on each)")
-    group.add_argument(
-        "--rdzv-endpoint", metavar="HOST:PORT", help="start one agent here, for a run with this endpoint"
-    )
-    group.add_argument("--rdzv-id", metavar="RUN", default="lmres-bench", help="id of the throw-away run")
-    group.add_argument("--node-id", metavar="NODE", help="name of this agent (default: from the host name)")
-    group.add_argument("--nnodes", metavar="MIN:MAX", help="number of hosts (default: 2:3)")
+def configure(parser: argparse.ArgumentParser) -> None:
+    add, limit = parser.add_argument, up_to(3600, "seconds")
+    add("--policy", metavar="FILE", type=file_to_read, help="policy of the run (default: all defaults)")
+    text = "worker, node, or both (default), in this order"
+    add("--faults", nargs="+", metavar="FAULT", default=list(FAULTS), choices=FAULTS, help=text)
+    add("--timeout", metavar="SECONDS", default=180.0, type=limit, help="limit for the whole benchmark (default: 180)")
+    add("--keep", metavar="FOLDER", help="keep logs and events in this new folder")
+    add = parser.add_argument_group("on several hosts (give the same values on each)").add_argument
+    add("--rdzv-endpoint", metavar="HOST:PORT", help="start one agent here, for a run with this endpoint")
+    add("--rdzv-id", metavar="RUN", default="lmres-bench", help="id of the throw-away run")
+    add("--node-id", metavar="NODE", help="name of this agent (default: from the host name)")
+    add("--nnodes", metavar="MIN:MAX", help="number of hosts (default: 2:3)")
 
 
 def check(arguments: argparse.Namespace) -> None:
@@ -67,18 +52,8 @@ def check(arguments: argparse.Namespace) -> None:
     arguments.nnodes = arguments.nnodes or "2:3"
     nodes = re.fullmatch(r"([0-9]+):([0-9]+)", arguments.nnodes)
     if nodes is None or not 2 <= int(nodes[1]) < int(nodes[2]):
-        raise ConfigError(
-            f"--nnodes: found {shown(arguments.nnodes)}; allowed: MIN:MAX with MIN at least 2 and less than MAX"
-        )
-
-
-@contextlib.contextmanager
-def _folder(keep: str | None) -> Iterator[Path]:
-    if keep is None:
-        with tempfile.TemporaryDirectory(prefix="lmres-bench-", ignore_cleanup_errors=True) as folder:
-            yield Path(folder)
-        return
-    yield new_folder("--keep", keep)
+        allowed = "MIN:MAX with MIN at least 2 and less than MAX"
+        raise ConfigError(f"--nnodes: found {shown(arguments.nnodes)}; allowed: {allowed}")
 
 
 def render(results: dict[str, TimedRecovery], *, width: int) -> str:
@@ -95,7 +70,7 @@ def render(results: dict[str, TimedRecovery], *, width: int) -> str:
     return "\n".join(lines or ["no recovery was measured on this host"])
 
 
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     check(arguments)
     faults = [fault for fault in FAULTS if fault in arguments.faults]
     if not output.json:
@@ -105,10 +80,10 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     exit_on_signals()
     end_s, joins = time.monotonic() + arguments.timeout, arguments.rdzv_endpoint is not None
     results: dict[str, TimedRecovery] = {}
-    with _folder(arguments.keep) as folder:
-        policy = "schema_version: 1\n" if arguments.policy is None else Path(arguments.policy).absolute()
-        cluster = Cluster(folder, nnodes=arguments.nnodes, endpoint=arguments.rdzv_endpoint or "", policy=policy)
-        with cluster:
+    policy = "schema_version: 1\n" if arguments.policy is None else Path(arguments.policy).absolute()
+    with tempfile.TemporaryDirectory(prefix="lmres-bench-", ignore_cleanup_errors=True) as temporary:
+        folder = Path(temporary) if arguments.keep is None else new_folder("--keep", arguments.keep)
+        with Cluster(folder, nnodes=arguments.nnodes, endpoint=arguments.rdzv_endpoint or "", policy=policy) as cluster:
             if joins:
                 cluster.run_id = arguments.rdzv_id
                 cluster.start("agent", conf={"node_id": arguments.node_id})
@@ -124,11 +99,3 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
                 bench.stop(len(faults) + 1)
     output.emit({"nnodes": arguments.nnodes, "faults": results}, render(results, width=columns()))
     return 0
-
-
-COMMAND = Command(
-    name="bench",
-    help="kill a worker and a node of a throw-away run, and time the recoveries",
-    configure=_configure,
-    run=_run,
-)

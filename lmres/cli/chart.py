@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
 
 from lmres.cli.text import clock_text, table
 from lmres.observer.history import StepHistory
-from lmres.rendezvous.protocol.records import Point
 
 COLUMNS = 60
 ROWS = 4
@@ -27,7 +25,10 @@ def chart_lines(history: StepHistory, width: int) -> list[str]:
     count = min(COLUMNS, width - left - 2)
     rows, axis = [[" "] * count for _ in range(ROWS)], ["-"] * count
     for column in range(count):
-        step = _step_at(points, min(end, start + (end - start) * column / (count - 1)))
+        time = min(end, start + (end - start) * column / (count - 1))
+        after = bisect_left(points, time, key=lambda point: point[0])
+        (t0, s0), (t1, s1) = points[max(0, after - 1)], points[after]
+        step = s1 if t0 == t1 else s0 + (s1 - s0) * (time - t0) / (t1 - t0)  # on the straight line between the two
         row, mark = divmod(round((step - low) / (high - low) * (ROWS * len(MARKS) - 1)), len(MARKS))
         rows[-1 - row][column] = MARKS[mark]
     for each in history.interruptions:
@@ -39,21 +40,9 @@ def chart_lines(history: StepHistory, width: int) -> list[str]:
     lines += [f"{label:>{left}} |{''.join(row)}".rstrip() for label, row in zip(labels, rows, strict=True)]
     since = clock_text(start, end)
     lines += [f"{'':{left}} +{''.join(axis)}", f"{'':{left}}  {since}{clock_text(end, end):>{count - len(since)}}"]
-    return [*lines, *_incident_lines(history, width), ""]
-
-
-def _step_at(points: Sequence[Point], time: float) -> float:
-    """Return the step on the straight line between the points before and after this time."""
-    after = bisect_left(points, time, key=lambda point: point[0])
-    (t0, s0), (t1, s1) = points[max(0, after - 1)], points[after]
-    return s1 if t0 == t1 else s0 + (s1 - s0) * (time - t0) / (t1 - t0)
-
-
-def _incident_lines(history: StepHistory, width: int) -> list[str]:
-    shown = history.interruptions[-MAX_LISTED:]
-    if not shown:
-        return []
-    rows = [[each.name, clock_text(each.time, history.time), each.kind, each.cost] for each in shown]
-    lines = table([["INCIDENT", "TIME", "CLASS", "COST"], *rows], width=width, shrink=(2, 3))
-    earlier = len(history.interruptions) - len(shown) + history.removed
-    return ["", *lines, *([f"and {earlier} earlier (lmres incidents)"] if earlier else [])]
+    if shown := history.interruptions[-MAX_LISTED:]:
+        cells = [[each.name, clock_text(each.time, history.time), each.kind, each.cost] for each in shown]
+        lines += ["", *table([["INCIDENT", "TIME", "CLASS", "COST"], *cells], width=width, shrink=(2, 3))]
+        earlier = len(history.interruptions) - len(shown) + history.removed
+        lines += [f"and {earlier} earlier (lmres incidents)"] if earlier else []
+    return [*lines, ""]

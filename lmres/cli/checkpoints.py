@@ -5,14 +5,15 @@ from __future__ import annotations
 import argparse
 import os
 import signal
+import sys
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from lmres.cli.command import Command, CommandOutput, add_json_option, between
+from lmres.cli.command import CommandOutput, add_json_option, between
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.text import clean, columns, size_text, table
 from lmres.errors import ConfigError, StateError
@@ -25,92 +26,66 @@ from lmres.gemini.files.damage import REMEDIES, explain
 from lmres.policy.paths import local_path
 from lmres.system.words import counted
 
+HELP = "list or verify the kept steps, or export one for torch"
 DAMAGED = 1
 """The exit code of ``verify``."""
-_WHOLE_NUMBER = between(int, 0, 1e18)
+_NUMBER = between(int, 0, 1e18)
 _WHERE_STEPS_ARE = "DIRECTORY is checkpoint.durable.directory as the policy has it, and --rdzv-id selects a run in it"
 
 
-def _configure(parser: argparse.ArgumentParser) -> None:
+def configure(parser: argparse.ArgumentParser) -> None:
     actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
-    for name, act, text in (
+    for name, act, about in (
         ("list", _list, "show the steps that are kept"),
         ("verify", _verify, f"read every byte: exit {DAMAGED} if something is damaged, or no step is complete"),
         ("export", _export, "write one step in a format that torch loads without lmres"),
     ):
-        action = actions.add_parser(name, help=text, description=text)
-        action.add_argument(
-            "directory",
-            metavar="DIRECTORY",
-            nargs="?",
-            help="the durable directory or its URL, or the folder of a run or a step in it (default: a running job)",
-        )
+        action = actions.add_parser(name, help=about, description=about)
+        add = action.add_argument
+        text = "the durable directory or its URL, or the folder of a run or a step in it (default: a running job)"
+        add("directory", metavar="DIRECTORY", nargs="?", help=text)
         default = "the one that a new job would continue from" if act is _export else "all"
-        action.add_argument("--step", type=_WHOLE_NUMBER, metavar="STEP", help=f"default: {default}")
+        add("--step", type=_NUMBER, metavar="STEP", help=f"default: {default}")
         if act is _export:
-            _add_export_options(action)
+            add("--to", metavar="PATH", required=True, help="a folder, or a file that ends in .safetensors")
+            text = "safetensors (default): the model; dcp: model and optimizer, for torch.distributed.checkpoint"
+            add("--format", choices=("safetensors", "dcp"), default="safetensors", help=text)
+            add("--model", metavar="NAME", help="which of several models, or 'all' (default: the trained one)")
+            add("--submodule", metavar="NAME", help="only this part of the model, with names as if it were all")
+            add("--rank", type=_NUMBER, metavar="RANK", help="take this rank's model, even if other ranks have another")
+            add("--overwrite", action="store_true", help="replace an earlier export at PATH")
         add_run_options(action)
         add_json_option(action)
         action.set_defaults(action=act)
 
 
-def _add_export_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--to", metavar="PATH", required=True, help="a folder, or a file that ends in .safetensors")
-    parser.add_argument(
-        "--format",
-        choices=("safetensors", "dcp"),
-        default="safetensors",
-        help="safetensors (default): the model; dcp: model and optimizer, for torch.distributed.checkpoint",
-    )
-    parser.add_argument("--model", metavar="NAME", help="which of several models, or 'all' (default: the trained one)")
-    parser.add_argument("--submodule", metavar="NAME", help="only this part of the model, with names as if it were all")
-    parser.add_argument(
-        "--rank", type=_WHOLE_NUMBER, metavar="RANK", help="take this rank's model, even if other ranks have another"
-    )
-    parser.add_argument("--overwrite", action="store_true", help="replace an earlier export at PATH")
-
-
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.directory is not None:
-        return _act(arguments, output, Directory(arguments.directory), arguments.rdzv_id)
+        directory = Directory(arguments.directory)
+        if found := directory.steps():
+            return _act(arguments, output, directory, found, arguments.rdzv_id)
+        try:
+            return _act(arguments, replace(output, notes=[_WHERE_STEPS_ARE]), directory, found, arguments.rdzv_id)
+        except ConfigError as error:
+            raise ConfigError(f"{error}; {_WHERE_STEPS_ARE}") from error
     if not (arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")):
         raise ConfigError("no checkpoints selected: give DIRECTORY, or the --rdzv-endpoint of a running job")
     with closing(RunningJob(select_run(arguments), arguments.step)) as job:
         if arguments.action is _export:
             import_module("lmres.export.write")  # torch takes a while, for which no step need be held
-        return _act(arguments, _WithNotes(json=output.json, notes=job.notes), job, None)
+        return _act(arguments, replace(output, notes=job.notes), job, job.steps(), None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _WithNotes(CommandOutput):
-    """Adds to the result of an action the notes that there are by then."""
-
-    notes: Sequence[str]
-
-    def emit(self, value: object, text: str) -> None:
-        assert isinstance(value, dict)
-        notes = list(dict.fromkeys(self.notes))
-        lines = [text, *(f"note: {clean(note)}" for note in notes)]
-        CommandOutput.emit(self, {**value, "notes": [*value.get("notes", ()), *notes]}, "\n".join(lines))
-
-
-def _act(arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, run_id: str | None) -> int:
-    found = checkpoints.steps()
-    is_astray = not found and isinstance(checkpoints, Directory)
-    if is_astray:
-        output = _WithNotes(json=output.json, notes=[_WHERE_STEPS_ARE])
+def _act(
+    arguments: argparse.Namespace,
+    output: CommandOutput,
+    checkpoints: Checkpoints,
+    found: Sequence[KeptStep],
+    run_id: str | None,
+) -> int:
     number = None if arguments.action is _list else arguments.step  # the default is one of all steps
-    try:
-        steps = select(found, where=checkpoints.where, run_id=run_id, number=number)
-        code: int = arguments.action(arguments, output, checkpoints, steps)
-    except ConfigError as error:
-        if is_astray:
-            raise ConfigError(f"{error}; {_WHERE_STEPS_ARE}") from error
-        raise
-    return code
-
-
-# -- list
+    steps = select(found, where=checkpoints.where, run_id=run_id, number=number)
+    return int(arguments.action(arguments, output, checkpoints, steps))
 
 
 def _list(
@@ -119,8 +94,11 @@ def _list(
     first = defaults(steps)
     every, steps = steps, select(steps, where=checkpoints.where, run_id=None, number=arguments.step)
     facts = [{**_facts(step), "default": any(step is each for each in first)} for step in steps]
-    rows = [[*_cells(each), size_text(each["bytes"]), ", ".join(_remarks(each))] for each in facts]
-    lines = table([["run", "step", "generation", "ranks", "size", "state"], *rows], width=columns(), shrink=(5,))
+    rows = [["run", "step", "generation", "ranks", "size", "state"]]
+    for each in facts:
+        cells = (each["run_id"], each["step"], each["generation"], each["ranks"] or "-", size_text(each["bytes"]))
+        rows.append([*map(str, cells), ", ".join(_remarks(each))])
+    lines = table(rows, width=columns(), shrink=(5,))
     lines += [clean(explain(step.damaged, _instead(every, step.run_id, "complete"))) for step in steps if step.damaged]
     text = "\n".join(lines) if steps else f"{clean(checkpoints.where)} has no steps"
     output.emit({"where": checkpoints.where, "steps": facts}, text)
@@ -156,10 +134,6 @@ def _facts(step: KeptStep) -> dict[str, Any]:
     }
 
 
-def _cells(facts: dict[str, Any]) -> list[str]:
-    return [str(facts[name]) for name in ("run_id", "step", "generation")] + [str(facts["ranks"] or "-")]
-
-
 def _remarks(facts: dict[str, Any]) -> list[str]:
     lacks = f" (no rank {first_few(facts['missing_ranks'])})" if facts["missing_ranks"] else ""
     said = {
@@ -176,9 +150,6 @@ def _remarks(facts: dict[str, Any]) -> list[str]:
         "default": facts["default"],
     }
     return [text for text, holds in said.items() if holds]
-
-
-# -- verify
 
 
 def _verify(
@@ -205,9 +176,6 @@ def _verify(
     return 0 if is_good else DAMAGED
 
 
-# -- export
-
-
 def _export(
     arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
 ) -> int:
@@ -220,7 +188,8 @@ def _export(
     from lmres.export.write import Wanted, export  # imports torch
 
     wanted = Wanted(form=arguments.format, model=arguments.model, submodule=arguments.submodule, rank=arguments.rank)
-    before = signal.signal(signal.SIGTERM, lambda number, _: _end(number))
+    # With an exception the unfinished files are removed.
+    before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     try:
         with checkpoints.source(step) as source:
             done = export(source, target, wanted)
@@ -238,13 +207,3 @@ def _export(
     facts |= {"to": str(path), "format": wanted.form, **asdict(done), "notes": notes}
     output.emit(facts, "\n".join(map(clean, lines)))
     return 0
-
-
-def _end(number: int) -> None:
-    """End by an exception, so that the unfinished files are removed."""
-    raise SystemExit(128 + number)
-
-
-COMMAND = Command(
-    name="checkpoints", help="list or verify the kept steps, or export one for torch", configure=_configure, run=_run
-)

@@ -1,8 +1,8 @@
-"""The parts that all subcommands share: their definition, the parser, and the output.
+"""The parts that all subcommands share: the types of arguments, and the output.
 
-A subcommand is a module with a ``COMMAND``; ``main`` lists them. It prints its result with ``CommandOutput.emit``:
-text, or with ``--json`` exactly one JSON value. It raises errors as ``LmresError``; ``main`` turns them into a message
-and an exit code.
+A subcommand is a module with ``HELP``, ``configure`` and ``execute``; ``main`` lists them. It prints its result with
+``CommandOutput.emit``: text, or with ``--json`` exactly one JSON value. It raises errors as ``LmresError``; ``main``
+turns them into a message and an exit code.
 """
 
 from __future__ import annotations
@@ -10,26 +10,15 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NoReturn
 
+from lmres.cli.text import clean
 from lmres.errors import ConfigError
 from lmres.policy.messages import shown
 from lmres.policy.paths import local_path
 from lmres.policy.values import number, whole_number
-
-
-class Parser(argparse.ArgumentParser):
-    """An argument parser that raises ConfigError instead of exiting with 2, and allows no abbreviated options."""
-
-    def __init__(self, **kwargs: object) -> None:
-        kwargs.setdefault("allow_abbrev", False)
-        argparse.ArgumentParser.__init__(self, **kwargs)  # type: ignore[arg-type]
-
-    def error(self, message: str) -> NoReturn:
-        raise ConfigError(f"{message}\n{self.format_usage().rstrip()}")
 
 
 def up_to(most: float, unit: str) -> Callable[[str], float]:
@@ -39,16 +28,13 @@ def up_to(most: float, unit: str) -> Callable[[str], float]:
         found = number(text, unit)
         if found is not None and 0 < found <= most:
             return found
-        raise argparse.ArgumentTypeError(
-            f"found {shown(text)}; allowed: {unit}, more than 0, at most {most:.0f}, or a time such as 90s or 2m"
-        )
+        allowed = f"{unit}, more than 0, at most {most:.0f}, or a time such as 90s or 2m"
+        raise argparse.ArgumentTypeError(f"found {shown(text)}; allowed: {allowed}")
 
     return parse
 
 
-def between(
-    kind: type[int] | type[float], least: float, most: float, unit: str | None = None
-) -> Callable[[str], float]:
+def between(kind: type[float], least: float, most: float, unit: str | None = None) -> Callable[[str], float]:
     """Return a type of argument: a number in these limits. With a ``unit`` of time, also a duration such as 2m."""
 
     def parse(text: str) -> float:
@@ -87,27 +73,22 @@ def write_file(option: str, path: str, text: str) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandOutput:
-    """Prints a command's result, as JSON or as text."""
+    """Prints a command's result, as JSON or as text. ``notes``: those that are there by then are added to it."""
 
     json: bool
+    notes: Sequence[str] | None = None
 
-    def emit(self, value: object, text: str) -> None:
+    def emit(self, value: Mapping[str, object], text: str) -> None:
         """Print the result: ``value`` as JSON, or ``text``. Call it once in a command."""
+        if self.notes is not None:
+            notes, own = list(dict.fromkeys(self.notes)), value.get("notes")
+            value = {**value, "notes": own + notes if isinstance(own, list) else notes}
+            text += "".join(f"\nnote: {clean(note)}" for note in notes)
         if self.json:
             text = json.dumps(value, indent=2, allow_nan=False)
         # A character that the terminal can not show must not end the command with a traceback.
         encoding = sys.stdout.encoding or "utf-8"
         print(text.rstrip("\n").encode(encoding, "backslashreplace").decode(encoding), flush=True)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Command:
-    """One subcommand. ``run`` returns the exit code or raises LmresError."""
-
-    name: str
-    help: str
-    configure: Callable[[argparse.ArgumentParser], None]
-    run: Callable[[argparse.Namespace, CommandOutput], int]
 
 
 def add_json_option(parser: argparse.ArgumentParser) -> None:

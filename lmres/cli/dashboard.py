@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 
-from lmres.cli.command import Command, CommandOutput, between
+from lmres.cli.command import CommandOutput, between
 from lmres.cli.live import LiveRun
 from lmres.cli.requests import reason_or_command
 from lmres.cli.run_selection import add_run_options, select_run
@@ -13,20 +13,17 @@ from lmres.dashboard.server import Dashboard
 from lmres.observer.client import Observer
 from lmres.observer.requests import HoldResult, Kind, hold_node
 
-DEFAULT_PORT = 8400
+HELP = "show a live view of a run as a web page on this host"
 
 
-def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--host", default="127.0.0.1", help="address to listen on (default: 127.0.0.1, only this host can connect)"
-    )
-    parser.add_argument(
-        "--port", type=between(int, 0, 65535), default=DEFAULT_PORT, help=f"default: {DEFAULT_PORT}; 0: any free port"
-    )
+def configure(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--host", default="127.0.0.1", help="address to listen on (default: 127.0.0.1, only this host can connect)")
+    add("--port", type=between(int, 0, 65535), default=8400, help="default: 8400; 0: any free port")
     add_run_options(parser)
 
 
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     run = select_run(arguments)
 
     def hold(node_id: str, kind: Kind, reason: str | None) -> HoldResult:
@@ -41,11 +38,3 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
         with contextlib.suppress(KeyboardInterrupt):
             dashboard.serve_forever()
     return 0
-
-
-COMMAND = Command(
-    name="dashboard",
-    help="show a live view of a run as a web page on this host",
-    configure=_configure,
-    run=_run,
-)

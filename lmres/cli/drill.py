@@ -11,7 +11,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
 
-from lmres.cli.command import Command, CommandOutput, new_folder, up_to
+from lmres.cli.command import CommandOutput, new_folder, up_to
 from lmres.cli.text import columns, seconds, table, wrap
 from lmres.drill.campaign import SHIPPED, Campaign, load_campaign
 from lmres.drill.cluster import exit_on_signals
@@ -24,22 +24,18 @@ from lmres.errors import ConfigError, ExitCode
 from lmres.policy.load import on_this_host, read_policy
 from lmres.policy.schema import AUTO, Policy
 
-MAX_MINUTES = 100_000.0
+HELP = "cause faults in a throw-away run on this host, and check that it deals with them; exit 1 if it does not"
 MAX_LISTED = 10
 
 
-def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("campaign", metavar="CAMPAIGN", help=f"{', '.join(SHIPPED)}, or the path of a YAML file")
-    parser.add_argument("trace", metavar="FILE", nargs="?", help="trace for replay (default: the shipped one)")
-    parser.add_argument("--policy", metavar="FILE", help="policy of the run, in place of the campaign's")
-    parser.add_argument(
-        "--minutes",
-        metavar="MINUTES",
-        type=up_to(MAX_MINUTES, "minutes"),
-        help="how long random or replayed faults are caused",
-    )
-    parser.add_argument("--seed", metavar="N", type=int, help="chooses the nodes that are hit, and random faults")
-    parser.add_argument("--keep", metavar="FOLDER", help="keep logs and events in this new folder")
+def configure(parser: argparse.ArgumentParser) -> None:
+    add, minutes = parser.add_argument, up_to(100_000, "minutes")
+    add("campaign", metavar="CAMPAIGN", help=f"{', '.join(SHIPPED)}, or the path of a YAML file")
+    add("trace", metavar="FILE", nargs="?", help="trace for replay (default: the shipped one)")
+    add("--policy", metavar="FILE", help="policy of the run, in place of the campaign's")
+    add("--minutes", metavar="MINUTES", type=minutes, help="how long random or replayed faults are caused")
+    add("--seed", metavar="N", type=int, help="chooses the nodes that are hit, and random faults")
+    add("--keep", metavar="FOLDER", help="keep logs and events in this new folder")
 
 
 def chosen(arguments: argparse.Namespace) -> Campaign:
@@ -54,8 +50,7 @@ def chosen(arguments: argparse.Namespace) -> Campaign:
         policy = on_this_host(read_policy(arguments.policy), source=f"policy {arguments.policy}")
         changes["policy"] = without_waiting(policy, campaign.policy)
     campaign = replace(campaign, **{name: value for name, value in changes.items() if value is not None})
-    problem = next(campaign.problems(), None)
-    if problem is not None:
+    for problem in campaign.problems():
         raise ConfigError(f"{arguments.campaign}: {': '.join(problem)}")
     return campaign
 
@@ -84,19 +79,11 @@ def summary(bursts: Sequence[BurstScore], *, is_quorum: bool = False) -> list[li
         steps = [burst.step_s for burst in group if burst.step_s is not None]
         pauses = [burst.pause_s for burst in group if burst.pause_s is not None]
         failed = sum(bool(burst.problems) for burst in group)
-        rows.append(
-            [
-                name,
-                str(len(group)),
-                seconds(median(reported) if reported else None),
-                _share([fault.class_right for fault in faults]),
-                _share([fault.place_right for fault in faults]),
-                seconds(median(steps) if steps else None),
-                seconds(max(pauses if is_quorum else steps, default=None)),
-                str(sum(burst.steps_lost for burst in group)),
-                f"{failed} FAILED" if failed else "ok",
-            ]
-        )
+        rights = _share([fault.class_right for fault in faults]), _share([fault.place_right for fault in faults])
+        reported_s, step_s = (seconds(median(values) if values else None) for values in (reported, steps))
+        longest_s = seconds(max(pauses if is_quorum else steps, default=None))
+        lost, result = str(sum(burst.steps_lost for burst in group)), f"{failed} FAILED" if failed else "ok"
+        rows.append([name, str(len(group)), reported_s, *rights, step_s, longest_s, lost, result])
     return rows
 
 
@@ -121,10 +108,7 @@ def render(result: DrillResult, effective: Effectiveness | None, *, width: int) 
     rows = summary(result.bursts, is_quorum=result.is_quorum)
     lines = ["", *table(rows, width=width), ""] if result.bursts else [""]
     problems = [f"{burst.faults[0].kind}: {problem}" for burst in result.bursts for problem in burst.problems]
-    for title, texts in (
-        ("does not hold", [*problems, *result.problems]),
-        ("not restored exactly", result.degraded),
-    ):
+    for title, texts in (("does not hold", [*problems, *result.problems]), ("not restored exactly", result.degraded)):
         lines += [f"{title}:"] if texts else []
         for text in texts[:MAX_LISTED]:
             for number, line in enumerate(text.splitlines()):
@@ -147,7 +131,7 @@ def render(result: DrillResult, effective: Effectiveness | None, *, width: int) 
     return "\n".join(lines)
 
 
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     campaign = chosen(arguments)
     trace = read_trace(arguments.trace) if campaign.replay else ()
     began_s = time.monotonic()
@@ -166,9 +150,7 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     finally:
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)
-    effective = None
-    if trace:
-        effective = effectiveness(result.bursts, result.steps, len(trace) / length_days(trace))
+    effective = effectiveness(result.bursts, result.steps, len(trace) / length_days(trace)) if trace else None
     value = {
         "holds": result.holds,
         "problems": result.problems,
@@ -181,11 +163,3 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     text = render(result, effective, width=columns())
     output.emit(value, f"{text}\nlogs and events: {folder}" if keep else text)
     return int(ExitCode.SUCCEEDED if result.holds else ExitCode.TRAINING_FAILED)
-
-
-COMMAND = Command(
-    name="drill",
-    help="cause faults in a throw-away run on this host, and check that it deals with them; exit 1 if it does not",
-    configure=_configure,
-    run=_run,
-)

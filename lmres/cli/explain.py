@@ -7,7 +7,7 @@ import argparse
 from collections.abc import Iterator
 from dataclasses import fields
 
-from lmres.cli.command import Command, CommandOutput
+from lmres.cli.command import CommandOutput
 from lmres.cli.text import columns, wrap
 from lmres.errors import AGENT_EXITS, ConfigError
 from lmres.observer.metrics import METRICS
@@ -18,6 +18,7 @@ from lmres.rendezvous.event_table import EVENTS
 from lmres.rendezvous.options import KEYS, VARIABLES, WORKER_VARIABLES
 
 KINDS = "a policy field, a key of --rdzv-conf, a variable, an event, a metric or an agent's exit code"
+HELP = f"describe {KINDS}"
 
 
 def _settings(section: Section, prefix: str = "") -> Iterator[tuple[str, str]]:
@@ -28,12 +29,16 @@ def _settings(section: Section, prefix: str = "") -> Iterator[tuple[str, str]]:
             yield prefix + declared.name, declared.metadata["description"]
 
 
-def _tables() -> dict[str, dict[str, str]]:
+def configure(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="the name, or a part of it")
+
+
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     events = {
         name: f"{event.when}. Fields: " + "; ".join(f"{k}: {v}" if v else k for k, v in event.fields.items())
         for name, event in EVENTS.items()
     }
-    return {
+    tables = {
         "policy field": dict(_settings(Policy())),
         "key of --rdzv-conf": KEYS,
         "variable": VARIABLES,
@@ -42,16 +47,9 @@ def _tables() -> dict[str, dict[str, str]]:
         "metric": {metric.name: metric.help for metric in METRICS},
         "exit code": {str(int(code)): ". What to do: ".join(texts) for code, texts in AGENT_EXITS.items()},
     }
-
-
-def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="the name, or a part of it")
-
-
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     found = [
         {"name": name, "kind": kind, "meaning": text.replace("`", "")}
-        for kind, table in _tables().items()
+        for kind, table in tables.items()
         for name, text in table.items()
         if arguments.name.lower() in name.lower()
     ]
@@ -61,6 +59,3 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     lines = (line for text in texts for line in wrap(text, width=columns(), hanging="  "))
     output.emit({"found": found}, "\n".join(lines))
     return 0
-
-
-COMMAND = Command(name="explain", help=f"describe {KINDS}", configure=_configure, run=_run)

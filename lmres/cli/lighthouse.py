@@ -6,11 +6,12 @@ import argparse
 import signal
 import sys
 
-from lmres.cli.command import Command, CommandOutput, between, file_to_read
+from lmres.cli.command import CommandOutput, between, file_to_read
 from lmres.quorum.lighthouse.quorums import DEFAULT_PORT, MOST_MS
 from lmres.system.auth import NO_SECRET
 from lmres.system.daemon import allow_files
 
+HELP = "serve replicas of lmres.quorum that plain torchruns start"
 _ENDS = {signal.SIGINT, signal.SIGTERM}
 _TIMES = (
     ("join_timeout_ms", 0, 60_000, "how long the others wait for a replica that lives but is not there yet"),
@@ -19,7 +20,7 @@ _TIMES = (
 )
 
 
-def _configure(parser: argparse.ArgumentParser) -> None:
+def configure(parser: argparse.ArgumentParser) -> None:
     def add(name: str, **settings: object) -> None:
         parser.add_argument(*dict.fromkeys((f"--{name}", f"--{name.replace('_', '-')}")), **settings)  # type: ignore[arg-type]
 
@@ -30,7 +31,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     add("secret_file", type=file_to_read, metavar="FILE", help="serve only those that have it (see lmres secret)")
 
 
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     from lmres.quorum.lighthouse.server import LighthouseServer
     from lmres.store.tcp.server import MAX_CONNECTIONS
 
@@ -44,16 +45,10 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             print(f"lmres: this lighthouse has no secret, so {NO_SECRET}. For the next one, {remedy}", file=sys.stderr)
         address, secret = server.address(), arguments.secret_file
         more = f" LMRES_QUORUM_CONF=secret_file={secret}" if secret else ""
-        output.emit(
-            {"address": address}, f"the lighthouse runs; start each replica with TORCHFT_LIGHTHOUSE={address}{more}"
-        )
+        text = f"the lighthouse runs; start each replica with TORCHFT_LIGHTHOUSE={address}{more}"
+        output.emit({"address": address}, text)
         signal.sigwait(_ENDS)
         server.shutdown()
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
     return 0
-
-
-COMMAND = Command(
-    name="lighthouse", help="serve replicas of lmres.quorum that plain torchruns start", configure=_configure, run=_run
-)

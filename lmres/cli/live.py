@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import threading
 import time
-from contextlib import ExitStack
 from dataclasses import replace
 
 from lmres.observer.client import NoAnswer, NoSuchRun, NothingListens, Observer, RunAddress
@@ -33,8 +32,7 @@ class LiveRun:
     def __init__(self, run: RunAddress) -> None:
         self.run = run
         self.incidents: tuple[Incident, ...] = ()
-        self._open = ExitStack()
-        self._observer = self._open.enter_context(Observer(run))
+        self._observer = Observer(run)
         self._snapshot: RunSnapshot | None = None
         self._heartbeats = Heartbeats()
         self._speed = Speed()
@@ -51,7 +49,7 @@ class LiveRun:
 
     def __exit__(self, *error: object) -> None:
         self._closed.set()
-        self._open.close()  # ends a request that the thread still waits for
+        self._observer.close()  # ends a request that the thread still waits for
         self._thread.join(PAUSE_S)
 
     def _follow(self) -> None:
@@ -60,7 +58,11 @@ class LiveRun:
                 has_new_plan = self._observer.wait((self._observer.keys.ctl,), round(PAUSE_S * 1000))
                 self.view = self._read(all_records=has_new_plan)
             except NoSuchRun as error:
-                self.view = self._missed(error)
+                now_s = time.monotonic()
+                is_gone = not isinstance(error, NoAnswer) or isinstance(error, NothingListens)
+                self._gone_s = (self._gone_s or now_s) if is_gone else None
+                silent_s, gone_s = now_s - self._answered_s, now_s - (self._gone_s or now_s)
+                self.view = without_answer(self.view, str(error), silent_s=silent_s, gone_s=gone_s)
                 self._closed.wait(PAUSE_S)
             except Exception as error:
                 self.view = replace(self.view, problem=f"lmres can not follow the run: {error!r}", ended=True)
@@ -80,10 +82,3 @@ class LiveRun:
         status = status_of(snapshot, ages)
         speed = self._speed.observe(status.generation, status.step, self._answered_s)
         return live_view(self.run.run_id, self.run.endpoint, status, speed, self._version)
-
-    def _missed(self, error: NoSuchRun) -> LiveView:
-        now_s = time.monotonic()
-        is_gone = not isinstance(error, NoAnswer) or isinstance(error, NothingListens)
-        self._gone_s = (self._gone_s or now_s) if is_gone else None
-        gone_s = 0.0 if self._gone_s is None else now_s - self._gone_s
-        return without_answer(self.view, str(error), silent_s=now_s - self._answered_s, gone_s=gone_s)

@@ -5,10 +5,12 @@ Exit codes: 0, 64 (usage or configuration), 69 (no such run), and those that a s
 
 from __future__ import annotations
 
+import argparse
 import os
 import sys
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple, NoReturn
 
 from lmres import __version__
 from lmres.cli import (
@@ -27,46 +29,68 @@ from lmres.cli import (
     top,
     version,
 )
-from lmres.cli.command import Command, CommandOutput, Parser, add_json_option
+from lmres.cli.command import CommandOutput, add_json_option
 from lmres.cli.doctor import command as doctor
+from lmres.cli.run_selection import add_run_options
 from lmres.cli.text import clean
-from lmres.errors import LmresError
+from lmres.errors import ConfigError, LmresError
 
-# To add a subcommand: write a module with a COMMAND and list it here.
-COMMANDS: Final[tuple[Command, ...]] = (
-    status.COMMAND,
-    top.COMMAND,
-    dashboard.COMMAND,
-    incidents.COMMAND,
-    requests.DRAIN,
-    requests.READMIT,
-    requests.REHEARSE,
-    requests.ROLLBACK,
-    requests.STOP,
-    checkpoints.COMMAND,
-    doctor.COMMAND,
-    bench.COMMAND,
-    drill.COMMAND,
-    simulate.COMMAND,
-    lighthouse.COMMAND,
-    policy.COMMAND,
-    explain.COMMAND,
-    secret.COMMAND,
-    version.COMMAND,
+
+class Command(NamedTuple):
+    """One subcommand. ``execute`` returns the exit code or raises LmresError."""
+
+    name: str
+    help: str
+    configure: Callable[[argparse.ArgumentParser], None]
+    execute: Callable[[argparse.Namespace, CommandOutput], int]
+
+
+COMMANDS = (
+    Command("status", status.HELP, add_run_options, status.execute),
+    Command("top", top.HELP, add_run_options, top.execute),
+    Command("dashboard", dashboard.HELP, dashboard.configure, dashboard.execute),
+    Command("incidents", incidents.HELP, incidents.configure, incidents.execute),
+    *(Command(name, text, partial(requests.configure, name), requests.execute) for name, text in requests.HELP.items()),
+    Command("checkpoints", checkpoints.HELP, checkpoints.configure, checkpoints.execute),
+    Command("doctor", doctor.HELP, doctor.configure, doctor.execute),
+    Command("bench", bench.HELP, bench.configure, bench.execute),
+    Command("drill", drill.HELP, drill.configure, drill.execute),
+    Command("simulate", simulate.HELP, simulate.configure, simulate.execute),
+    Command("lighthouse", lighthouse.HELP, lighthouse.configure, lighthouse.execute),
+    Command("policy", policy.HELP, policy.configure, policy.execute),
+    Command("explain", explain.HELP, explain.configure, explain.execute),
+    Command("secret", secret.HELP, secret.configure, secret.execute),
+    Command("version", version.HELP, lambda parser: None, version.execute),
 )
 
 
-def build_parser(commands: Sequence[Command] = COMMANDS) -> Parser:
+class Parser(argparse.ArgumentParser):
+    """An argument parser that raises ConfigError instead of exiting with 2, and allows no abbreviated options."""
+
+    def __init__(self, prog: str, description: str | None = None, **_: object) -> None:
+        super().__init__(prog, description=description, allow_abbrev=False)
+
+    def error(self, message: str) -> NoReturn:
+        raise ConfigError(f"{message}\n{self.format_usage().rstrip()}")
+
+
+class _VersionAsked(Exception):
+    """Like ``--help``, ``--version`` ends the reading of the arguments."""
+
+
+class _AskVersion(argparse.Action):
+    def __call__(self, *_: object, **__: object) -> None:
+        raise _VersionAsked
+
+
+def build_parser() -> Parser:
     """Build the parser for all subcommands. It stores the chosen one in ``namespace.command``."""
-    parser = Parser(
-        prog="lmres",
-        description="See and steer runs that recover from failures by themselves. To start one: "
-        "torchrun --rdzv-backend=lm_resiliency.",
-    )
+    start = "To start one: torchrun --rdzv-backend=lm_resiliency."
+    parser = Parser("lmres", f"See and steer runs that recover from failures by themselves. {start}")
     add_json_option(parser)
-    version.add_version_option(parser)
+    parser.add_argument("-V", "--version", action=_AskVersion, nargs=0, help="print the version of lmres")
     subparsers = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    for command in commands:
+    for command in COMMANDS:
         child = subparsers.add_parser(command.name, help=command.help, description=command.help)
         add_json_option(child)
         command.configure(child)
@@ -81,8 +105,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         arguments = build_parser().parse_args(argv)
         command: Command = arguments.command
-        return command.run(arguments, output)
-    except version.VersionAsked:
+        return command.execute(arguments, output)
+    except _VersionAsked:
         output.emit({"lmres": __version__}, f"lmres {__version__}")
         return 0
     except LmresError as error:

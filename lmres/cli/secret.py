@@ -5,20 +5,19 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from lmres.cli.command import Command, CommandOutput
+from lmres.cli.command import CommandOutput
 from lmres.policy.paths import local_path
 from lmres.system.auth import make_secret
 
+HELP = "make a secret that all agents of a run share"
 
-def _configure(parser: argparse.ArgumentParser) -> None:
+
+def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", metavar="FILE", help="where to write it; the file must not exist")
 
 
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     path = Path(local_path(arguments.file, what="FILE")).absolute()
     make_secret(path)
     output.emit({"secret_file": str(path)}, f"copy this file to every host, and add to --rdzv-conf: secret_file={path}")
     return 0
-
-
-COMMAND = Command(name="secret", help="make a secret that all agents of a run share", configure=_configure, run=_run)

@@ -11,7 +11,7 @@ from random import Random
 import msgspec
 
 from lmres.cli.bars import Bar, bars
-from lmres.cli.command import Command, CommandOutput, between, file_to_read, write_file
+from lmres.cli.command import CommandOutput, between, file_to_read, write_file
 from lmres.cli.text import columns, table, wrap
 from lmres.drill.outages import DAYS, SERVERS
 from lmres.drill.trace import read_trace
@@ -24,6 +24,7 @@ from lmres.policy.load import read_policy
 from lmres.policy.messages import nearest_name, shown
 from lmres.system.words import counted
 
+HELP = "play a planned run: how many standbys it needs, which intervals, and what goodput it gets"
 MAX_NODES = 100_000
 LEAST_RUNS, MOST_RUNS = 10, 200
 FAULTS = 10_000
@@ -31,32 +32,22 @@ FAULTS = 10_000
 MAX_FAULTS = 2_000_000
 
 
-def _configure(parser: argparse.ArgumentParser) -> None:
+def configure(parser: argparse.ArgumentParser) -> None:
     count, amount = between(int, 0, MAX_NODES), between(float, 0.001, 1e6)
     seconds, hours = between(float, 0.001, 1e6, "seconds"), between(float, 0.001, 1e6, "hours")
     add, source = parser.add_argument, parser.add_mutually_exclusive_group()
     add("--nodes", required=True, type=between(int, 1, MAX_NODES), help="number of nodes that train")
     add("--days", default=30.0, type=between(float, 0.01, 3650, "days"), help="length of the run (default: 30)")
-    source.add_argument(
-        "--rates",
-        nargs="+",
-        metavar="RATE",
-        default=["llama3"],
-        help=f"{', '.join(RATES)} or KIND=FAULTS_PER_NODE_AND_DAY; later ones replace earlier ones (default: llama3)",
-    )
-    source.add_argument(
-        "--events", nargs="+", metavar="STATE_DIR", type=file_to_read, help="take rates and restart time from this run"
-    )
+    text = f"{', '.join(RATES)} or KIND=FAULTS_PER_NODE_AND_DAY; later ones replace earlier ones (default: llama3)"
+    source.add_argument("--rates", nargs="+", metavar="RATE", default=["llama3"], help=text)
+    text = "take rates and restart time from this run"
+    source.add_argument("--events", nargs="+", metavar="STATE_DIR", type=file_to_read, help=text)
     add("--repair-hours", default=REPAIR_S / 3600, type=hours, help="mean time of a host's repair (default: 132)")
     add("--step-s", default=5.0, type=seconds, help="time of an optimizer step (default: 5)")
     add("--state-gib", default=4.0, type=amount, help="training state of one worker (default: 4)")
     add("--restart-s", type=seconds, help="from the detection of a fault to the next step (default: by --state-gib)")
-    add(
-        "--bench",
-        metavar="FILE",
-        type=file_to_read,
-        help="take the restart time from this output of 'lmres bench --json'",
-    )
+    text = "take the restart time from this output of 'lmres bench --json'"
+    add("--bench", metavar="FILE", type=file_to_read, help=text)
     add("--replica-nodes", default=0, type=count, help="nodes in one replica of the model, to compare quorum mode")
     add("--standbys", nargs="+", metavar="N", type=count, default=[], help="compare only these numbers of standbys")
     add("--policy", metavar="FILE", help="policy of the run (default: all defaults)")
@@ -148,19 +139,22 @@ def _planned(arguments: argparse.Namespace) -> tuple[PlannedRun, dict[str, float
     return run, rates
 
 
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.plot and not arguments.plot.endswith(".svg"):
         raise ConfigError(f"--plot: found {shown(arguments.plot)}; give a file that ends in .svg")
     run, rates = _planned(arguments)
     advice = advise(run, _drawing(arguments, rates), arguments.standbys)
     if arguments.plot:
-        write_file("--plot", arguments.plot, _plot(run, advice))
+        title = f"Time of all hosts that is not used for training, {counted(run.nodes, 'node')}"
+        found = []
+        for row in advice.rows:
+            active = run.nodes / (run.nodes + row.standbys)
+            parts = {"idle standbys": 1 - active, **{source: active * share for source, share in _losses(row).items()}}
+            found.append(Bar(label=str(row.standbys), parts=parts, is_best=row is advice.best))
+        write_file("--plot", arguments.plot, bars(title, "standbys (bold: recommended)", found))
     plain = {"restart_s": run.restart_s, "rates": rates, **msgspec.to_builtins(advice)}
     output.emit(plain, render(run, advice, width=columns()))
     return 0
-
-
-# -- output -----------------------------------------------------------------------------------------------------------
 
 
 def _percent(share: float) -> str:
@@ -195,24 +189,3 @@ def render(run: PlannedRun, advice: Advice, *, width: int) -> str:
     )
     below = [line for text in notes for line in wrap(text, width=width)]
     return "\n".join([*wrap(head, width=width), "", *table(rows, width=width), "", *below])
-
-
-def _plot(run: PlannedRun, advice: Advice) -> str:
-    found = []
-    for row in advice.rows:
-        active = run.nodes / (run.nodes + row.standbys)
-        parts = {"idle standbys": 1 - active, **{source: active * share for source, share in _losses(row).items()}}
-        found.append(Bar(label=str(row.standbys), parts=parts, is_best=row is advice.best))
-    return bars(
-        f"Time of all hosts that is not used for training, {counted(run.nodes, 'node')}",
-        "standbys (bold: recommended)",
-        found,
-    )
-
-
-COMMAND = Command(
-    name="simulate",
-    help="play a planned run: how many standbys it needs, which intervals, and what goodput it gets",
-    configure=_configure,
-    run=_run,
-)

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 import msgspec
 
 from lmres.cli.chart import chart_lines
-from lmres.cli.command import Command, CommandOutput
-from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.text import clock_text, columns, size_text, table, wrap
+from lmres.cli.command import CommandOutput
+from lmres.cli.run_selection import select_run
+from lmres.cli.text import clock_text, columns, dashed, item, size_text, table, wrap
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.observer.client import Observer, RunAddress
@@ -23,6 +23,7 @@ from lmres.rendezvous.protocol.plan import some_names
 from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.system.words import counted
 
+HELP = "show the state of a run and of each node"
 MAX_LISTED = 10
 
 
@@ -36,9 +37,13 @@ def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
     for text in value.warnings:
         lines += wrap(text, width=width, indent="! ", hanging="  ")
     lines += ["", *_summary(value, width), "", *chart_lines(value.history, width)]
-    lines += [*replica_lines(value, width), *_node_lines(value, width)]
+    lines += [*replica_lines(value, width), *_node_lines(value, width), *_cost_lines(value, width)]
+    facts: dict[str, list[str]] = {}
+    for node in value.nodes:
+        for name, text in node.facts.items():
+            facts.setdefault(f"{name}: {text}", []).append(node.node_id)
     for title, texts in (
-        ("workers", _worker_facts(value)),
+        ("workers", [f"{fact} ({some_names(names)})" for fact, names in sorted(facts.items())]),
         ("could not join", [f"{r.node_id} on host {r.host}: {r.reason}" for r in value.refused]),
         ("reported", [f"{f.failure_class}: {f.detail}" for f in value.findings]),
         ("not covered", [text for text in value.not_covered if text not in value.warnings and value.state not in OVER]),
@@ -47,15 +52,6 @@ def render_status(run: RunAddress, value: RunStatus, width: int) -> str:
         for text in texts:
             lines += wrap(text, width=width, indent="- ", hanging="  ")
     return "\n".join(lines + unreadable_lines(value.unreadable, width))
-
-
-def _worker_facts(value: RunStatus) -> list[str]:
-    """Return a line for each fact that workers have reported, with the nodes that have it."""
-    nodes: dict[str, list[str]] = {}
-    for node in value.nodes:
-        for name, text in node.facts.items():
-            nodes.setdefault(f"{name}: {text}", []).append(node.node_id)
-    return [f"{fact} ({some_names(names)})" for fact, names in sorted(nodes.items())]
 
 
 def state_text(value: RunStatus) -> str:
@@ -86,8 +82,11 @@ def _summary(value: RunStatus, width: int) -> list[str]:
     if value.lag is not None:
         text = f"{lag_text(value.lag)}; a step is safe {value.lag.safe_after_s:.2f} s after its capture"
         lines += wrap(text, width=width, indent="lag         ", hanging=" " * 12)
-    if value.replayed_share is not None:
-        lines += wrap(replay_text(value.replayed_share), width=width, indent="replay      ", hanging=" " * 12)
+    if (share := value.replayed_share) is not None:
+        percent = round(share * 10_000) // 10 / 10  # rounded down, so 100% means all
+        text = f"covers {percent:g}% of the model (by parameters, on the rank with the least)"
+        text = text if share else "covers 0% of the model so far: at least one rank has had no layer compared"
+        lines += wrap(text, width=width, indent="replay      ", hanging=" " * 12)
     lines += wrap(resume_text(value.way_back), width=width, indent="resume      ", hanging=" " * 12)
     if value.way_back.unsought:
         lines += wrap(value.way_back.unsought, width=width, indent=" " * 12)
@@ -95,12 +94,10 @@ def _summary(value: RunStatus, width: int) -> list[str]:
 
 
 def mode_text(value: RunStatus) -> str:
-    epoch = f", epoch {value.epoch}" if value.epoch is not None else ""
-    if value.untrained_share is None:
-        return f"{value.mode}{epoch}"
-    return (
-        f"{value.mode}{epoch}; {value.untrained_share:.1%} of the batches were not trained ({value.untrained_batches})"
-    )
+    text = value.mode if value.epoch is None else f"{value.mode}, epoch {value.epoch}"
+    if value.untrained_share is not None:
+        text += f"; {value.untrained_share:.1%} of the batches were not trained ({value.untrained_batches})"
+    return text
 
 
 def replica_text(replica: ReplicaStatus) -> str:
@@ -111,13 +108,11 @@ def replica_lines(value: RunStatus, width: int) -> list[str]:
     if not value.replicas:
         return []
     rows = [["REPLICA", "STATE", "STEP", "STARTS", "NODES"]]
-    rows += [
-        [str(r.replica), replica_text(r), _step_text(r.step), str(r.starts), ", ".join(r.nodes) or "-"]
-        for r in value.replicas
-    ]
+    for r in value.replicas:
+        rows.append([str(r.replica), replica_text(r), dashed(r.step), str(r.starts), ", ".join(r.nodes) or "-"])
     lines = table(rows, width=width, shrink=(4,))
     for r in (r for r in value.replicas if r.reason):
-        lines += wrap(f"replica {r.replica}: {r.reason}", width=width, indent="  ", hanging="    ")
+        lines += item(f"replica {r.replica}: {r.reason}", width, 2)
     return [*lines, ""]
 
 
@@ -137,13 +132,6 @@ def lag_text(lag: MeasuredLag) -> str:
     return f"up to {lag.lag_s:.1f} s, {counted(lag.lag_steps, 'step')}"
 
 
-def replay_text(share: float) -> str:
-    """Say how much of the model is covered. It is rounded down, so 100% means all."""
-    if not share:
-        return "covers 0% of the model so far: at least one rank has had no layer compared"
-    return f"covers {round(share * 10_000) // 10 / 10:g}% of the model (by parameters, on the rank with the least)"
-
-
 def _node_lines(value: RunStatus, width: int) -> list[str]:
     nodes = value.nodes
     if not nodes:
@@ -152,93 +140,53 @@ def _node_lines(value: RunStatus, width: int) -> list[str]:
     header = ["NODE", "ROLE", "RANKS", "HOST", "ADDRESS", "PID", "HEARTBEAT", "STEP", "STRIKES"]
     rows = [[*header, "DOMAIN"] if domains else header]
     for n in nodes:
-        row = [
-            n.node_id,
-            role_text(n),
-            ranks_text(n.ranks),
-            n.host,
-            n.address,
-            str(n.pid),
-            age_text(n),
-            "-" if n.step is None else str(n.step),
-            str(n.strikes),
-        ]
+        row = [n.node_id, role_text(n), ranks_text(n.ranks), n.host, n.address, str(n.pid), age_text(n)]
+        row += [dashed(n.step), str(n.strikes)]
         rows.append([*row, n.failure_domain] if domains else row)
     lines = table(rows, width=width, shrink=(3, 4, 9) if domains else (3, 4))
     for n in nodes:
         if n.reason:
-            lines += wrap(f"{n.node_id}: {_note(n)}", width=width, indent="  ", hanging="    ")
-    lines += _kernel_lines(nodes, width)
+            advice = f"; to use it again: lmres readmit {n.node_id}" if n.taken_out else ""
+            lines += item(f"{n.node_id}: {n.reason}{advice}", width, 2)
+    there = [n for n in nodes if n.role != "gone"]
+    if len({n.kernel for n in there if n.kernel}) > 1:  # a cause of stragglers and of failing collectives
+        kernels = ", ".join(f"{n.node_id} {n.kernel}" for n in there if n.kernel)
+        lines += ["", *wrap(f"kernels differ: {kernels}", width=width)]
     if value.state in OVER:  # no worker starts again, and no vault keeps a state
-        return lines + _cost_lines(value, width)
-    lines += _warm_lines(nodes, value.local_world_size, width)
-    lines += _state_lines(nodes, width, is_recovering=value.state == "recovering")
-    return lines + _cost_lines(value, width)
-
-
-def _note(node: NodeStatus) -> str:
-    """Return why the node is not in use, and how to allow it back."""
-    return node.reason + (f"; to use it again: lmres readmit {node.node_id}" if node.taken_out else "")
-
-
-def _kernel_lines(nodes: Sequence[NodeStatus], width: int) -> list[str]:
-    """Hosts of one run should be alike: different kernels are a cause of stragglers and of failing collectives."""
-    kernels = [(n.node_id, n.kernel) for n in nodes if n.kernel and n.role != "gone"]
-    if len({kernel for _, kernel in kernels}) < 2:
-        return []
-    named = ", ".join(f"{node_id} {kernel}" for node_id, kernel in kernels)
-    return ["", *wrap(f"kernels differ: {named}", width=width)]
-
-
-def _warm_lines(nodes: Sequence[NodeStatus], wanted: int | None, width: int) -> list[str]:
-    kept = [(n.node_id, n.warm_workers) for n in nodes if n.warm_workers is not None and n.role != "gone"]
-    is_wrapped = any(n.role == "active" and n.warm_workers is None for n in nodes)  # a standby cannot know that
-    if not kept or wanted is None or is_wrapped:
-        return []
-    missing = [f"{node_id} ({ready} of {wanted})" for node_id, ready in kept if ready < wanted]
-    if not missing:
-        return ["", "warm workers are ready on every node"]
-    return ["", *wrap(f"warm workers are not ready yet on {', '.join(missing)}: a restart is slower", width=width)]
+        return lines
+    warm, wanted = {n.node_id: n.warm_workers for n in there if n.warm_workers is not None}, value.local_world_size
+    is_wrapped = any(n.role == "active" and n.warm_workers is None for n in there)  # a standby cannot know that
+    if warm and wanted is not None and not is_wrapped:
+        missing = ", ".join(f"{node_id} ({ready} of {wanted})" for node_id, ready in warm.items() if ready < wanted)
+        text = f"are not ready yet on {missing}: a restart is slower" if missing else "are ready on every node"
+        lines += ["", *wrap(f"warm workers {text}", width=width)]
+    return lines + _state_lines(there, width, is_recovering=value.state == "recovering")
 
 
 def _state_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool) -> list[str]:
-    kept = [(n.node_id, n.state) for n in nodes if n.state is not None and n.role != "gone"]
+    kept = [(n.node_id, n.state) for n in nodes if n.state is not None]
     if not kept:
         return []
     # A standby has no state of its own to copy, and in a recovery a vault may still count a lost holder.
     copied = {n.node_id for n in nodes if n.role == "active" and not is_recovering}
     rows = [["STATE IN MEMORY", "RESTORABLE", "VERIFIED", "COPIES", "USED", "LIMIT", "DURABLE STEP"]]
-    rows += [
-        [
-            node_id,
-            _step_text(state.safe_step),
-            _step_text(state.verified_step),
-            "-" if state.safe_step is None or node_id not in copied else f"{state.copies} of {state.copies_wanted}",
-            size_text(state.memory_bytes),
-            size_text(state.memory_limit_bytes),
-            _step_text(state.durable_step),
-        ]
-        for node_id, state in kept
-    ]
-    lines = ["", *table(rows, width=width, shrink=(0,))]
+    problems = []
+    lacking: dict[str, dict[str, VaultSummary]] = {}  # nodes that lack the same share a line
     for node_id, state in kept:
-        if state.problem:
-            lines += wrap(f"{node_id}: {state.problem}", width=width, indent="  ", hanging="    ")
-    return lines + _budget_lines(kept, width)
-
-
-def _budget_lines(kept: Sequence[tuple[str, VaultSummary]], width: int) -> list[str]:
-    """Say what fits into the memory of the vaults. Nodes that lack the same share a line."""
-    lacking: dict[str, list[tuple[str, VaultSummary]]] = {}
-    for node_id, state in kept:
+        copies = (
+            f"{state.copies} of {state.copies_wanted}" if state.safe_step is not None and node_id in copied else "-"
+        )
+        steps, memory = (state.safe_step, state.verified_step), (state.memory_bytes, state.memory_limit_bytes)
+        rows.append([node_id, *map(dashed, steps), copies, *map(size_text, memory), dashed(state.durable_step)])
+        problems += item(f"{node_id}: {state.problem}", width, 2) if state.problem else []
         if state.buffers is not None and state.state_bytes + state.copies_bytes:
-            lacking.setdefault(state.lacks, []).append((node_id, state))
-    lines = []
-    for lacks, nodes in lacking.items():
-        state = max((state for _, state in nodes), key=lambda state: state.state_bytes + state.copies_bytes)
+            lacking.setdefault(state.lacks, {})[node_id] = state
+    lines = ["", *table(rows, width=width, shrink=(0,)), *problems]
+    for lacks, states in lacking.items():
+        state = max(states.values(), key=lambda state: state.state_bytes + state.copies_bytes)
         sizes = f"{size_text(state.state_bytes)} of state and {size_text(state.copies_bytes)} of copies"
         text = f"{NO_MEMORY_FOR[lacks]}: {state.shortage}" if lacks else f"everything fits: {state.buffers} x ({sizes})"
-        lines += wrap(f"{listed([node_id for node_id, _ in nodes])}: {text}", width=width, indent="  ", hanging="    ")
+        lines += item(f"{listed(list(states))}: {text}", width, 2)
     return lines
 
 
@@ -254,10 +202,6 @@ def _cost_lines(value: RunStatus, width: int) -> list[str]:
     if budget is not None and share > budget:
         notes.append(f"more than overhead_budget ({budget:.1%}): the interval adapts, but not beyond 5 s of work")
     return ["", *wrap(text, width=width), *(line for note in notes for line in wrap(note, width=width, indent="  "))]
-
-
-def _step_text(step: int | None) -> str:
-    return "-" if step is None else str(step)
 
 
 def role_text(node: NodeStatus) -> str:
@@ -285,25 +229,17 @@ def unreadable_lines(records: Sequence[Unreadable], width: int) -> list[str]:
     if not records:
         return []
     lines = ["", f"{len(records)} unreadable (ignored)"]
-    for item in records[:MAX_LISTED]:
-        lines += wrap(f"{item.key}: {item.problem}", width=width, indent="- ", hanging="  ")
+    for record in records[:MAX_LISTED]:
+        lines += wrap(f"{record.key}: {record.problem}", width=width, indent="- ", hanging="  ")
     if len(records) > MAX_LISTED:
         lines.append(f"- and {len(records) - MAX_LISTED} more (--json has all)")
     return lines
 
 
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     run = select_run(arguments)
     with Observer(run) as observer:
         status = observer.status()
-    value = {
-        "run_id": run.run_id,
-        "endpoint": run.endpoint,
-        "store_type": run.store.type,
-        **msgspec.to_builtins(status),
-    }
-    output.emit(value, render_status(run, status, columns()))
+    address = {"run_id": run.run_id, "endpoint": run.endpoint, "store_type": run.store.type}
+    output.emit(address | msgspec.to_builtins(status), render_status(run, status, columns()))
     return 0
-
-
-COMMAND = Command(name="status", help="show the state of a run and of each node", configure=add_run_options, run=_run)

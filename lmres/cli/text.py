@@ -46,6 +46,16 @@ def wrap(text: str, *, width: int, indent: str = "", hanging: str | None = None)
     return lines or [indent.rstrip()]
 
 
+def item(text: str, width: int, depth: int) -> list[str]:
+    """Wrap the text, indented by ``depth``. Its further lines are indented by two more."""
+    return wrap(text, width=width, indent=" " * depth, hanging=" " * (depth + 2))
+
+
+def dashed(value: object) -> str:
+    """Format a value for a cell: "-" if it is not known."""
+    return "-" if value is None else str(value)
+
+
 def table(rows: Sequence[Sequence[str]], *, width: int, shrink: Sequence[int] = (), indent: str = "") -> list[str]:
     """Clean the cells and align them in columns. If they are too wide, cut the widest of the columns in ``shrink``."""
     rows = [[cut(cell, _MOST_CELL) for cell in row] for row in rows]
@@ -57,10 +67,8 @@ def table(rows: Sequence[Sequence[str]], *, width: int, shrink: Sequence[int] = 
         if widest is None or widths[widest] <= _LEAST_CELL:
             break
         widths[widest] -= 1
-    return [
-        (indent + _GAP.join(cut(cell, w).ljust(w) for cell, w in zip(row, widths, strict=True))).rstrip()
-        for row in rows
-    ]
+    padded = ([cut(cell, w).ljust(w) for cell, w in zip(row, widths, strict=True)] for row in rows)
+    return [(indent + _GAP.join(row)).rstrip() for row in padded]
 
 
 def seconds(value: float | None) -> str:

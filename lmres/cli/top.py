@@ -12,35 +12,23 @@ import termios
 import textwrap
 import time
 import tty
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from lmres.cli.command import Command, CommandOutput
+from lmres.cli import status as words
+from lmres.cli.command import CommandOutput
 from lmres.cli.incidents import level_cells
 from lmres.cli.live import LiveRun
-from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.status import (
-    age_text,
-    lag_text,
-    mode_text,
-    ranks_text,
-    replica_text,
-    resume_text,
-    role_text,
-    state_text,
-)
-from lmres.cli.text import clock_text, cut, table, wrap
+from lmres.cli.run_selection import select_run
+from lmres.cli.text import clock_text, cut, dashed, table, wrap
 from lmres.errors import ConfigError
 from lmres.observer.history import StepHistory
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView
 from lmres.observer.status import NodeStatus, RunStatus
 
-if TYPE_CHECKING:
-    from rich.text import Text
-
+HELP = "show a live view of a run in the terminal; q ends it"
 REFRESH_S = 1.0
 FIRST_S = 2.0
 """After this time the ages of heartbeats and the speed are known."""
@@ -61,15 +49,15 @@ def render(view: LiveView, incidents: Sequence[Incident], width: int, height: in
     """Return the lines for a terminal of this size, each with its style. All text is cleaned."""
     status = view.status
     now = "" if status.history.time is None else f"  {clock_text(status.history.time)}"
-    lines = [(cut(f"{view.run_id}  {state_text(status)}{now}", width), STYLES[view.health])]
+    lines = [(cut(f"{view.run_id}  {words.state_text(status)}{now}", width), STYLES[view.health])]
     for text in filter(None, (status.reason, status.advice)):
         lines += [(line, "") for line in wrap(cut(text, 3 * width), width=width)]
     if view.problem:
         problem = cut(f"not read for {view.silent_s:.0f} s: {view.problem}", 3 * width)
         lines += [(line, "bold yellow") for line in wrap(problem, width=width)]
     facts = ["", *_number_lines(view, width)]
-    facts += wrap(f"mode {mode_text(status)}", width=width) if status.replicas else []
-    facts += [cut(f"resume {resume_text(status.way_back)}", width), ""]
+    facts += wrap(f"mode {words.mode_text(status)}", width=width) if status.replicas else []
+    facts += [cut(f"resume {words.resume_text(status.way_back)}", width), ""]
     newest = _incident_lines(incidents, status.history, width)
     warnings = (wrap(cut(text, 3 * width), width=width, indent="! ", hanging="  ") for text in status.warnings)
     room = height - len(lines) - len(facts) - len(newest) - 2
@@ -84,13 +72,13 @@ def _number_lines(view: LiveView, width: int) -> list[str]:
     found = {
         "step": f"{view.status.step}{speed}" if view.status.step is not None else None,
         "restorable": view.restorable_step,
-        "lag": None if view.status.lag is None else lag_text(view.status.lag),
+        "lag": None if view.status.lag is None else words.lag_text(view.status.lag),
         "verified": view.verified_step,
         "waits for captures and replays": None if share is None else f"{share:.1%}",
         "standbys": view.status.standbys,
     }
     # Non-breaking spaces keep a name and its value on one line.
-    text = "   ".join(f"{name} {'-' if value is None else value}".replace(" ", GLUE) for name, value in found.items())
+    text = "   ".join(f"{name} {dashed(value)}".replace(" ", GLUE) for name, value in found.items())
     return [line.replace(GLUE, " ") for line in textwrap.wrap(text, width)]
 
 
@@ -99,18 +87,18 @@ def _node_lines(status: RunStatus, width: int, room: int) -> list[tuple[str, str
     nodes, replicas = status.nodes, {replica.replica: replica for replica in status.replicas}
     is_too_long = len(nodes) >= room
     shown = sorted(nodes, key=lambda n: not needs_attention(n))[: max(0, room - 2)] if is_too_long else nodes
-    cells: dict[str, Callable[[NodeStatus], str]] = {"NODE": lambda n: n.node_id, "ROLE": role_text}
-    cells |= {"STEP": lambda n: "-" if n.step is None else str(n.step), "HEARTBEAT": age_text}
-    if replicas:
-        cells["REPLICA"] = lambda n: (
-            f"{n.replica} {replica_text(replicas[n.replica])}" if n.replica in replicas else "-"
-        )
-        cells["STARTS"] = lambda n: str(replicas[n.replica].starts) if n.replica in replicas else "-"
-    if width >= (100 if replicas else 80):
-        cells |= {"RANKS": lambda n: ranks_text(n.ranks), "HOST": lambda n: n.host}
-    if width >= WIDE and any(n.reason for n in shown):
-        cells["NOTE"] = lambda n: n.reason
-    rows = [list(cells), *([cell(node) for cell in cells.values()] for node in shown)]
+    columns = ["NODE", "ROLE", "STEP", "HEARTBEAT"]
+    columns += ["REPLICA", "STARTS"] if replicas else []
+    columns += ["RANKS", "HOST"] if width >= (100 if replicas else 80) else []
+    columns += ["NOTE"] if width >= WIDE and any(n.reason for n in shown) else []
+    rows = [columns]
+    for n in shown:
+        cells = {"NODE": n.node_id, "ROLE": words.role_text(n), "STEP": dashed(n.step), "HEARTBEAT": words.age_text(n)}
+        cells |= {"RANKS": words.ranks_text(n.ranks), "HOST": n.host, "NOTE": n.reason}
+        if n.replica in replicas:
+            replica = replicas[n.replica]
+            cells |= {"REPLICA": f"{n.replica} {words.replica_text(replica)}", "STARTS": str(replica.starts)}
+        rows.append([cells.get(column, "-") for column in columns])
     texts = _table(rows, width)
     styles = ["dim", *("yellow" if needs_attention(n) else "" for n in shown)]
     left = [(f"and {len(nodes) - len(shown)} more", "dim")] if len(shown) < len(nodes) else []
@@ -143,30 +131,17 @@ def _table(rows: Sequence[Sequence[str]], width: int) -> list[str]:
 
 
 @contextlib.contextmanager
-def _keyboard() -> Iterator[Callable[[float], bool]]:
-    """Yield a function that waits for this many seconds, and returns whether the user wants to leave."""
-    if not sys.stdin.isatty():
-
-        def only_wait(seconds: float) -> bool:
-            time.sleep(seconds)
-            return False
-
-        yield only_wait
-        return
-    fd = sys.stdin.fileno()
-    before = termios.tcgetattr(fd)
-
-    def wants_to_leave(seconds: float) -> bool:
-        return bool(select.select([fd], [], [], seconds)[0]) and os.read(fd, 16) in LEAVE_KEYS
-
-    try:
-        tty.setcbreak(fd)
-        yield wants_to_leave
-    finally:
-        termios.tcsetattr(fd, termios.TCSADRAIN, before)
+def _keyboard() -> Iterator[list[int]]:
+    """Yield the terminal from which single keys can be read, in a list that is empty without one."""
+    with contextlib.ExitStack() as stack:
+        terminals = [sys.stdin.fileno()] if sys.stdin.isatty() else []
+        for fd in terminals:
+            stack.callback(termios.tcsetattr, fd, termios.TCSADRAIN, termios.tcgetattr(fd))
+            tty.setcbreak(fd)
+        yield terminals
 
 
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     with LiveRun(select_run(arguments)) as live:
         if output.json:
             time.sleep(FIRST_S)
@@ -197,19 +172,11 @@ def _show(live: LiveRun) -> None:
         return
     for each in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C, so that the terminal gets its screen back
         signal.signal(each, signal.default_int_handler)
-    with contextlib.suppress(KeyboardInterrupt), _keyboard() as wants_to_leave:
+    with contextlib.suppress(KeyboardInterrupt), _keyboard() as terminals:
         with Live(frame(), console=console, screen=True, auto_refresh=False) as screen:
             while not live.view.ended:
-                if wants_to_leave(REFRESH_S):
+                if any(os.read(fd, 16) in LEAVE_KEYS for fd in select.select(terminals, [], [], REFRESH_S)[0]):
                     return
                 screen.update(frame(), refresh=True)
         console.print(frame())
         console.print("the run has ended; lmres incidents --events shows its incidents", markup=False)
-
-
-COMMAND = Command(
-    name="top",
-    help="show a live view of a run in the terminal; q ends it",
-    configure=add_run_options,
-    run=_run,
-)

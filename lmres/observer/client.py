@@ -33,7 +33,7 @@ from lmres.rendezvous.protocol.records import Keys, Lease, Removed, RunConfig
 from lmres.rendezvous.protocol.store_cache import PAGE
 from lmres.rendezvous.protocol.view import View
 from lmres.store.address import StoreAddress
-from lmres.store.api import ROOT, Get, Put, Range, Store, StoreEntry, Txn, TxnResult
+from lmres.store.api import ROOT, Compare, Get, Put, Range, Store, StoreEntry, Txn, TxnResult
 from lmres.store.open import open_store
 
 TIMEOUT_MS = 5_000
@@ -99,6 +99,9 @@ class Observer:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         self._store.close()
 
     def read(self) -> RunSnapshot:

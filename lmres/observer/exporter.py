@@ -171,8 +171,10 @@ class AgentMetrics:
                 yield Observation(value, {**self._labels, **dict(zip(metric.labels, labels, strict=True))})
 
         for metric in METRICS:
-            create = meter.create_observable_counter if metric.kind == "counter" else meter.create_observable_gauge
-            create(metric.name, [partial(observe, metric)], description=metric.help)
+            if metric.kind == "counter":
+                meter.create_observable_counter(metric.name, [partial(observe, metric)], description=metric.help)
+            else:
+                meter.create_observable_gauge(metric.name, [partial(observe, metric)], description=metric.help)
         log.debug("the metrics are sent to the OTLP endpoint")
 
 

@@ -17,6 +17,7 @@ from lmres.cli.doctor.run import check_bandwidth, check_budgets, check_clocks, c
 from lmres.cli.doctor.scheduler import check_pod, check_scheduler, check_slurm
 from lmres.drill.cluster import free_port
 from lmres.observer.client import RunAddress
+from lmres.policy.load import load_policy
 from lmres.policy.schema import Policy, parse_policy
 from lmres.rendezvous.protocol.records import VaultSummary
 from lmres.system.auth import make_secret
@@ -164,14 +165,16 @@ def large_host(monkeypatch) -> None:
 )
 def test_the_check_of_memory_works_out_what_a_state_takes(large_host, tmp_path, policy, shards, status, texts) -> None:
     (tmp_path / "policy.yaml").write_text(f"schema_version: 1\n{policy}")
-    found = memory.check_memory(str(tmp_path / "policy.yaml"), 800, shards)
+    found = memory.check_memory(load_policy(tmp_path / "policy.yaml"), 800, shards)
     assert found.status == status and mentions(f"{found.found} {found.advice}", *texts)
 
 
 def test_the_check_of_memory_says_how_large_a_state_fits(large_host, tmp_path) -> None:
     assert mentions(memory.check_memory().found, "1200.0 GiB", "600.0 GiB", "300.0 GiB", "150.0 GiB")
     (tmp_path / "policy.yaml").write_text("schema_version: 1\ncheckpoint: {memory_limit_fraction: 0.75, replicas: 3}\n")
-    assert mentions(memory.check_memory(str(tmp_path / "policy.yaml")).found, "1800.0 GiB", "900.0 GiB", "300.0 GiB")
+    assert mentions(
+        memory.check_memory(load_policy(tmp_path / "policy.yaml")).found, "1800.0 GiB", "900.0 GiB", "300.0 GiB"
+    )
 
 
 def test_a_run_that_has_not_started_is_no_warning() -> None:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from lmres.adapters.interpose.table import TABLE
-from lmres.cli.command import Command, CommandOutput, between
+from lmres.cli.command import CommandOutput, between
 from lmres.cli.doctor import host, launch, memory, pairs, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.doctor.run import check_compaction, check_run, store_answers
@@ -21,10 +21,11 @@ from lmres.cli.run_selection import add_run_options, given_conf, given_run_id, s
 from lmres.drill.cluster import exit_on_signals
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
+from lmres.policy.schema import Policy
 from lmres.rendezvous.options import endpoint_of_file
 from lmres.rendezvous.protocol.records import MAX_SLOT
 
-MAX_LIMIT_S = 3600
+HELP = "check this host and the installed plugin; exit 1 if a check fails"
 
 
 def run_checks(checks: Mapping[str, Callable[[], CheckResult | dict[str, CheckResult]]]) -> dict[str, CheckResult]:
@@ -54,68 +55,41 @@ def render(findings: Mapping[str, CheckResult]) -> str:
     return "\n".join(lines)
 
 
-def _configure(parser: argparse.ArgumentParser) -> None:
+def configure(parser: argparse.ArgumentParser) -> None:
+    add, hosts = parser.add_argument, between(int, 1, MAX_SLOT)
     add_run_options(parser)
-    parser.add_argument(
-        "--max-restarts",
-        metavar="N",
-        type=int,
-        # argparse checks and converts a default that is text like an argument.
-        default=os.environ.get("PET_MAX_RESTARTS"),
-        help="as given to torchrun",
+    # argparse checks and converts a default that is text like an argument.
+    add(
+        "--max-restarts", metavar="N", type=int, default=os.environ.get("PET_MAX_RESTARTS"), help="as given to torchrun"
     )
-    parser.add_argument("--policy", metavar="FILE", help="policy file to check")
-    parser.add_argument(
-        "--hosts",
-        metavar="N",
-        type=between(int, 1, MAX_SLOT),
-        help="check the links and the GPUs of N hosts in pairs; start it on each, with the same --rdzv-endpoint",
-    )
-    parser.add_argument(
-        "--total-state-gib",
-        metavar="GIB",
-        type=between(float, 0.001, 1e6),
-        help="work out the memory for this size of the whole model's parameters and optimizer state",
-    )
-    parser.add_argument(
-        "--sharded-over",
-        metavar="HOSTS",
-        type=between(int, 1, MAX_SLOT),
-        help="over how many hosts that state is divided (default: 1, each host has all of it)",
-    )
-    parser.add_argument("--patches", action="store_true", help="check nothing; list what lmres replaces in a worker")
-    parser.add_argument(
-        "--trial-limit",
-        metavar="SECONDS",
-        type=between(float, 0, MAX_LIMIT_S, "s"),
-        default=trials.LIMIT_S,
-        help=f"time limit of the trials (default: {trials.LIMIT_S:g}); 0: make none",
-    )
+    add("--policy", metavar="FILE", help="policy file to check")
+    text = "check the links and the GPUs of N hosts in pairs; start it on each, with the same --rdzv-endpoint"
+    add("--hosts", metavar="N", type=hosts, help=text)
+    text = "work out the memory for this size of the whole model's parameters and optimizer state"
+    add("--total-state-gib", metavar="GIB", type=between(float, 0.001, 1e6), help=text)
+    text = "over how many hosts that state is divided (default: 1, each host has all of it)"
+    add("--sharded-over", metavar="HOSTS", type=hosts, help=text)
+    add("--patches", action="store_true", help="check nothing; list what lmres replaces in a worker")
+    text = f"time limit of the trials (default: {trials.LIMIT_S:g}); 0: make none"
+    add("--trial-limit", metavar="SECONDS", type=between(float, 0, 3600, "s"), default=trials.LIMIT_S, help=text)
 
 
-def _trials(policy_file: str | None, limit_s: float) -> CheckResult | dict[str, CheckResult]:
-    if limit_s and "torch.distributed.elastic" not in sys.modules:
-        return CheckResult("skip", "nothing was tried, see the checks of torch and of the plugin")
+def _trials(policy: Policy | None, limit_s: float) -> CheckResult | dict[str, CheckResult]:
     if not limit_s:
         return CheckResult("skip", "nothing was tried (--trial-limit 0)")
+    if "torch.distributed.elastic" not in sys.modules:
+        return CheckResult("skip", "nothing was tried, see the checks of torch and of the plugin")
     from lmres.rendezvous.agent.vault_supervisor import durable_directory  # imports torch, unlike other commands
 
-    directory = None
-    with suppress(ConfigError):  # the policy check reports what is wrong
-        directory = durable_directory(load_policy(policy_file)) if policy_file is not None else None
     exit_on_signals()
-    return trials.run_trials(directory, limit_s)
+    return trials.run_trials(durable_directory(policy) if policy is not None else None, limit_s)
 
 
-def _list_patches(output: CommandOutput) -> None:
-    rows = [{"targets": row.targets, "when": row.when, "purpose": row.purpose, "reason": row.reason} for row in TABLE]
-    blocks = [[*row.targets, f"  when: {row.when}", f"  for:  {row.purpose}", f"  why:  {row.reason}"] for row in TABLE]
-    output.emit({"patches": rows}, "\n\n".join(map("\n".join, blocks)))
-
-
-def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.patches:
-        _list_patches(output)
+        rows = [{"targets": r.targets, "when": r.when, "purpose": r.purpose, "reason": r.reason} for r in TABLE]
+        blocks = [[*r.targets, f"  when: {r.when}", f"  for:  {r.purpose}", f"  why:  {r.reason}"] for r in TABLE]
+        output.emit({"patches": rows}, "\n\n".join(map("\n".join, blocks)))
         return 0
     if arguments.sharded_over and arguments.total_state_gib is None:
         raise ConfigError("--sharded-over: found no size of the state; give --total-state-gib too")
@@ -126,6 +100,9 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
         store = select_run(arguments)
         if store.conf.get("store_type", "").lower() == "file":
             endpoint = endpoint_of_file(store.endpoint)
+    policy = None
+    with suppress(ConfigError):  # the policy check reports what is wrong
+        policy = load_policy(arguments.policy) if arguments.policy is not None else None
     findings = run_checks(
         {
             "torch": launch.check_torch,
@@ -134,19 +111,17 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "max_restarts": lambda: launch.check_max_restarts(arguments.max_restarts),
             "policy": lambda: launch.check_policy(arguments.policy),
             "frameworks": launch.check_frameworks,
-            "trials": lambda: _trials(arguments.policy, arguments.trial_limit),  # before any check starts a thread
+            "trials": lambda: _trials(policy, arguments.trial_limit),  # before any check starts a thread
             "endpoint": lambda: host.check_endpoint(endpoint, lambda: store_answers(arguments)),
             "secret": lambda: launch.check_secret(given_conf(arguments, os.environ).get("secret_file"), endpoint),
             "etcd": lambda: check_compaction(store),
             "host_name": lambda: host.check_host_name(is_needed=not launch.is_one_host(endpoint)),
-            "memory": lambda: memory.check_memory(
-                arguments.policy, arguments.total_state_gib, arguments.sharded_over or 1
-            ),
+            "memory": lambda: memory.check_memory(policy, arguments.total_state_gib, arguments.sharded_over or 1),
             "shared_memory": host.check_shared_memory,
             "open_files": host.check_open_files,
             "process_control": host.check_process_control,
-            "scheduler": lambda: scheduler.check_scheduler(arguments.policy),
-            "health": lambda: host.check_health(arguments.policy),
+            "scheduler": lambda: scheduler.check_scheduler(policy),
+            "health": lambda: host.check_health(policy),
             "run": lambda: check_run(run, arguments.policy),
             "hosts": lambda: pairs.check_hosts(endpoint, arguments.hosts) if arguments.hosts else {},
         }
@@ -155,11 +130,3 @@ def _run(arguments: argparse.Namespace, output: CommandOutput) -> int:
     checks = [{"check": name, **asdict(finding)} for name, finding in findings.items()]
     output.emit({"ok": not failed, "checks": checks}, render(findings))
     return 1 if failed else 0
-
-
-COMMAND = Command(
-    name="doctor",
-    help="check this host and the installed plugin; exit 1 if a check fails",
-    configure=_configure,
-    run=_run,
-)

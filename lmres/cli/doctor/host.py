@@ -12,26 +12,15 @@ from tempfile import gettempdir
 
 from lmres.cli.doctor.finding import CheckResult, Status
 from lmres.errors import ConfigError, StoreUnavailable
-from lmres.policy.load import load_policy
-from lmres.policy.schema import HealthPolicy, Policy
+from lmres.policy.schema import Policy
 from lmres.rendezvous.options import parse_endpoint
 from lmres.scout.health.probes.run import CheckedHost, look_once
-from lmres.scout.health.rules import Reading
+from lmres.system import addresses as network
 from lmres.system import cgroups
-from lmres.system.addresses import (
-    Lookup,
-    is_local_endpoint,
-    is_reverse_name,
-    parse_address,
-    resolve,
-    route_address,
-    system_lookup,
-)
 
 NETWORK_TIMEOUT_S = 3.0
 MIN_OPEN_FILES = 4096
 MIN_SHARED_BYTES = 1 << 30
-_PTRACE_SCOPE = Path("/proc/sys/kernel/yama/ptrace_scope")
 
 
 def check_endpoint(endpoint: str | None, store_answers: Callable[[], bool] = lambda: False) -> CheckResult:
@@ -46,21 +35,17 @@ def check_endpoint(endpoint: str | None, store_answers: Callable[[], bool] = lam
         return max(results, key=lambda result: ("ok", "skip", "warn", "fail").index(result.status))
     try:
         host, port = parse_endpoint(endpoint)
-        addresses = resolve(host, timeout_s=NETWORK_TIMEOUT_S)
+        addresses = network.resolve(host, timeout_s=NETWORK_TIMEOUT_S)
     except (ConfigError, StoreUnavailable) as error:
         return CheckResult("fail", str(error), "correct --rdzv-endpoint or DNS")
     where = f"{endpoint} ({', '.join(addresses)} port {port})"
-    if is_local_endpoint(addresses, override=None):
+    if network.is_local_endpoint(addresses, override=None):
         return _local_port(addresses[0], port, where, store_answers)
     return _remote_port(addresses[0], port, where)
 
 
-def _family(address: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in address else socket.AF_INET
-
-
 def _local_port(address: str, port: int, where: str, store_answers: Callable[[], bool]) -> CheckResult:
-    with socket.socket(_family(address), socket.SOCK_STREAM) as probe:
+    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as probe:
         # As servers do: a port with connections in TIME_WAIT only is free.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -69,16 +54,10 @@ def _local_port(address: str, port: int, where: str, store_answers: Callable[[],
             if error.errno == errno.EADDRINUSE and store_answers():
                 return CheckResult("ok", f"{where} is this host, and the store of a run uses the port")
             if error.errno == errno.EADDRINUSE:
-                return CheckResult(
-                    "warn",
-                    f"{where} is this host, and the port is in use",
-                    "no store of lmres answers there: choose another port, or end the process that uses it",
-                )
-            return CheckResult(
-                "fail",
-                f"{where} is this host, and the port can not be used: {error.strerror}",
-                "choose a port from 1024 to 65535",
-            )
+                advice = "no store of lmres answers there: choose another port, or end the process that uses it"
+                return CheckResult("warn", f"{where} is this host, and the port is in use", advice)
+            advice = "choose a port from 1024 to 65535"
+            return CheckResult("fail", f"{where} is this host, and the port can not be used: {error.strerror}", advice)
     return CheckResult("ok", f"{where} is this host, and the port is free")
 
 
@@ -86,47 +65,41 @@ def _remote_port(address: str, port: int, where: str) -> CheckResult:
     try:
         socket.create_connection((address, port), timeout=NETWORK_TIMEOUT_S).close()
     except ConnectionRefusedError:
-        return CheckResult(
-            "warn",
-            f"{where} is another host; it answers, but no process listens on the port",
-            "fine if the run has not started on that host yet",
-        )
+        advice = "fine if the run has not started on that host yet"
+        return CheckResult("warn", f"{where} is another host; it answers, but no process listens on the port", advice)
     except OSError as error:
-        return CheckResult(
-            "fail",
-            f"{where} is another host and can not be reached: {error}",
-            "check the address, the route and the firewall between the hosts",
-        )
+        advice = "check the address, the route and the firewall between the hosts"
+        return CheckResult("fail", f"{where} is another host and can not be reached: {error}", advice)
     return CheckResult("ok", f"{where} is another host, and a process listens there")
 
 
 def check_host_name(
-    *, hostname: str | None = None, canonical: str | None = None, lookup: Lookup = system_lookup, is_needed: bool = True
+    *,
+    hostname: str | None = None,
+    canonical: str | None = None,
+    lookup: network.Lookup = network.system_lookup,
+    is_needed: bool = True,
 ) -> CheckResult:
     """Check that other hosts can use this host's name and address."""
     if not is_needed:
         return CheckResult("skip", "no other host can reach this endpoint")
     name = socket.gethostname() if hostname is None else hostname
-    routed = route_address(socket.AF_INET) or route_address(socket.AF_INET6)
+    routed = network.route_address(socket.AF_INET) or network.route_address(socket.AF_INET6)
     advice = f"give --local-addr, here {routed}" if routed else "give --local-addr with an address of this host"
     try:
         addresses = tuple(lookup(name))
     except (OSError, UnicodeError) as error:
-        return CheckResult(
-            "warn", f"the name of this host, {name}, does not resolve ({error})", f"do not use it as endpoint; {advice}"
-        )
+        advice = f"do not use it as endpoint; {advice}"
+        return CheckResult("warn", f"the name of this host, {name}, does not resolve ({error})", advice)
     found = (
         f"{name} resolves to {', '.join(addresses) or 'no address'}; the default route uses {routed or 'no address'}"
     )
     full = socket.getfqdn(name) if canonical is None else canonical
-    if is_reverse_name(full):
+    if network.is_reverse_name(full):
         return CheckResult("warn", f"{found}; its full name is {full}", advice)
-    if not addresses or any((parsed := parse_address(each)) and parsed.is_loopback for each in addresses):
-        return CheckResult(
-            "warn",
-            f"{found}; on this host the name means loopback",
-            f"do not use the name as endpoint unless other hosts resolve it to a real address; {advice}",
-        )
+    if not addresses or any(map(network.is_loopback, addresses)):
+        advice = f"do not use the name as endpoint unless other hosts resolve it to a real address; {advice}"
+        return CheckResult("warn", f"{found}; on this host the name means loopback", advice)
     return CheckResult("ok", found)
 
 
@@ -152,27 +125,18 @@ def check_open_files() -> CheckResult:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = "no limit" if soft == resource.RLIM_INFINITY else str(soft)
     if soft != resource.RLIM_INFINITY and soft < MIN_OPEN_FILES:
-        return CheckResult(
-            "warn",
-            f"at most {limit} open files in a process",
-            f"run: ulimit -n {MIN_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, 65536)}",
-        )
+        advice = f"run: ulimit -n {MIN_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, 65536)}"
+        return CheckResult("warn", f"at most {limit} open files in a process", advice)
     return CheckResult("ok", f"open files in a process: {limit}")
 
 
-def check_process_control(ptrace_scope: Path = _PTRACE_SCOPE) -> CheckResult:
+def check_process_control() -> CheckResult:
     """Check that the agent can read the stacks of workers."""
-    scope = cgroups.number(ptrace_scope) or 0
+    scope = cgroups.number(Path("/proc/sys/kernel/yama/ptrace_scope")) or 0
     if scope >= 2 and os.geteuid() != 0:
-        return CheckResult(
-            "warn",
-            f"only administrators may use ptrace (ptrace_scope {scope})",
-            "set kernel.yama.ptrace_scope to 1, or reports of hangs have no stacks from outside",
-        )
+        advice = "set kernel.yama.ptrace_scope to 1, or reports of hangs have no stacks from outside"
+        return CheckResult("warn", f"only administrators may use ptrace (ptrace_scope {scope})", advice)
     return CheckResult("ok", f"ptrace_scope is {scope}")
-
-
-# -- the health checks of an agent, run once ---------------------------------------------------------------------------
 
 
 _STATUS: dict[str, Status] = {"fit": "ok", "unfit": "fail", "skipped": "skip"}
@@ -189,23 +153,14 @@ _SKIPPED = ("clock", "kernel")
 """Checks that watch for events. Running them once says nothing."""
 
 
-def check_health(policy_file: str | None) -> dict[str, CheckResult]:
-    """Run each check, and the command of the policy if it names one."""
-    settings = _settings(policy_file)
-    address = route_address(socket.AF_INET) or route_address(socket.AF_INET6) or "127.0.0.1"
+def check_health(policy: Policy | None) -> dict[str, CheckResult]:
+    """Run each health check of an agent once, and the command of the policy if it names one."""
+    address = network.route_address(socket.AF_INET) or network.route_address(socket.AF_INET6) or "127.0.0.1"
     host = CheckedHost(folder=Path(gettempdir()), address=lambda: address)
-    return {f"health_{r.check}": _finding(r) for r in look_once(settings, host) if r.check not in _SKIPPED}
-
-
-def _finding(reading: Reading) -> CheckResult:
-    advice = _ADVICE.get(reading.check, "") if reading.status == "unfit" else ""
-    return CheckResult(_STATUS[reading.status], reading.found, advice)
-
-
-def _settings(policy_file: str | None) -> HealthPolicy:
-    if policy_file is None:
-        return Policy().detection.health
-    try:
-        return load_policy(policy_file).detection.health
-    except ConfigError:  # the policy check reports what is wrong
-        return Policy().detection.health
+    return {
+        f"health_{r.check}": CheckResult(
+            _STATUS[r.status], r.found, _ADVICE.get(r.check, "") if r.status == "unfit" else ""
+        )
+        for r in look_once((policy or Policy()).detection.health, host)
+        if r.check not in _SKIPPED
+    }

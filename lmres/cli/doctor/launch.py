@@ -48,38 +48,25 @@ def check_plugin() -> CheckResult:
         # This import makes torch register its plugins. torchrun uses the same registry.
         from torch.distributed.elastic.rendezvous import registry
     except Exception as error:
-        return CheckResult(
-            "fail",
-            f"torch's rendezvous package can not be imported: {error}",
-            "install a torch with distributed support",
-        )
+        advice = "install a torch with distributed support"
+        return CheckResult("fail", f"torch's rendezvous package can not be imported: {error}", advice)
     creator = getattr(registry.handler_registry, "_registry", {}).get(BACKEND)
     if creator is None:
-        found, advice = _why_not_registered()
-        return CheckResult("fail", found, advice)
+        entries = [entry for entry in entry_points(group=_GROUP) if entry.name == BACKEND]
+        if not entries:
+            return CheckResult("fail", f"no installed package has the entry point {_GROUP}: {BACKEND}", _INSTALL)
+        try:
+            entries[0].load()()
+        except Exception as error:
+            found = f"the plugin {entries[0].value} can not be loaded: {type(error).__name__}: {error}"
+            advice = "correct the cause that the message names, or reinstall lmres; torchrun itself only logs a warning"
+            return CheckResult("fail", found, advice)
+        return CheckResult("fail", "the plugin loads, but torch did not register it", _INSTALL)
     module = str(getattr(creator, "__module__", type(creator).__module__))
     if module.partition(".")[0] != "lmres":
-        return CheckResult(
-            "fail",
-            f"the backend {BACKEND} is registered by {module}, not by lmres",
-            f"uninstall the package that provides {module}",
-        )
+        advice = f"uninstall the package that provides {module}"
+        return CheckResult("fail", f"the backend {BACKEND} is registered by {module}, not by lmres", advice)
     return CheckResult("ok", f"torch uses {module} for the backend {BACKEND}")
-
-
-def _why_not_registered() -> tuple[str, str]:
-    """Find out why torch does not know the backend. Returns what was found, and what to do."""
-    entries = [entry for entry in entry_points(group=_GROUP) if entry.name == BACKEND]
-    if not entries:
-        return f"no installed package has the entry point {_GROUP}: {BACKEND}", _INSTALL
-    try:
-        entries[0].load()()
-    except Exception as error:
-        return (
-            f"the plugin {entries[0].value} can not be loaded: {type(error).__name__}: {error}",
-            "correct the cause that the message names, or reinstall lmres; torchrun itself only logs a warning",
-        )
-    return "the plugin loads, but torch did not register it", _INSTALL
 
 
 def check_torchrun() -> CheckResult:

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from itertools import pairwise
 
 import psutil
 
 from lmres.cli.doctor.finding import CheckResult
 from lmres.cli.doctor.host import gib
-from lmres.errors import ConfigError
 from lmres.gemini.protocol.budget import memory_factor
 from lmres.gemini.protocol.limits import MemoryRoom
-from lmres.policy.load import load_policy
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.system import cgroups
@@ -27,12 +24,10 @@ _USES = (
 """What the memory buys, in the order in which a vault gives it out, and how to do without it."""
 
 
-def check_memory(policy_file: str | None = None, state_gib: float | None = None, shards: int = 1) -> CheckResult:
+def check_memory(policy: Policy | None = None, state_gib: float | None = None, shards: int = 1) -> CheckResult:
     """Check the memory of the host or of its control group. ``state_gib``: the state of the whole model, which is
     sharded over ``shards`` hosts. Without it, say how large a state fits."""
-    policy = Policy()
-    with suppress(ConfigError):  # the policy check reports what is wrong
-        policy = load_policy(policy_file)
+    policy = policy or Policy()
     memory = psutil.virtual_memory()
     group = min(cgroups.memory_groups(), key=lambda g: g.free, default=None)
     free = max(0, memory.available if group is None else min(memory.available, group.free))
@@ -41,11 +36,9 @@ def check_memory(policy_file: str | None = None, state_gib: float | None = None,
         found = f"{found}, limited to {gib(group.limit)} by the control group"
     if Checkpointing.of(policy).enabled:
         room = MemoryRoom(available=free, held=0, fraction=policy.checkpoint.memory_limit_fraction)
-        takes, advice = (
-            (_what_fits(policy, room.limit), "")
-            if state_gib is None
-            else _what_it_takes(policy, room, round(state_gib * 2**30 / shards), shards)
-        )
+        takes, advice = _what_fits(policy, room.limit), ""
+        if state_gib is not None:
+            takes, advice = _what_it_takes(policy, room, round(state_gib * 2**30 / shards), shards)
         found = f"{found}\na vault may use {gib(room.limit)}, less once the workers run\n{takes}"
         if advice:
             return CheckResult("warn", found, advice)

@@ -115,9 +115,8 @@ def _summary(by_host: list[_HostResult]) -> CheckResult:
     if unsure:
         error = next((each.error for each in results if each.error), "a partner has not come")
         found = plain_text(f"collectives fail on {some_names(unsure)}, and no single host is at fault: {error}")
-        return CheckResult(
-            "fail", found, "check the switches, the firewall and NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME"
-        )
+        advice = "check the switches, the firewall and NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME"
+        return CheckResult("fail", found, advice)
     found = f"{counted(count, 'host has', 'hosts have')} passed"
     if results:
         speeds, backend = [each.bytes_per_s / 1e6 for each in results], "NCCL" if results[0].devices else "gloo"

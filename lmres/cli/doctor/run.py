@@ -133,11 +133,9 @@ def check_clocks(ahead_s: Mapping[str, float]) -> CheckResult:
     first, last = min(all_clocks, key=all_clocks.__getitem__), max(all_clocks, key=all_clocks.__getitem__)
     apart_s = all_clocks[last] - all_clocks[first]
     if apart_s > MAX_CLOCK_DIFFERENCE_S:
-        return CheckResult(
-            "warn",
-            f"the clock of {clean(last)} is {apart_s:.1f} s ahead of that of {clean(first)}",
-            "synchronize the clocks (chrony or ntpd); training continues, but logs and incidents show wrong times",
-        )
+        found = f"the clock of {clean(last)} is {apart_s:.1f} s ahead of that of {clean(first)}"
+        advice = "synchronize the clocks (chrony or ntpd); training continues, but logs and incidents show wrong times"
+        return CheckResult("warn", found, advice)
     clocks = f"the clocks of {counted(len(ahead_s), 'node')} and {HERE}"
     return CheckResult("ok", f"{clocks} agree within {MAX_CLOCK_DIFFERENCE_S:g} s")
 

@@ -7,42 +7,28 @@ import re
 import subprocess
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
 from lmres.cli.doctor.finding import CheckResult
-from lmres.errors import ConfigError
-from lmres.policy.load import load_policy
 from lmres.policy.schema import Policy
 
 COMMAND_TIMEOUT_S = 10
 SHELLS = ("sh", "bash", "dash", "ash", "zsh")
 
 
-def check_scheduler(policy_file: str | None, environ: Mapping[str, str] | None = None) -> CheckResult:
+def check_scheduler(policy: Policy | None, env: Mapping[str, str] = os.environ) -> CheckResult:
     """Find the scheduler by its environment variables, and check its limits."""
-    env = os.environ if environ is None else environ
-    policy = None
-    with suppress(ConfigError):  # the policy check reports what is wrong
-        policy = load_policy(policy_file) if policy_file is not None else None
     if "SLURM_JOB_ID" in env:
         try:
-            return check_slurm(_output("scontrol", "show", "config"), policy, _seconds_left(env))
+            command = ("scontrol", "show", "config")
+            done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=True)
         except (OSError, subprocess.SubprocessError) as error:  # a container may have no Slurm inside
             return CheckResult("skip", f"Slurm can not be asked for its limits here: {error}")
+        end = env.get("SLURM_JOB_END_TIME", "")  # since Slurm 23.02
+        return check_slurm(done.stdout, policy, max(0.0, int(end) - time.time()) if end.isdigit() else None)
     if "KUBERNETES_SERVICE_HOST" in env or Path("/var/run/secrets/kubernetes.io").exists():
         return check_pod(Path("/proc/1/comm").read_text().strip(), policy)
     return CheckResult("skip", "this process was started neither by Slurm nor in Kubernetes")
-
-
-def _output(*command: str) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=True)
-    return done.stdout
-
-
-def _seconds_left(env: Mapping[str, str]) -> float | None:
-    end = env.get("SLURM_JOB_END_TIME", "")  # since Slurm 23.02
-    return max(0.0, int(end) - time.time()) if end.isdigit() else None
 
 
 def check_slurm(config: str, policy: Policy | None, left_s: float | None = None) -> CheckResult:
@@ -54,22 +40,17 @@ def check_slurm(config: str, policy: Policy | None, left_s: float | None = None)
     if left_s is not None:
         found = f"this job's time limit is in {left_s / 60:.0f} min; {found}"
     if policy is not None and policy.recovery.leave_within_s >= int(limit[1]):
-        return CheckResult(
-            "warn",
-            f"{found}, but agents take up to {policy.recovery.leave_within_s:g} s to save the state",
-            f"set recovery.leave_within_s below {limit[1]} in the policy",
-        )
+        found = f"{found}, but agents take up to {policy.recovery.leave_within_s:g} s to save the state"
+        return CheckResult("warn", found, f"set recovery.leave_within_s below {limit[1]} in the policy")
     return _saved(found, policy)
 
 
 def check_pod(first_process: str, policy: Policy | None) -> CheckResult:
     """``first_process``: the name of the container's first process, the only one that gets SIGTERM."""
     if first_process in SHELLS:
-        return CheckResult(
-            "warn",
-            f"the first process of this container is {first_process}, which does not pass SIGTERM on to torchrun",
-            "start torchrun directly, or with exec; else no state is saved when the pod is deleted",
-        )
+        found = f"the first process of this container is {first_process}, which does not pass SIGTERM on to torchrun"
+        advice = "start torchrun directly, or with exec; else no state is saved when the pod is deleted"
+        return CheckResult("warn", found, advice)
     # The grace period of a pod can not be read in the pod.
     leave_s = (policy or Policy()).recovery.leave_within_s
     return _saved(f"terminationGracePeriodSeconds of this pod must be more than {leave_s:g} (leave_within_s)", policy)
@@ -77,9 +58,7 @@ def check_pod(first_process: str, policy: Policy | None) -> CheckResult:
 
 def _saved(found: str, policy: Policy | None) -> CheckResult:
     if policy is not None and policy.checkpoint.durable.directory is None:
-        return CheckResult(
-            "warn",
-            f"{found}; the state is lost when the job ends, because it is only in memory",
-            "name a folder that all hosts share in the policy: checkpoint.durable.directory",
-        )
+        found = f"{found}; the state is lost when the job ends, because it is only in memory"
+        advice = "name a folder that all hosts share in the policy: checkpoint.durable.directory"
+        return CheckResult("warn", found, advice)
     return CheckResult("ok", found)

@@ -59,30 +59,26 @@ def run_trials(directory: str | None, limit_s: float = LIMIT_S) -> dict[str, Che
     """Return the result of each trial. ``directory``: the durable one. This process must have no other threads."""
     with tempfile.TemporaryDirectory(prefix="lmres-doctor-") as name, ExitStack() as stack:
         folder = Path(name)
-        trials: dict[str, tuple[Node, Judge]] = {
-            "vault": (_start_probe(stack, folder, "vault", name), _judge_probe),
-            "capture": (_start_agent(stack, folder, "restart"), _judge_capture),
-            "quorum": (_start_agent(stack, folder, "quorum"), _judge_quorum),
-        }
+
+        def probe(kind: str, argument: str) -> tuple[Node, Judge]:
+            cluster: Cluster = stack.enter_context(Cluster(folder / kind))
+            return cluster.run("doctor", [sys.executable, "-m", probes.__name__, kind, argument]), _judge_probe
+
+        def agent(mode: str, judge: Judge) -> tuple[Node, Judge]:
+            program = (str(shutil.copy(PROGRAM, folder / f"{mode}.py")), mode)  # files of lmres are not the user's
+            policy = POLICY.format(mode=mode)
+            cluster = ForkedCluster(folder / mode, "1", max_restarts=0, policy=policy, env=ENVIRONMENT, program=program)
+            stack.enter_context(cluster)
+            return cluster.start("doctor", args={"--local-addr": "127.0.0.1"}), judge
+
+        trials = {"vault": probe("vault", name)}
+        trials |= {"capture": agent("restart", _judge_capture), "quorum": agent("quorum", _judge_quorum)}
         if directory is not None:
-            trials["directory"] = (_start_probe(stack, folder, "directory", directory), _judge_probe)
+            trials["directory"] = probe("directory", directory)
         end_s = time.monotonic() + limit_s
         found = {check: _result(check, *trial, end_s, limit_s) for check, trial in trials.items()}
     found.setdefault("directory", CheckResult("skip", "no checkpoint.durable.directory given (--policy FILE)"))
     return found
-
-
-def _start_probe(stack: ExitStack, folder: Path, probe: str, argument: str) -> Node:
-    cluster: Cluster = stack.enter_context(Cluster(folder / probe))
-    return cluster.run("doctor", [sys.executable, "-m", probes.__name__, probe, argument])
-
-
-def _start_agent(stack: ExitStack, folder: Path, mode: str) -> Node:
-    program = (str(shutil.copy(PROGRAM, folder / f"{mode}.py")), mode)  # files of this package are not the user's
-    policy = POLICY.format(mode=mode)
-    cluster = ForkedCluster(folder / mode, nnodes="1", max_restarts=0, policy=policy, env=ENVIRONMENT, program=program)
-    stack.enter_context(cluster)
-    return cluster.start("doctor", args={"--local-addr": "127.0.0.1"})
 
 
 def _result(check: str, node: Node, judge: Judge, end_s: float, limit_s: float) -> CheckResult:
@@ -100,15 +96,11 @@ def _result(check: str, node: Node, judge: Judge, end_s: float, limit_s: float) 
         elif time.monotonic() > end_s:
             found = f"the trial had no result after {limit_s:g} s (--trial-limit)"
         if found is not None:
-            return CheckResult("fail", "\n".join([found, *_last_words(node, found)]), _ADVICE[check])
+            lines = [line for line in node.log.splitlines() if line.strip()]
+            errors = [line for line in lines if _EXCEPTION.match(line) and "ChildFailedError" not in line]
+            last_words = [line for line in dict.fromkeys(errors or lines) if line not in found][-LAST_LINES:]
+            return CheckResult("fail", "\n".join([found, *last_words]), _ADVICE[check])
         time.sleep(POLL_S)
-
-
-def _last_words(node: Node, known: str) -> list[str]:
-    """Return the exceptions in the output of a trial, or else its last lines, unless they are known already."""
-    lines = [line for line in node.log.splitlines() if line.strip()]
-    errors = [found[0] for line in lines if (found := _EXCEPTION.search(line)) and "ChildFailedError" not in line]
-    return [line for line in dict.fromkeys(errors or lines) if line not in known][-LAST_LINES:]
 
 
 def _judge_probe(node: Node) -> CheckResult | None:
