@@ -20,7 +20,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from functools import cached_property
+from dataclasses import dataclass
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from socketserver import TCPServer
@@ -60,12 +60,12 @@ class HoldRequest(msgspec.Struct, forbid_unknown_fields=True):
     reason: str | None = None
 
 
+@dataclass
 class RequestRefused(Exception):
     """The request is answered with this status and message."""
 
-    def __init__(self, status: HTTPStatus, message: str) -> None:
-        super().__init__(message)
-        self.status = status
+    status: HTTPStatus
+    message: str
 
 
 def is_address_or_localhost(header: str) -> bool:
@@ -83,8 +83,6 @@ class Dashboard(ThreadingHTTPServer):
 
     Raises ConfigError if it can not listen there.
     """
-
-    daemon_threads = True
 
     def __init__(
         self, host: str, port: int, run: Followed, hold: Callable[[str, Kind, str | None], HoldResult]
@@ -104,7 +102,7 @@ class Dashboard(ThreadingHTTPServer):
         """Bind without looking up the name of the host, which may take seconds."""
         TCPServer.server_bind(self)
 
-    @cached_property
+    @property
     def url(self) -> str:
         """The address with the token. A browser never sends the part after ``#``."""
         host, port = str(self.server_address[0]), self.server_address[1]
@@ -135,24 +133,18 @@ class PageHandler(BaseHTTPRequestHandler):
     server_version = "lmres"
     sys_version = ""
 
-    def do_GET(self) -> None:
-        self._answer(self._get)
-
-    def do_POST(self) -> None:
-        self._answer(self._post)
-
-    def _get(self) -> tuple[str, bytes]:
+    def _get(self) -> bytes:
         dashboard = self.server
         if self.path == "/":
-            return "text/html; charset=utf-8", build_page(f"run {dashboard.run.view.run_id}").encode()
+            return build_page(f"run {dashboard.run.view.run_id}").encode()
         if self.path not in ("/status", "/incidents"):
             raise RequestRefused(HTTPStatus.NOT_FOUND, "no such page")
         if not dashboard.may_read_freely:
             self._check_token()
         value = dashboard.run.view if self.path == "/status" else dashboard.run.incidents
-        return "application/json", msgspec.json.encode(value)
+        return msgspec.json.encode(value)
 
-    def _post(self) -> tuple[str, bytes]:
+    def _post(self) -> bytes:
         self._check_token()
         if self.path != "/hold":
             raise RequestRefused(HTTPStatus.NOT_FOUND, "no such action")
@@ -164,7 +156,7 @@ class PageHandler(BaseHTTPRequestHandler):
             result = self.server.hold(wanted.node_id, wanted.kind, wanted.reason)
         except (msgspec.MsgspecError, LmresError) as error:
             raise RequestRefused(HTTPStatus.BAD_REQUEST, str(error)) from error
-        return "application/json", msgspec.json.encode(result)
+        return msgspec.json.encode(result)
 
     def _check_token(self) -> None:
         given = self.headers.get(TOKEN_HEADER, "")
@@ -172,27 +164,26 @@ class PageHandler(BaseHTTPRequestHandler):
             message = "wrong token: lmres dashboard has printed the right one" if given else "this needs the token"
             raise RequestRefused(HTTPStatus.FORBIDDEN, message)
 
-    def _answer(self, respond: Callable[[], tuple[str, bytes]]) -> None:
-        status = HTTPStatus.OK
+    def _answer(self) -> None:
+        status, kind = HTTPStatus.OK, "text/html; charset=utf-8" if self.path == "/" else "application/json"
         try:
             if self.server.may_read_freely and not is_address_or_localhost(self.headers.get("Host", "")):
                 raise RequestRefused(HTTPStatus.MISDIRECTED_REQUEST, "open this page as localhost or by its address")
-            kind, body = respond()
+            body = self._get() if self.command == "GET" else self._post()
         except RequestRefused as refused:
-            status, kind, body = refused.status, "text/plain; charset=utf-8", str(refused).encode()
+            status, kind, body = refused.status, "text/plain; charset=utf-8", refused.message.encode()
         self.send_response(status)
-        for name, value in (
-            ("Content-Type", kind),
-            ("Content-Length", str(len(body))),
-            ("Content-Security-Policy", f"{content_policy()}; frame-ancestors 'none'"),
-            ("Cache-Control", "no-store"),
-            ("Referrer-Policy", "no-referrer"),
-            ("X-Content-Type-Options", "nosniff"),
-            ("Cross-Origin-Resource-Policy", "same-origin"),
-        ):
-            self.send_header(name, value)
+        self.send_header("Content-Type", kind)
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Content-Security-Policy", f"{content_policy()}; frame-ancestors 'none'")
+        self.send_header("Cache-Control", "no-store")
+        self.send_header("Referrer-Policy", "no-referrer")
+        self.send_header("X-Content-Type-Options", "nosniff")
+        self.send_header("Cross-Origin-Resource-Policy", "same-origin")
         self.end_headers()
         self.wfile.write(body)
+
+    do_GET = do_POST = _answer
 
     def log_message(self, format: str, *args: object) -> None:
         """Print nothing: a page asks every second."""

@@ -13,30 +13,24 @@ from collections.abc import Iterator, Sequence
 from lmres.observer.incidents import Incident, NodePhases
 from lmres.rendezvous.phases import PHASES
 
-BEFORE_PLAN = ("detect_s", "decide_s")
-
 
 def trace_of(run_id: str, incidents: Sequence[Incident]) -> dict[str, object]:
     """Return the content of a trace file."""
     nodes = sorted({n.node_id for i in incidents for n in i.phases})
     rows = {node_id: number for number, node_id in enumerate(nodes, 2)}  # 1 would be called the main thread
-    events = [_name("process_name", f"run {run_id}", 0)]
-    events += [_name("thread_name", node_id, row) for node_id, row in rows.items()]
+    names = [("process_name", f"run {run_id}", 0), *(("thread_name", node_id, row) for node_id, row in rows.items())]
+    events: list[object] = [{"ph": "M", "name": k, "pid": 1, "tid": row, "args": {"name": n}} for k, n, row in names]
     for incident in incidents:
         for node in incident.phases:
             events += _spans(incident, node, rows[node.node_id])
     return {"traceEvents": events, "displayTimeUnit": "ms"}
 
 
-def _name(kind: str, name: str, row: int) -> dict[str, object]:
-    return {"ph": "M", "name": kind, "pid": 1, "tid": row, "args": {"name": name}}
-
-
 def _spans(incident: Incident, node: NodePhases, row: int) -> Iterator[dict[str, object]]:
     """Yield the spans of one node. A phase that the node could not see is left out."""
     spans = {name: node.phases.get(name) or 0.0 for name in PHASES if name != "total_s"}
     planned_s = (incident.run_s if incident.run_s is not None else incident.time) or 0.0
-    at_s = planned_s - sum(spans[name] for name in BEFORE_PLAN)
+    at_s = planned_s - (spans["detect_s"] + spans["decide_s"])
 
     def span(name: str, start_s: float, length_s: float, **args: object) -> dict[str, object]:
         times = {"ts": round(start_s * 1e6), "dur": round(length_s * 1e6)}

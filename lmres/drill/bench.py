@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypedDict
 
-from lmres.drill.cluster import Cluster, ClusterError, T, ends_of_logs, wait_until
+from lmres.drill.cluster import Cluster, ClusterError, Node, T, ends_of_logs, wait_until
 from lmres.errors import LmresError
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.events import EventFields
@@ -44,8 +44,18 @@ class Bench:
 
     def measure(self, fault: str, generation: int) -> TimedRecovery:
         """Cause the fault in this generation, and return the times of the recovery, as far as this host sees them."""
-        self._settle(generation)
         cluster = self.cluster
+
+        def is_in_place(node: Node) -> bool:
+            is_active = node in cluster.active(generation).values()
+            return bool(
+                node.events("training_resumed", generation=generation) if is_active else node.events("agent_parked")
+            )
+
+        self._wait("training, or the standby role of this node", lambda: all(map(is_in_place, cluster.living())))
+        with contextlib.suppress(ClusterError):
+            self._wait("warm workers", lambda: cluster.is_warm(generation), WARM_S)
+        time.sleep(QUIET_S)
         victim = cluster.active(generation).get(int(cluster.nnodes.split(":")[0]) - 1)
         fault_s = None
         if victim is not None and fault == "worker":
@@ -85,21 +95,6 @@ class Bench:
             return condition()
 
         return wait_until(what, checked, max(0.1, min(longest_s, self.end_s - time.monotonic())))
-
-    def _settle(self, generation: int) -> None:
-        """Wait until the group trains, and up to ``WARM_S`` for warm workers."""
-
-        def in_place() -> bool:
-            active = self.cluster.active(generation).values()
-            return all(
-                n.events("training_resumed", generation=generation) if n in active else n.events("agent_parked")
-                for n in self.cluster.living()
-            )
-
-        self._wait("training, or the standby role of this node", in_place)
-        with contextlib.suppress(ClusterError):
-            self._wait("warm workers", lambda: self.cluster.is_warm(generation), WARM_S)
-        time.sleep(QUIET_S)
 
     def _has_recovered(self, generation: int) -> bool:
         """Return whether all agents here have seen the plan, and the active ones have recovered."""

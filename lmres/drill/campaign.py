@@ -74,9 +74,7 @@ class Campaign(Section):
 
     schema_version: Literal[1] = setting(1, "Version of this file format.")
     cluster: ClusterSize = ClusterSize()
-    program: tuple[Line, ...] = setting(
-        (), "Your script and its arguments, as for torchrun; empty: a built-in program."
-    )
+    program: tuple[Line, ...] = setting((), "Your script and its arguments, as for torchrun; empty: built-in program.")
     policy: Policy = Policy()
     seed: Count = setting(1, "Chooses the nodes that are hit, and random faults.")
     faults: tuple[FaultLine, ...] = ()

@@ -166,11 +166,8 @@ class Node:
 
     def events(self, name: str | None = None, **match: object) -> list[EventFields]:
         """Return the events of this agent with this name and these fields, in order."""
-        return [
-            e
-            for e in self._events.lines()
-            if (name is None or e["event"] == name) and all(e.get(k) == v for k, v in match.items())
-        ]
+        named = (e for e in self._events.lines() if name is None or e["event"] == name)
+        return [e for e in named if all(e.get(k) == v for k, v in match.items())]
 
     def wait_event(self, name: str, timeout_s: float = BOUND_S, **match: object) -> EventFields:
         """Wait for the first such event. Raises ClusterError with the end of all logs if there is none in time, or if

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import random
 import shutil
 import time
@@ -16,7 +17,6 @@ from lmres.drill.faults import KINDS
 from lmres.drill.nodes import START_S, DrillNodes, RunFailed, health_command, replace_text
 from lmres.drill.schedule import Due
 from lmres.drill.score import LEAST_VOTERS, BurstScore, Planted, Rules, StepSeen, score, step_problems
-from lmres.drill.watch import DrillWatch
 from lmres.errors import LmresError
 from lmres.observer.client import Observer, RunAddress
 from lmres.observer.requests import stop_run
@@ -93,19 +93,18 @@ class Conductor:
     say: Callable[[str], None]
     planted: list[Planted] = field(default_factory=list)
     _bursts: int = 0
-    _began_s: float = 0.0
     _looked_s: float = 0.0
     _has_recovered: bool = True
 
     def run(self, due: Iterable[Due]) -> None:
         """Cause all faults, and wait for the recovery from the last one. Raises ClusterError."""
-        watch, limit_s = self.nodes.watch, self.campaign.minutes * 60
-        self._until("the first step", lambda: bool(watch.steps), START_S)
-        self._began_s = time.monotonic()
+        steps, limit_s = self.nodes.steps, self.campaign.minutes * 60
+        self._until("the first step", lambda: bool(steps), START_S)
+        began_s = time.monotonic()
         for each in due:
             is_listed = each.after == "complete"
-            self._wait_for(each)
-            if not is_listed and time.monotonic() - self._began_s > limit_s:
+            self._wait_for(each, began_s)
+            if not is_listed and time.monotonic() - began_s > limit_s:
                 break
             self._bursts += self._has_recovered
             for kind in each.kinds:
@@ -119,35 +118,39 @@ class Conductor:
                     self._has_recovered = False
         self._recover()
 
-    def _wait_for(self, due: Due) -> None:
-        """Wait until the faults are due."""
+    def _wait_for(self, due: Due, began_s: float) -> None:
         if due.after != "nothing":
             self._recover()
         if due.after == "complete":
-            first = self.nodes.watch.steps[-1].number
-            enough = max(first + STEPS_BETWEEN, due.step)
+            enough = max(self.nodes.steps[-1].number + STEPS_BETWEEN, due.step)
             self._until("all nodes to be in use again", self.nodes.is_complete, COMPLETE_S, must=False)
-            self._until(f"step {enough}", lambda: self.nodes.watch.steps[-1].number >= enough, float("inf"))
-        last_s = time.monotonic()
-        wait_s = max(due.at_s - (last_s - self._began_s), due.gap_s)
-        self._until("the next fault", lambda: time.monotonic() >= last_s + wait_s, float("inf"))
+            self._until(f"step {enough}", lambda: self.nodes.steps[-1].number >= enough)
+        due_s = max(began_s + due.at_s, time.monotonic() + due.gap_s)
+        self._until("the next fault", lambda: time.monotonic() >= due_s)
 
     def _recover(self) -> None:
         """Wait for the recovery from the newest faults."""
         self._until("the recovery", lambda: self._has_recovered, RECOVERY_S)
-        self.nodes.repair_quarantined(0.0)
+        self.nodes.repair_quarantined()
 
     def scores(self, planted: Sequence[Planted]) -> list[BurstScore]:
-        return score(planted, self.nodes.watch.events, self.nodes.watch.steps, rules_of(self.campaign))
+        return score(planted, self.nodes.events, self.nodes.steps, rules_of(self.campaign))
 
-    def _until(self, what: str, condition: Callable[[], bool], bound_s: float, *, must: bool = True) -> None:
+    def _until(self, what: str, condition: Callable[[], bool], bound_s: float = math.inf, *, must: bool = True) -> None:
         """Look after the run until the condition holds. Raises RunFailed, with ``must`` also after ``bound_s``."""
         end_s = time.monotonic() + bound_s
         while True:
             if not self.nodes.tend(has_recovered=self._has_recovered):
                 raise RunFailed(f"the program ended before all faults were caused; waited for: {what}")
             if time.monotonic() >= self._looked_s + LOOK_S:
-                self._look()
+                self.nodes.read()
+                if not self._has_recovered:
+                    newest = [fault for fault in self.planted if fault.burst == self._bursts]
+                    self._has_recovered = self.scores(newest)[0].recovered
+                elif self.nodes.steps and time.time() - self.nodes.steps[-1].at_s > RECOVERY_S:
+                    raise RunFailed(
+                        f"the program has made no step for {RECOVERY_S:.0f} s, although no fault was caused"
+                    )
                 if condition():
                     return
                 self._looked_s = time.monotonic()
@@ -156,17 +159,6 @@ class Conductor:
                     raise RunFailed(f"waited {bound_s:.0f} s for: {what}")
                 return
             time.sleep(TICK_S)
-
-    def _look(self) -> None:
-        watch = self.nodes.watch
-        watch.read()
-        if self._has_recovered and watch.steps and time.time() - watch.steps[-1].at_s > RECOVERY_S:
-            raise RunFailed(f"the program has made no step for {RECOVERY_S:.0f} s, although no fault was caused")
-        if not self._has_recovered:
-            newest = [fault for fault in self.planted if fault.burst == self._bursts]
-            self._has_recovered = self.scores(newest)[0].recovered
-
-    # -- the end ------------------------------------------------------------------------------------------------------
 
     def end(self) -> list[str]:
         """Let the run end. Returns what is not as expected. Raises ClusterError."""
@@ -188,21 +180,15 @@ class Conductor:
             expected = 1
             stop_run(nodes.observer, "the drill is over", discard=True)
         wait_until("all agents to end", lambda: not cluster.living(), END_S)
-        nodes.watch.read()
+        nodes.read()
         codes = {name: code for name, code in nodes.exit_codes().items() if code != expected}
         problems = [f"{name} ended with exit code {code}; expected: {expected}" for name, code in codes.items()]
-        return problems + left_behind(nodes)
-
-
-def left_behind(nodes: DrillNodes) -> list[str]:
-    """Return the processes and sockets that outlive the run. Hosts that were killed can not remove their sockets."""
-    cluster = nodes.cluster
-    with contextlib.suppress(ClusterError):
-        wait_until("the helper processes to end", lambda: not cluster.processes(), LEFT_S)
-    left = [f"process {process.pid} was left behind" for process in cluster.processes()]
-    for name in nodes.exit_codes():
-        left += [f"socket {path} was left behind" for path in (cluster.folder / name).rglob("*") if path.is_socket()]
-    return left
+        with contextlib.suppress(ClusterError):
+            wait_until("the helper processes to end", lambda: not cluster.processes(), LEFT_S)
+        problems += [f"process {process.pid} was left behind" for process in cluster.processes()]
+        # Hosts that were killed can not remove their sockets.
+        paths = (path for name in nodes.exit_codes() for path in (cluster.folder / name).rglob("*"))
+        return problems + [f"socket {path} was left behind" for path in paths if path.is_socket()]
 
 
 def digests(cluster: Cluster) -> set[str]:
@@ -211,22 +197,9 @@ def digests(cluster: Cluster) -> set[str]:
     return {line.removeprefix("digest ") for line in lines if line.startswith("digest ")}
 
 
-def undisturbed(cluster: Cluster, ranks: int, last_step: int) -> set[str]:
-    """Run the program again without faults and without ``lmres``. Returns its digests.
-
-    ``last_step``: for the built-in program.
-    """
-    folder = cluster.folder / "undisturbed"
-    env = {**cluster.env, "DRILL_FOLDER": str(folder), "DRILL_STEP_S": "0"}
-    with Cluster(folder, nnodes="1:1", nproc=ranks, program=cluster.program, env=env) as alone:
-        replace_text(folder / "last-step", str(last_step))
-        alone.start("alone", args=C10D).wait_exit(UNDISTURBED_S)
-        return digests(alone)
-
-
 def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callable[[str], None]) -> DrillResult:
     """Run the campaign in this folder. All its processes are ended when it returns or raises."""
-    size = campaign.cluster
+    size, ranks = campaign.cluster, campaign.cluster.active * campaign.cluster.workers
     names = tuple(f"node{number}" for number in range(1, size.active + size.standbys + 1))
     folder.mkdir(parents=True, exist_ok=True)
     cluster = Cluster(
@@ -238,11 +211,10 @@ def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callabl
         program=campaign.program or (str(shutil.copy(PROGRAM, folder)),),
         env={"DRILL_FOLDER": str(folder), "DRILL_STEP_S": str(STEP_S), "DRILL_MODE": campaign.policy.mode},
     )
-    watch, observer = DrillWatch(cluster), Observer(RunAddress(cluster.endpoint, cluster.run_id))
-    chance = random.Random(campaign.seed)
-    nodes = DrillNodes(cluster=cluster, observer=observer, watch=watch, names=names, chance=chance)
-    if campaign.program:
-        watch.newest_step = nodes.newest_step
+    observer, chance = Observer(RunAddress(cluster.endpoint, cluster.run_id)), random.Random(campaign.seed)
+    nodes = DrillNodes(
+        cluster=cluster, observer=observer, prints_steps=not campaign.program, names=names, chance=chance
+    )
     conductor = Conductor(campaign=campaign, nodes=nodes, say=say)
     digest, problems = None, []
     with cluster, observer:
@@ -253,20 +225,25 @@ def carry_out(campaign: Campaign, due: Iterable[Due], folder: Path, say: Callabl
             problems = conductor.end()
             if campaign.policy.mode == "quorum":  # batches were left out, so no run without faults has this result
                 if not campaign.program:
-                    digest = max(watch.steps, key=lambda step: step.at_s).digest
-                    problems += step_problems(watch.steps, conductor.planted, size.active * size.workers)
+                    digest = max(nodes.steps, key=lambda step: step.at_s).digest
+                    problems += step_problems(nodes.steps, conductor.planted, ranks)
             elif found := digests(cluster):
                 say("running the program again without faults, to compare the final state")
-                expected = undisturbed(cluster, size.active * size.workers, watch.steps[-1].number)
+                again = folder / "undisturbed"
+                env = {**cluster.env, "DRILL_FOLDER": str(again), "DRILL_STEP_S": "0"}
+                with Cluster(again, nnodes="1:1", nproc=ranks, program=cluster.program, env=env) as alone:
+                    replace_text(again / "last-step", str(nodes.steps[-1].number))  # for the built-in program
+                    alone.start("alone", args=C10D).wait_exit(UNDISTURBED_S)
+                    expected = digests(alone)
                 digest = ", ".join(sorted(found))
                 if found != expected:
                     problems.append(f"the final state is {digest}; without faults: {', '.join(sorted(expected))}")
         except LmresError as error:
             problems.append(str(error))
-    degraded = {f"{e['from']} to {e['to']}: {e['reason']}" for e in watch.events if e["event"] == "resume_degraded"}
+    degraded = {f"{e['from']} to {e['to']}: {e['reason']}" for e in nodes.events if e["event"] == "resume_degraded"}
     return DrillResult(
         bursts=tuple(conductor.scores(conductor.planted)),
-        steps=tuple(watch.steps),
+        steps=tuple(nodes.steps),
         degraded=tuple(sorted(degraded)),
         digest=digest,
         problems=tuple(problems),

@@ -8,7 +8,7 @@ from typing import Final
 from lmres.scout.failures import FailureClass
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class FaultKind:
     """What one kind of fault is, and what is expected after it.
 
@@ -26,31 +26,27 @@ class FaultKind:
     weight: int = 0
 
 
-def _inside(text: str, expected: FailureClass) -> FaultKind:
-    return FaultKind(text=text, expected=expected, inside=True)
-
-
 KINDS: Final = {
-    "kill_worker": FaultKind(text="a worker is killed", expected="process_crash", weight=6),
-    "stop_worker": FaultKind(text="a worker is stopped (SIGSTOP)", expected="hang", weight=2),
-    "slow": FaultKind(text="a worker gets a third of its time", expected="straggler"),
-    "kill_agent": FaultKind(text="an agent is killed", expected="node_lost", weight=2),
-    "kill_node": FaultKind(text="an agent and all its processes are killed", expected="node_lost", weight=3),
-    "stop_agent": FaultKind(text="an agent is stopped (SIGSTOP)", expected="node_lost", weight=1),
-    "unhealthy": FaultKind(text="the health command of a host fails", expected="node_unhealthy", weight=1),
-    "drain": FaultKind(text="the operator drains a node", expected=None, weight=1),
-    "kill_vault": FaultKind(text="a vault is killed", expected=None, restarts=False, weight=2),
-    "kill_guardian": FaultKind(text="a guardian is killed", expected=None, restarts=False, weight=1),
-    "kill_standby": FaultKind(text="a standby is killed", expected=None, restarts=False, weight=2),
-    "exception": _inside("a worker raises an exception", "user_exception"),
-    "out_of_memory": _inside("an allocation fails in a worker", "out_of_memory"),
-    "hang": _inside("the training thread of a worker sleeps", "hang"),
-    "hang_in_c": _inside("the training thread of a worker is busy in C code", "hang"),
-    "hang_in_loader": _inside("a worker waits for its data", "hang"),
-    "hang_in_save": _inside("a worker is stuck while it saves a file", "hang"),
-    "skip_collective": _inside("a rank skips a collective", "collective_desync"),
-    "other_shape": _inside("a rank enters a collective with another shape", "collective_desync"),
-    "flip_bit": _inside("a bit flips in a parameter", "silent_corruption"),
-    "flip_moment": _inside("a bit flips in a moment of the optimizer", "silent_corruption"),
-    "wrong_layer": _inside("a layer of one rank computes wrongly", "silent_corruption"),
+    "kill_worker": FaultKind("a worker is killed", "process_crash", weight=6),
+    "stop_worker": FaultKind("a worker is stopped (SIGSTOP)", "hang", weight=2),
+    "slow": FaultKind("a worker gets a third of its time", "straggler"),
+    "kill_agent": FaultKind("an agent is killed", "node_lost", weight=2),
+    "kill_node": FaultKind("an agent and all its processes are killed", "node_lost", weight=3),
+    "stop_agent": FaultKind("an agent is stopped (SIGSTOP)", "node_lost", weight=1),
+    "unhealthy": FaultKind("the health command of a host fails", "node_unhealthy", weight=1),
+    "drain": FaultKind("the operator drains a node", None, weight=1),
+    "kill_vault": FaultKind("a vault is killed", None, restarts=False, weight=2),
+    "kill_guardian": FaultKind("a guardian is killed", None, restarts=False, weight=1),
+    "kill_standby": FaultKind("a standby is killed", None, restarts=False, weight=2),
+    "exception": FaultKind("a worker raises an exception", "user_exception", inside=True),
+    "out_of_memory": FaultKind("an allocation fails in a worker", "out_of_memory", inside=True),
+    "hang": FaultKind("the training thread of a worker sleeps", "hang", inside=True),
+    "hang_in_c": FaultKind("the training thread of a worker is busy in C code", "hang", inside=True),
+    "hang_in_loader": FaultKind("a worker waits for its data", "hang", inside=True),
+    "hang_in_save": FaultKind("a worker is stuck while it saves a file", "hang", inside=True),
+    "skip_collective": FaultKind("a rank skips a collective", "collective_desync", inside=True),
+    "other_shape": FaultKind("a rank enters a collective with another shape", "collective_desync", inside=True),
+    "flip_bit": FaultKind("a bit flips in a parameter", "silent_corruption", inside=True),
+    "flip_moment": FaultKind("a bit flips in a moment of the optimizer", "silent_corruption", inside=True),
+    "wrong_layer": FaultKind("a layer of one rank computes wrongly", "silent_corruption", inside=True),
 }

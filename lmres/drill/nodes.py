@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import random
 import shlex
 import signal
 import time
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil
 
-from lmres.drill.cluster import Cluster, ClusterError, Node, wait_until
+from lmres.drill.cluster import Cluster, ClusterError, GrowingFile, Node, wait_until
 from lmres.drill.faults import KINDS
-from lmres.drill.score import Planted
-from lmres.drill.watch import DrillWatch
+from lmres.drill.score import Planted, StepSeen
 from lmres.observer.client import NoSuchRun, Observer
+from lmres.observer.events import EventFields
 from lmres.observer.requests import hold_node
 from lmres.observer.run import Role, RunSnapshot, all_members, node_role
 
@@ -30,8 +30,8 @@ LETHAL = ("kill_agent", "kill_node", "kill_standby")
 """These faults spare the last agent, because the store, and so the run, ends with it."""
 SLOW_TICKS = 3
 """A slow worker runs in one of so many ticks."""
-LAST_CHARS = 3000
 
+_EVENTS = ("fault_detected", "plan_committed", "generation_started", "training_resumed", "resume_degraded")
 _HELPERS = {"kill_vault": "lmres.gemini.vault.main", "kill_guardian": "guardian_main"}
 """What the command line of each helper process contains, by the fault that kills it."""
 
@@ -49,17 +49,21 @@ def health_command(folder: Path, own: str | None) -> str:
 
 @dataclass(slots=True, kw_only=True)
 class DrillNodes:
-    """``agents``: the newest agent of each node. Call ``tend`` often.
+    """The nodes of a drill, and what they have reported so far. Call ``tend`` often.
 
-    ``_hit``: the nodes with a fault from which the run has not recovered yet.
+    ``prints_steps``: the program does that; otherwise the heartbeats show its ``steps``. ``agents``: the newest agent
+    of each node. ``_hit``: the nodes with a fault from which the run has not recovered yet.
     """
 
     cluster: Cluster
-    watch: DrillWatch
+    prints_steps: bool
     names: tuple[str, ...]
     chance: random.Random
     observer: Observer
     agents: dict[str, Node] = field(default_factory=dict)
+    events: list[EventFields] = field(default_factory=list)
+    steps: list[StepSeen] = field(default_factory=list)
+    _files: dict[Path, GrowingFile[str]] = field(default_factory=dict)
     _repairs: dict[str, float] = field(default_factory=dict)
     _hit: set[str] = field(default_factory=set)
     _killed: set[int] = field(default_factory=set)
@@ -81,17 +85,37 @@ class DrillNodes:
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
+    def read(self) -> None:
+        """Add the new events and steps."""
+        for node in self.cluster.nodes.values():
+            for line in self._new_lines(node.state_dir / "events.jsonl"):
+                with contextlib.suppress(ValueError):  # an agent that is killed may leave half a line
+                    event = json.loads(line)
+                    self.events += [event] if event["event"] in _EVENTS else []
+            for line in self._new_lines(node.log_path) if self.prints_steps else ():
+                with contextlib.suppress(ValueError):
+                    word, number, at_s, *more = line.split(" ")  # step NUMBER TIME [PID DIGEST]
+                    pid, digest = more or ("0", "")
+                    if word == "step":
+                        self.steps.append(StepSeen(at_s=float(at_s), number=int(number), pid=int(pid), digest=digest))
+        if not self.prints_steps:
+            with contextlib.suppress(NoSuchRun):
+                leases = [entry.lease for entry in self.observer.read_leases().values() if entry.lease is not None]
+                newest = max((lease.step for lease in leases if lease.step is not None), default=None)
+                if newest is not None and (not self.steps or self.steps[-1].number != newest):
+                    self.steps.append(StepSeen(at_s=time.time(), number=newest))
+
+    def _new_lines(self, path: Path) -> list[str]:
+        return self._files.setdefault(path, GrowingFile(path, str)).new()
+
+    def exit_codes(self) -> dict[str, int | None]:
+        """Return the exit code of each node's newest agent, except those that the drill has killed."""
+        return {name: a.process.poll() for name, a in self.agents.items() if a.process.pid not in self._killed}
+
     def _roles(self, snapshot: RunSnapshot | None = None) -> dict[str, Role]:
         """Return the roles of the nodes whose agents live."""
         view = (snapshot or self.observer.read()).view
         return {m.node_id: node_role(view, m) for m in all_members(view) if self.agents[m.node_id].is_alive}
-
-    def newest_step(self) -> int | None:
-        """Return the newest step in the heartbeats of the agents."""
-        with contextlib.suppress(NoSuchRun):
-            leases = [entry.lease for entry in self.observer.read_leases().values()]
-            return max((lease.step for lease in leases if lease is not None and lease.step is not None), default=None)
-        return None
 
     def all_joined(self) -> bool:
         """Return whether all living agents are in the run, also those that were started again."""
@@ -115,12 +139,10 @@ class DrillNodes:
         for worker in self._slow.values():
             with contextlib.suppress(psutil.Error):
                 worker.resume() if self._ticks % SLOW_TICKS == 0 else worker.suspend()
-        ended = [agent for agent in self.agents.values() if not agent.is_alive]
-        for agent in ended:
-            code = agent.process.poll()
-            if code != 0 and agent.process.pid not in self._killed:
-                raise RunFailed(f"{agent.name} ended with exit code {code}; its log ends:\n{agent.log[-LAST_CHARS:]}")
-        if any(agent.process.poll() == 0 for agent in ended):
+        for name, code in self.exit_codes().items():
+            if code:
+                raise RunFailed(f"{name} ended with exit code {code}; its log ends:\n{self.agents[name].log[-3000:]}")
+        if any(agent.process.poll() == 0 for agent in self.agents.values()):
             return False
         if has_recovered:
             self._hit.clear()
@@ -133,14 +155,10 @@ class DrillNodes:
                 self._repair(name)
         return True
 
-    def repair_later(self, name: str, seconds: float) -> None:
-        self._repairs.setdefault(name, time.monotonic() + seconds)
-
-    def repair_quarantined(self, seconds: float) -> None:
-        """Readmit the nodes that were quarantined, after so many seconds."""
+    def repair_quarantined(self) -> None:
         for name, role in self._roles().items():
             if role.name in ("quarantined", "drained"):
-                self.repair_later(name, seconds)
+                self._repairs.setdefault(name, time.monotonic())
 
     def repair_living(self) -> None:
         """Repair the nodes whose agents live at once, so that they can end. The others stay away."""
@@ -152,10 +170,8 @@ class DrillNodes:
     def _repair(self, name: str) -> None:
         """Bring a node back, whatever was done to it."""
         (self.cluster.folder / f"unhealthy-{name}").unlink(missing_ok=True)
-        slow = self._slow.pop(name, None)
-        if slow is not None:
-            with contextlib.suppress(psutil.Error):
-                slow.resume()
+        with contextlib.suppress(KeyError, psutil.Error):
+            self._slow.pop(name).resume()
         if self.agents[name].is_alive:
             self.agents[name].signal(signal.SIGCONT)
         with contextlib.suppress(NoSuchRun):
@@ -175,50 +191,38 @@ class DrillNodes:
         name = self.chance.choice(there)
         at_s, rank, pid = time.time(), None, None
         if kind in ("kill_worker", "stop_worker", "slow") or KINDS[kind].inside:
-            worker = self._pick_worker(name)
-            if worker is None:
+            self.read()
+            starts = [e for e in self.events if e["event"] == "generation_started" and e["node_id"] == name]
+            if not starts:
                 return None
-            rank, process = worker
-            pid = process.pid
-            if KINDS[kind].inside:
-                at_s = self._ask_program(kind, rank)
-            else:
-                self._hurt_worker(kind, name, process)
+            started = max(starts, key=lambda e: float(e["time"]))
+            rank, pid = self.chance.choice(list(zip(started["ranks"], started["pids"], strict=True)))
+            try:
+                at_s = self._hurt_worker(kind, name, rank, psutil.Process(pid))
+            except psutil.Error:  # it has just ended
+                return None
         elif kind in _HELPERS:
             self._kill_helpers(_HELPERS[kind], name)
         else:
             self._hurt_node(kind, name)
         self._hit.add(name)
         if kind not in ("kill_worker", "kill_vault", "kill_guardian"):
-            self.repair_later(name, back_s)
+            self._repairs.setdefault(name, time.monotonic() + back_s)
         return Planted(kind=kind, node=name, rank=rank, at_s=at_s, burst=burst, slot=joined[name].slot, pid=pid)
 
-    def _pick_worker(self, name: str) -> tuple[int, psutil.Process] | None:
-        """Return the rank and the process of a worker, None while there is none."""
-        self.watch.read()
-        started = self.watch.newest("generation_started", node_id=name)
-        if started is None:
-            return None
-        rank, pid = self.chance.choice(list(zip(started["ranks"], started["pids"], strict=True)))
-        with contextlib.suppress(psutil.Error):
-            return rank, psutil.Process(pid)
-        return None
-
-    def _hurt_worker(self, kind: str, name: str, worker: psutil.Process) -> None:
+    def _hurt_worker(self, kind: str, name: str, rank: int, worker: psutil.Process) -> float:
+        """Cause the fault, or let the built-in program do that. Returns the time."""
+        at_s, when = time.time(), self.cluster.folder / f"fault-{rank}.when"
+        if KINDS[kind].inside:
+            when.unlink(missing_ok=True)
+            replace_text(self.cluster.folder / f"fault-{rank}", kind)
+            wait_until(f"{kind} on rank {rank}", lambda: when.exists() and when.read_text(), CAUSE_S)
+            return float(when.read_text())
         if kind == "slow":
             self._slow[name] = worker
-            return
-        with contextlib.suppress(psutil.Error):  # it has just ended
-            worker.kill() if kind == "kill_worker" else worker.suspend()
-
-    def _ask_program(self, kind: str, rank: int) -> float:
-        """Let the built-in program cause the fault. Returns the time."""
-        folder = self.cluster.folder
-        when = folder / f"fault-{rank}.when"
-        when.unlink(missing_ok=True)
-        replace_text(folder / f"fault-{rank}", kind)
-        wait_until(f"{kind} on rank {rank}", lambda: when.exists() and when.read_text(), CAUSE_S)
-        return float(when.read_text())
+        else:
+            worker.send_signal(signal.SIGKILL if kind == "kill_worker" else signal.SIGSTOP)
+        return at_s
 
     def _hurt_node(self, kind: str, name: str) -> None:
         agent = self.agents[name]
@@ -248,13 +252,6 @@ class DrillNodes:
                 words = process.cmdline()
                 if module in " ".join(words) and (agent in words or folder in " ".join(words)):
                     process.kill()
-
-    # -- the end ------------------------------------------------------------------------------------------------------
-
-    def exit_codes(self) -> Mapping[str, int | None]:
-        """Return the exit code of each node's newest agent, except those that the drill has killed."""
-        agents = self.agents.items()
-        return {name: a.process.poll() for name, a in agents if a.process.pid not in self._killed}
 
 
 def replace_text(path: Path, text: str) -> None:

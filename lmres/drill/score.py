@@ -111,7 +111,12 @@ def score(
     planted: Sequence[Planted], events: Iterable[EventFields], steps: Iterable[StepSeen], rules: Rules
 ) -> list[BurstScore]:
     """Return the score of each burst, in order."""
-    events = _once(events)
+    # All agents report the same, and one that joins later reports old plans too.
+    once: dict[tuple[object, ...], EventFields] = {}
+    for event in sorted(events, key=lambda e: float(e["time"])):
+        replica = None if event["event"] == "plan_committed" else event.get("replica")
+        once.setdefault((event["event"], event["generation"], replica, event.get("detail")), event)
+    events = list(once.values())
     steps = sorted(steps, key=lambda s: s.at_s)
     bursts: dict[int, list[Planted]] = {}
     for fault in planted:
@@ -130,7 +135,9 @@ def _burst(
     before = {n: g for g, plan in sorted(committed.items()) if plan["time"] <= since_s for n in _replicas(plan)}
     reports = [e for e in events if e["event"] == "fault_detected" and since_s <= e["time"] < until_s]
     reports = [e for e in reports if e["generation"] >= before.get(e.get("replica"), 0)]
-    false = {e["detail"] for e in reports if _accuses(e) and not any(_names(e, fault) for fault in faults)}
+    # An abort may also follow from the fault of another rank, so its report accuses no one.
+    accusing = [e for e in reports if e["suspects"] and all(o.get("weight") != "ambiguous" for o in e["evidence"])]
+    false = {e["detail"] for e in accusing if not any(_names(e, fault) for fault in faults)}
     scores = tuple(_fault(fault, reports) for fault in faults)
     is_reported = len(faults) > 1 or scores[0].class_right is None or scores[0].reported_s is not None
 
@@ -156,7 +163,7 @@ def _burst(
     recovered = all(map(has_recovered, {*map(rules.replica, faults), *(n for e in plans for n in _replicas(e))}))
     problems = [] if recovered else ["training did not continue" + (" on all replicas" if rules.replica_nodes else "")]
     problems += [f"false verdict: {detail}" for detail in sorted(false)]
-    problems += _problems(faults[0], scores[0], rules) if len(faults) == 1 else []
+    problems += _problems(scores[0], rules) if len(faults) == 1 else []
     if len(faults) == 1 or rules.replica_nodes:
         whose = sorted("" if replica is None else f" of replica {replica}" for replica in started - needed)
         problems += [f"the workers{of} were restarted without need" for of in whose]
@@ -183,11 +190,6 @@ def _replicas(plan: EventFields) -> list[int | None]:
     return [part["replica"] for part in plan.get("replicas", ())] or [None]
 
 
-def _accuses(report: EventFields) -> bool:
-    """Return whether the report says who is at fault. An abort may also follow from the fault of another rank."""
-    return bool(report["suspects"]) and all(found.get("weight") != "ambiguous" for found in report["evidence"])
-
-
 def _names(report: EventFields, fault: Planted) -> bool:
     """Return whether the report blames the place of this fault, and no other."""
     return bool(report["suspects"]) and all(
@@ -212,26 +214,16 @@ def _fault(fault: Planted, reports: list[EventFields]) -> FaultScore:
     )
 
 
-def _problems(fault: Planted, found: FaultScore, rules: Rules) -> list[str]:
-    """Return what is wrong with the report of a single fault."""
-    expected = KINDS[fault.kind].expected
-    if expected is None:
-        return []
-    if found.reported_s is None:
-        return [f"not reported; expected: {expected}"]
-    problems = [] if found.class_right else [f"reported with another class; expected: {expected}"]
-    if not found.place_right and (rules.ranks >= LEAST_VOTERS or expected != "silent_corruption"):
-        problems.append(f"the report does not name {fault.node}")
-    return problems
-
-
-def _once(events: Iterable[EventFields]) -> list[EventFields]:
-    """Return each event once, by time. All agents report the same, and one that joins later reports old plans too."""
-    found: dict[tuple[object, ...], EventFields] = {}
-    for event in sorted(events, key=lambda e: float(e["time"])):
-        replica = None if event["event"] == "plan_committed" else event.get("replica")
-        found.setdefault((event["event"], event["generation"], replica, event.get("detail")), event)
-    return list(found.values())
+def _problems(found: FaultScore, rules: Rules) -> Iterator[str]:
+    """Yield what is wrong with the report of a single fault."""
+    expected = KINDS[found.kind].expected
+    if expected is not None and found.reported_s is None:
+        yield f"not reported; expected: {expected}"
+    elif expected is not None:
+        if not found.class_right:
+            yield f"reported with another class; expected: {expected}"
+        if not found.place_right and (rules.ranks >= LEAST_VOTERS or expected != "silent_corruption"):
+            yield f"the report does not name {found.node}"
 
 
 def _named(events: list[EventFields], name: str) -> dict[int, EventFields]:

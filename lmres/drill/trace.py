@@ -63,9 +63,8 @@ def parse_trace(text: str, *, source: str) -> tuple[TracedFault, ...]:
     except _BadLine as error:
         raise ConfigError(f"trace {source}, {error}") from error
     if not found:
-        raise ConfigError(
-            f"trace {source}: no faults; expected: a line with {','.join(COLUMNS)}, then one for each fault"
-        )
+        expected = f"a line with {','.join(COLUMNS)}, then one for each fault"
+        raise ConfigError(f"trace {source}: no faults; expected: {expected}")
     return tuple(sorted(found, key=lambda outage: outage.start_days))
 
 
@@ -84,11 +83,8 @@ def _table(lines: list[str]) -> tuple[int, str]:
     index, separator, cells = max(tried, key=lambda each: len(set(_USED) & set(_names(each[2]))))
     names = _names(cells)
     if wrong := [name for name in _USED if names.count(name) != 1]:
-        raise _BadLine(
-            index + 1,
-            f"found the columns {listed(list(map(shown, cells)))}; expected: {','.join(COLUMNS)}; "
-            f"missing or given twice: {', '.join(wrong)}",
-        )
+        found = f"found the columns {listed(list(map(shown, cells)))}; expected: {','.join(COLUMNS)}"
+        raise _BadLine(index + 1, f"{found}; missing or given twice: {', '.join(wrong)}")
     return index, separator
 
 

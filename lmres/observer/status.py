@@ -6,31 +6,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+import msgspec
+
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
 from lmres.gemini.protocol.lag import MeasuredLag
 from lmres.gemini.protocol.pace import waiting_share
 from lmres.link.messages import Participation
+from lmres.observer import run
 from lmres.observer.history import StepHistory, history_of
 from lmres.observer.last_resume import LastResume, last_resume, worst_resume
 from lmres.observer.progress import current_state, current_step, last_step, unwritten, without_steps
-from lmres.observer.run import (
-    OVER,
-    ReplicaState,
-    RoleName,
-    RunSnapshot,
-    RunState,
-    State,
-    Unreadable,
-    all_members,
-    next_decisions,
-    node_role,
-    reason_of,
-    recoveries,
-    replica_state,
-    run_policy,
-    run_state,
-    unreadable,
-)
+from lmres.observer.run import OVER, ReplicaState, RoleName, RunSnapshot, RunState, State, Unreadable
 from lmres.policy.schema import AUTO, Policy
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views
 from lmres.rendezvous.protocol.levels import LEVELS
@@ -78,10 +64,10 @@ class NodeStatus:
     """
 
     node_id: str
-    role: RoleName
-    slot: int | None
-    reason: str
-    taken_out: bool
+    role: RoleName = "joined"
+    slot: int | None = None
+    reason: str = ""
+    taken_out: bool = False
     ranks: tuple[int, ...] = ()
     host: str = ""
     kernel: str = ""
@@ -191,23 +177,18 @@ class RunStatus:
 def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
     """Return the status of the run. ``heartbeats``: by node id, as far as they were watched."""
     view = snapshot.view
-    config, plan, state, stop = view.config, view.newest_plan(), run_state(view), view.stop_request()
-    policy = run_policy(config)
+    config, plan, state, stop = view.config, view.newest_plan(), run.run_state(view), view.stop_request()
+    policy = run.run_policy(config)
     # The ranks are listed, so an absurd number counts as unknown.
     known = config is not None and 0 < config.local_world_size <= MAX_LOCAL_WORLD_SIZE
     size = config.local_world_size if config is not None and known else None
     groups, epoch = group_views(view), view.get(Epoch)
-    states = {own.group: replica_state(view, own) for own in groups if own.group is not None}
-    nodes = [_node(m, snapshot, heartbeats.get(m.node_id), size or 0) for m in all_members(view)]
+    states = {own.group: run.replica_state(view, own) for own in groups if own.group is not None}
+    nodes = [_node(m, snapshot, heartbeats.get(m.node_id), size or 0) for m in run.all_members(view)]
     step = max((n.step for n in nodes if n.role == "active" and n.step is not None), default=None)
-    nodes = [
-        replace(
-            n,
-            state=current_state(group_view(view, n.replica), state, n.role, n.state, step),
-            replica_state=states[n.replica] if n.replica is not None else None,
-        )
-        for n in nodes
-    ]
+    for at, n in enumerate(nodes):
+        vault = current_state(group_view(view, n.replica), state, n.role, n.state, step)
+        nodes[at] = replace(n, state=vault, replica_state=states[n.replica] if n.replica is not None else None)
     kept, is_over = [n.state for n in nodes if n.state is not None], state.name in OVER
     restorable = max(filter(None, (k.durable_step if is_over else k.safe_step for k in kept)), default=None)
     if is_over:  # the last heartbeats are older than the last plan, and the memory is given up
@@ -249,7 +230,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         ),
         refused=view.refused(),
         not_covered=(*_unprotected(nodes), *_not_covered(policy, nodes), *total_losses(policy, snapshot.store_host)),
-        unreadable=unreadable(snapshot),
+        unreadable=run.unreadable(snapshot),
         way_back=worst_resume([last_resume(own) for own in groups]) if can_return else LastResume(level="none"),
         lag=_lag(nodes),
         mode=mode,
@@ -278,7 +259,7 @@ def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[
     yield from _unprotected(nodes)
     is_running = status.state == "running"
     if is_running and policy is not None:
-        is_resuming = status.generation > 1 and not status.replicas and not recoveries(view, status.generation)
+        is_resuming = status.generation > 1 and not status.replicas and not run.recoveries(view, status.generation)
         yield "the new workers have not made a step yet" * is_resuming
         yield from _missing_state(status, policy) if Checkpointing.of(policy).enabled else ()
     absent = [r for r in status.replicas if r.state not in ("training", "finished")]
@@ -372,7 +353,7 @@ def _replicas(
             ReplicaStatus(
                 replica=group,
                 state=state,
-                reason=reason_of(next_decisions(view).get(group)) if has_news else "",
+                reason=run.reason_of(run.next_decisions(view).get(group)) if has_news else "",
                 starts=plan.starts,
                 generation=plan.generation,
                 nodes=names,
@@ -385,38 +366,28 @@ def _replicas(
 
 def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, size: int) -> NodeStatus:
     view = snapshot.view
-    role, entry = node_role(view, member), snapshot.leases.get(member.node_id)
+    role, entry = run.node_role(view, member), snapshot.leases.get(member.node_id)
     lease = entry.lease if entry is not None else None
     if lease is not None and lease.incarnation != member.incarnation:
         lease = None
     own = group_view(view, group_of(view, member.node_id) if role.slot is not None else None)
     plan, ready = own.newest_plan(), own.get(Ready, own.generation, member.node_id)
     exposed = own.get(Unprotected, own.generation, member.node_id) if role.name == "active" else None
-    return NodeStatus(
-        node_id=member.node_id,
+    return replace(
+        msgspec.convert(member, NodeStatus, from_attributes=True),
         role=role.name,
         slot=role.slot,
         reason=role.reason,
         taken_out=view.quarantine_reason(member.node_id) is not None,
         ranks=() if role.slot is None else tuple(range(role.slot * size, (role.slot + 1) * size)),
-        host=member.host,
-        kernel=member.kernel,
-        lmres=member.lmres,
-        torch=member.torch,
-        python=member.python,
-        address=member.address,
-        pulse_port=member.pulse_port,
-        pid=member.pid,
         clock_ahead_s=heartbeat.clock_ahead_s if heartbeat is not None else None,
         heartbeat_age_s=heartbeat.age_s if heartbeat is not None else None,
         heartbeat_moved=heartbeat.moved if heartbeat is not None else None,
         step=current_step(own, member.node_id, lease.step) if lease is not None and role.name == "active" else None,
         warm_workers=lease.warm if lease is not None else None,
         state=lease.keeping if lease is not None else None,
-        failure_domain=member.failure_domain,
         strikes=sum(s.node_id == member.node_id for s in plan.strikes) if plan is not None else 0,
         restarts_left=ready.restarts_left if ready is not None else None,
-        state_dir=member.state_dir,
         unprotected=exposed.reason if exposed is not None else "",
         replica=own.group,
         differences=differences(view).get(member.node_id, ()),
@@ -464,9 +435,8 @@ def total_losses(policy: Policy | None, store_host: str | None) -> list[str]:
     """Return the failures that would cost the whole run or its state. ``store_host``: None for etcd."""
     lines = []
     if policy is not None and Checkpointing.of(policy).enabled and policy.checkpoint.durable.directory is None:
-        lines.append(
-            "the state is only in memory: it is lost with the job or with all hosts (no checkpoint.durable.directory)"
-        )
+        lost = "it is lost with the job or with all hosts (no checkpoint.durable.directory)"
+        lines.append(f"the state is only in memory: {lost}")
     if store_host is not None:
         lines.append(f"the store is on one host, {store_host}: if that is lost, the run ends (store_type is not etcd)")
     return lines
@@ -481,9 +451,8 @@ def _not_covered(policy: Policy | None, nodes: Sequence[NodeStatus], *, only_mis
     elif not only_missing and (why := why_not_compared(policy)):
         lines.append(f"silent corruption is not detected, because {why}")
     if policy is None:
-        lines.append(
-            "no policy was given: lmres is not active inside the workers, and does not see exceptions and steps"
-        )
+        inactive = "lmres is not active inside the workers, and does not see exceptions and steps"
+        lines.append(f"no policy was given: {inactive}")
     if not keeps_state:
         when = "if all replicas are lost," if is_quorum else "after a failure"
         lines.append(f"training state is not kept: {when} the program starts from its own checkpoint, or at step 0")

@@ -77,5 +77,5 @@ def test_the_last_agent_is_not_killed(monkeypatch: pytest.MonkeyPatch, kind: str
     """The store would end with it, and that is no fault from which a run can recover."""
     last = SimpleNamespace(name="standby" if kind == "kill_standby" else "active")
     monkeypatch.setattr(DrillNodes, "_roles", lambda _: {"a": last, "b": SimpleNamespace(name="gone")})
-    nodes = DrillNodes(cluster=None, watch=None, names=("a", "b"), chance=random.Random(0), observer=None)
+    nodes = DrillNodes(cluster=None, prints_steps=True, names=("a", "b"), chance=random.Random(0), observer=None)
     assert nodes.plant(kind, 1, 1.0) is None

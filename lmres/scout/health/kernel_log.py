@@ -6,8 +6,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable
 
 from lmres.scout.health.rules import EVENT_STANDS_MS, Reading, one_line
 from lmres.scout.health.xids import read_gpu_message
@@ -25,33 +24,25 @@ _NONE_YET = re.compile(r"\b0 (?:UE|uncorrect)", re.IGNORECASE)
 _MEMORY = re.compile(r"EDAC|Memory failure|memory", re.IGNORECASE)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LogFinding:
-    """``killed``: pids that the kernel killed because memory ran out, numbered in the kernel's own pid namespace."""
-
-    reading: Reading
-    killed: tuple[int, ...] = ()
+def killed_pids(lines: Iterable[str]) -> list[int]:
+    """Return the processes that the kernel killed because memory ran out, numbered in its own pid namespace."""
+    return [int(found[1]) for found in map(_OOM.search, lines) if found]
 
 
-def judge_lines(lines: Collection[str], checks: Collection[str]) -> LogFinding:
+def judge_lines(lines: Collection[str], checks: Collection[str]) -> Reading:
     """Judge new messages, without their prefix and in order. ``checks``: the parts of the host to judge."""
     faults: list[str] = []
     notes: list[str] = []
-    killed: list[int] = []
     for line in lines:
-        if out_of_memory := _OOM.search(line):
-            killed.append(int(out_of_memory[1]))
-        elif message := read_gpu_message(line):
+        if message := read_gpu_message(line):
             severity, words = message
             if severity != "harmless" and "gpu" in checks:
                 (faults if severity == "fault" else notes).append(one_line(words))
-        elif _UNCORRECTED.search(line) and not _NONE_YET.search(line):
+        elif _UNCORRECTED.search(line) and not _NONE_YET.search(line) and not _OOM.search(line):
             part = "memory" if _MEMORY.search(line) else "cpu"
             faults += [one_line(line)] if part in checks else []
     if faults:
-        reading = Reading(check=CHECK, status="unfit", found=faults[0], fact=True, lasting_ms=EVENT_STANDS_MS)
-    elif notes:
-        reading = Reading(check=CHECK, found=notes[0], warning=notes[0])
-    else:
-        reading = Reading(check=CHECK, found=f"nothing of concern in {counted(len(lines), 'new line')}")
-    return LogFinding(reading=reading, killed=tuple(killed))
+        return Reading(check=CHECK, status="unfit", found=faults[0], fact=True, lasting_ms=EVENT_STANDS_MS)
+    if notes:
+        return Reading(check=CHECK, found=notes[0], warning=notes[0])
+    return Reading(check=CHECK, found=f"nothing of concern in {counted(len(lines), 'new line')}")

@@ -97,14 +97,6 @@ class Network:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Clock:
-    """The wall clock and the monotonic clock at the same moment."""
-
-    wall_ms: int
-    monotonic_ms: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Gpu:
     """``lost``: why the device does not answer. ``uncorrected``: memory errors since the driver was loaded.
     ``recovery_action``: a key of ``RECOVERY_ACTIONS``, or 0. ``links_up``: the NVLinks that are up. Values that the
@@ -227,11 +219,11 @@ def network_reading(before: Network | None, now: Network) -> Reading:
     return Reading(check="network", found=found)
 
 
-def clock_reading(before: Clock | None, now: Clock) -> Reading:
-    """Warn about clock jumps. They are never unfit: only people rely on the wall clock, to read times of events."""
-    if before is None:
+def clock_reading(before_ms: int | None, now_ms: int) -> Reading:
+    """Warn if the offset of the wall clock jumps. That is never unfit: only people rely on it, to read times."""
+    if before_ms is None:
         return Reading(check="clock", found="nothing to compare with yet")
-    jumped = (now.wall_ms - before.wall_ms) - (now.monotonic_ms - before.monotonic_ms)
+    jumped = now_ms - before_ms
     warning = f"the wall clock jumped by {jumped / 1000:+.1f} s" if abs(jumped) > CLOCK_JUMP_MS else ""
     return Reading(check="clock", found=warning or "no jumps", warning=warning)
 
@@ -366,9 +358,6 @@ class Judge:
     def fitness(self) -> Fitness:
         reasons = {name: f"{name}: {c.reason}" for name, c in sorted(self._checks.items()) if c.reason is not None}
         return Fitness(fit=not reasons, reason=one_line("; ".join(reasons.values())), failed=frozenset(reasons))
-
-
-# -- words ------------------------------------------------------------------------------------------------------------
 
 
 def one_line(text: str) -> str:

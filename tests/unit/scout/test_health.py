@@ -4,7 +4,6 @@ import pytest
 
 from lmres.scout.health import rules as health
 from lmres.scout.health.rules import (
-    Clock,
     Cpu,
     Disk,
     Fitness,
@@ -135,10 +134,10 @@ def test_counters_of_different_interfaces_are_not_compared() -> None:
 
 
 def test_a_clock_jump_is_only_a_warning() -> None:
-    before = Clock(wall_ms=1_000_000, monotonic_ms=500)
-    back = clock_reading(before, Clock(wall_ms=1_000_000, monotonic_ms=5_500))
+    before = 1_000_000 - 500
+    back = clock_reading(before, 1_000_000 - 5_500)
     assert back.status == "fit" and mentions(back.warning, "clock", "-5.0 s")
-    slewed = clock_reading(before, Clock(wall_ms=1_005_400, monotonic_ms=5_500))
+    slewed = clock_reading(before, 1_005_400 - 5_500)
     assert (slewed.status, slewed.warning) == ("fit", "")
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lmres.scout.health.kernel_log import judge_lines
+from lmres.scout.health.kernel_log import judge_lines, killed_pids
 from lmres.scout.health.rules import EVENT_STANDS_MS
 
 ALL = ("memory", "disk", "cpu", "gpu", "network")
@@ -26,32 +26,32 @@ OLD_OOM = "Out of memory: Kill process 77 (python) score 900 or sacrifice child"
     "line", [LOST, CHECK, UNCORRECTED, POISON, LOST.replace("79", "48"), LOST.replace("79", "119")]
 )
 def test_faults_of_the_hardware(line: str) -> None:
-    reading = judge_lines(["usb 1-1: new device", line], ALL).reading
+    reading = judge_lines(["usb 1-1: new device", line], ALL)
     assert (reading.check, reading.status, reading.fact) == ("kernel", "unfit", True)
     assert reading.lasting_ms == EVENT_STANDS_MS
     assert reading.found
 
 
 def test_a_pending_row_remap_is_only_a_warning() -> None:
-    reading = judge_lines([REMAP], ALL).reading
+    reading = judge_lines([REMAP], ALL)
     assert reading.status == "fit" and "Xid 63" in reading.warning
 
 
 def test_only_the_chosen_parts_are_judged() -> None:
-    assert judge_lines([LOST], ("memory", "cpu")).reading.status == "fit"
-    assert judge_lines([UNCORRECTED], ("gpu", "cpu")).reading.status == "fit"
-    assert judge_lines([CHECK], ("cpu",)).reading.status == "unfit"
+    assert judge_lines([LOST], ("memory", "cpu")).status == "fit"
+    assert judge_lines([UNCORRECTED], ("gpu", "cpu")).status == "fit"
+    assert judge_lines([CHECK], ("cpu",)).status == "unfit"
 
 
 def test_the_first_fault_is_named() -> None:
-    reading = judge_lines([REMAP, UNCORRECTED, LOST], ALL).reading
+    reading = judge_lines([REMAP, UNCORRECTED, LOST], ALL)
     assert reading.found.startswith("EDAC MC0: 1 UE")
 
 
 def test_pids_that_the_kernel_killed() -> None:
-    found = judge_lines([OOM, GROUP_OOM, OLD_OOM, "oom-kill:constraint=CONSTRAINT_MEMCG,task=python,pid=5,uid=0"], ALL)
-    assert found.killed == (4242, 4243, 77)
-    assert found.reading.status == "fit", "it says nothing about the host"
+    lines = [OOM, GROUP_OOM, OLD_OOM, "oom-kill:constraint=CONSTRAINT_MEMCG,task=python,pid=5,uid=0"]
+    assert killed_pids(lines) == [4242, 4243, 77]
+    assert judge_lines(lines, ALL).status == "fit", "it says nothing about the host"
 
 
 XID = "NVRM: Xid (PCI:0000:9b:00): "
@@ -93,5 +93,5 @@ LINES = {
 
 @pytest.mark.parametrize(("kind", "line"), [(kind, line) for kind, lines in LINES.items() for line in lines])
 def test_which_lines_are_a_fault_a_warning_or_harmless(kind: str, line: str) -> None:
-    reading = judge_lines([line], ALL).reading
+    reading = judge_lines([line], ALL)
     assert (reading.status, bool(reading.warning)) == ("unfit" if kind == "fault" else "fit", kind == "warning")

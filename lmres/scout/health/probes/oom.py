@@ -12,7 +12,7 @@ import contextlib
 import threading
 from pathlib import Path
 
-from lmres.scout.health.kernel_log import judge_lines
+from lmres.scout.health.kernel_log import killed_pids
 from lmres.scout.health.probes.readers import CannotRead, KernelLog
 from lmres.system import cgroups
 
@@ -81,7 +81,7 @@ class OomWatch:
         if self._log is None:
             return
         try:
-            self._killed.update(judge_lines(self._log.lines(), ()).killed)
+            self._killed.update(killed_pids(self._log.lines()))
         except CannotRead:
             self._log.close()
             self._log = None

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 
 from lmres.scout.health import rdma
-from lmres.scout.health.rules import Clock, Cpu, Disk, MemoryReading, Network
+from lmres.scout.health.rules import Cpu, Disk, MemoryReading, Network
 from lmres.system import cgroups
 
 CPUS = Path("/sys/devices/system/cpu")
@@ -117,11 +117,11 @@ def read_driver(modules: Path = Path("/sys/module")) -> str:
     return next((_text(file).strip() for file in files if file.exists()), "none")
 
 
-def read_clock() -> Clock:
-    """Read the monotonic clock before and after the wall clock, so that a pause in between is not taken for a jump."""
-    before = time.monotonic_ns()
-    wall = time.time_ns()
-    return Clock(wall_ms=wall // 1_000_000, monotonic_ms=(before + time.monotonic_ns()) // 2_000_000)
+def read_clock() -> int:
+    """Return the milliseconds by which the wall clock is ahead of the monotonic one. That is read before and after it,
+    so that a pause in between is not taken for a jump."""
+    before, wall = time.monotonic_ns(), time.time_ns()
+    return (wall - (before + time.monotonic_ns()) // 2) // 1_000_000
 
 
 class KernelLog:

@@ -51,7 +51,7 @@ class Checks:
         self.timeout_s = max(settings.interval_s, LEAST_TIMEOUT_S)
         self._cpu: rules.Cpu | None = None
         self._network: rules.Network | None = None
-        self._clock: rules.Clock | None = None
+        self._clock: int | None = None
         self._gpus: Gpus | None = None
         self._seen_gpus: tuple[rules.Gpu, ...] = ()
         self._log: readers.KernelLog | None = None
@@ -122,7 +122,7 @@ class Checks:
     def _read_log(self) -> Reading:
         if self._log is None:
             self._log = readers.KernelLog()
-        return kernel_log.judge_lines(self._log.lines(), self._checks).reading
+        return kernel_log.judge_lines(self._log.lines(), self._checks)
 
     def _ports(self) -> Reading:
         ports = readers.read_ports()
