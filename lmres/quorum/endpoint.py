@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import re
 import sys
 import uuid
 from dataclasses import dataclass, replace
@@ -15,12 +16,11 @@ import torch.distributed as dist
 from lmres.adapters.runtime import agent_link
 from lmres.errors import ConfigError, StoreLost
 from lmres.quorum.collectives import gloo
-from lmres.quorum.collectives.device_group import DeviceGroup
+from lmres.quorum.collectives.device import DeviceGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.states import ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.lighthouse.address import ADDRESS, host_and_port
-from lmres.quorum.lighthouse.client import CONF, settings_of
+from lmres.quorum.lighthouse.client import ADDRESS, CONF, host_and_port, settings_of
 from lmres.quorum.lighthouse.quorums import LighthouseSettings
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.heartbeat_main import INTERVAL_S
@@ -64,6 +64,23 @@ class RankPlace:
     local_store: dist.Store | None
 
 
+def place_of(
+    replica_id: str | None, rank: int | None, ranks: int | None, store_addr: str | None, store_port: int | None
+) -> RankPlace:
+    """Return where this process is. torchrun's variables say what is not given."""
+    rank = rank if rank is not None else int(os.environ.get("RANK", "0"))
+    ranks = ranks if ranks is not None else int(os.environ.get("WORLD_SIZE", "1"))
+    local_store = None
+    if ranks > 1:
+        host, port = store_addr or os.environ["MASTER_ADDR"], store_port or int(os.environ["MASTER_PORT"])
+        attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun keeps this store for all attempts
+        found = dist.TCPStore(host, port, is_master=False, wait_for_workers=False)
+        nth = found.add(f"lmres/quorum/{attempt}/managers of {rank}", 1)  # this may not be the first one
+        local_store = dist.PrefixStore(f"lmres/quorum/{attempt}/{nth}", found)
+    digits = re.search(r"\d+$", replica_id or "")
+    return RankPlace(slot=int(digits[0]) if digits else -1, rank=rank, ranks=ranks, local_store=local_store)
+
+
 def join_replicas(
     place: RankPlace,
     store: Store,
@@ -80,27 +97,22 @@ def join_replicas(
 ) -> Replicas:
     """Return this process's place among the replicas. It is no member until ``Replicas.enter``.
 
-    Args:
-        place: Where this process is.
-        store: The run's store.
-        keys: Those of the run.
-        address: This host's, for the other replicas.
-        rules: How the replicas train together.
-        timeout_s: How long a replica may be silent before the others continue without it.
-        takes_over: A replica that still runs in this slot is replaced.
-        deletes: The last replica deletes the records of the run when it leaves.
-        ports: Where the heartbeat may listen.
-        secret_file: Has the secret with which states are signed.
-        lost_after_s: How long a change of the members waits for the store before this process ends.
+    ``address`` is this host's for the other replicas, and the heartbeat listens on one of ``ports`` there. States are
+    signed with the secret in ``secret_file``. ``Membership`` explains the other arguments.
     """
     gloo.local_address = address
     if (session := agent_link.current()) is not None:
         gloo.on_wait = session.mark_progress
     life, heartbeat, local = uuid.uuid4().hex, Heartbeat(address, ports), None
     pulses: tuple[str, ...] = (heartbeat.address,)
-    if place.local_store is not None:
-        life, pulses = _introduce(place, place.local_store, life, heartbeat.address)
-        local = DeviceGroup(dist.PrefixStore("local", place.local_store), place.rank, place.ranks)
+    if (shared := place.local_store) is not None:  # the ranks exchange their incarnation and their heartbeats
+        shared.set_timeout(timedelta(seconds=_TIMEOUT_S))
+        shared.set(f"pulse/{place.rank}", heartbeat.address)
+        if place.rank == 0:
+            shared.set("life", life)
+        life = shared.get("life").decode()
+        pulses = tuple(shared.get(f"pulse/{rank}").decode() for rank in range(place.ranks))
+        local = DeviceGroup(dist.PrefixStore("local", shared), place.rank, place.ranks)
         local.outlast_stops()
     me = EpochMember(slot=place.slot, life=life, pulses=pulses)
     groups = f"{keys.quorum}groups/"
@@ -149,7 +161,6 @@ def connect_replica(
     """Connect to the store at ``LMRES_QUORUM_ENDPOINT``, which agents set, or else to the lighthouse.
 
     Args:
-        place: Where this process is.
         rules: How the replicas train together. A lighthouse may ask for more replicas.
         timeout_s: How long a replica may be silent. A lighthouse may allow less.
         lighthouse: Its address, ``TORCHFT_LIGHTHOUSE`` by default.
@@ -213,12 +224,3 @@ def leave(replicas: Replicas, *, has_failed: bool = False) -> None:
         replicas.finish()
     replicas.membership.leave(has_finished=has_finished)
     replicas.stop()
-
-
-def _introduce(place: RankPlace, store: dist.Store, life: str, heartbeat: str) -> tuple[str, tuple[str, ...]]:
-    """Return the incarnation of this replica and the heartbeats of all its ranks, which they exchange."""
-    store.set_timeout(timedelta(seconds=_TIMEOUT_S))
-    store.set(f"pulse/{place.rank}", heartbeat)
-    if place.rank == 0:
-        store.set("life", life)
-    return store.get("life").decode(), tuple(store.get(f"pulse/{rank}").decode() for rank in range(place.ranks))

@@ -1,20 +1,16 @@
 """Decide which replicas take part in the collectives, and what happens to a collective that a death has interrupted.
 
-A *replica* is a copy of the model with all its ranks. It holds a slot. An *epoch* is a committed list of the living
-replicas. A *unit* is one collective of the program, or all gradient buckets of one backward. Each process group of the
-program counts its units, and all replicas count alike. When the epoch changes, one rule holds:
-
-    A unit that any living replica has finished is finished for all. Any other is done again by the living ones.
-
-So all replicas always get the same results, and no step is undone. No replica can finish a unit that a living one has
-not begun. So two replicas differ by at most one unit.
+The README of the package has the words and the rule. Each process group of the program counts its units, and all
+replicas count alike. No replica can finish a unit that a living one has not begun, so two differ by at most one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, fields, replace
 from enum import IntEnum
+
+import msgspec
 
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
 
@@ -31,8 +27,7 @@ MAX_GROUPS = 64
 def joined(epoch: Epoch | None, newcomer: EpochMember) -> Epoch:
     """Return the epoch in which the newcomer takes part. It replaces an earlier incarnation in its slot. With slot -1
     it gets the lowest free one."""
-    if epoch is None:
-        epoch = Epoch(number=0, members=())
+    epoch = epoch or Epoch(number=0, members=())
     finished = tuple(slot for slot in epoch.finished if slot != newcomer.slot)  # the last one there has failed
     if newcomer.slot < 0:
         free = next(slot for slot in range(len(epoch.members) + 1) if slot not in epoch.slots)
@@ -170,7 +165,6 @@ class MemberProgress:
     holds: HeldState
     can_give: bool
     step: int
-    finished: tuple[int, ...]
     is_in_loop: bool = False
     is_far: bool = False
     compares_every: int = 1
@@ -178,30 +172,19 @@ class MemberProgress:
     precopy: PreCopy = PreCopy.NONE
     batches: int = 0
     missed: int = 0
+    finished: tuple[int, ...]
 
     def as_row(self) -> list[int]:
         """Return the fields as numbers. The rows of all members have the same length."""
-        flags = self.holds, self.precopy, self.can_give, self.is_in_loop, self.is_far
-        counts = self.step, self.compares_every, self.patience_ms, self.batches, self.missed
-        return [*flags, *counts, *self.finished, *[0] * (MAX_GROUPS - len(self.finished))]
+        *numbers, finished = astuple(self)
+        return [*numbers, *finished, *[0] * (MAX_GROUPS - len(finished))]
 
     @staticmethod
     def of(row: Sequence[int]) -> MemberProgress:
         """Return the progress for which ``as_row`` has returned this."""
-        holds, precopy, can_give, is_in_loop, is_far, step, every, patience_ms, batches, missed, *finished = row
-        return MemberProgress(
-            holds=HeldState(holds),
-            can_give=bool(can_give),
-            step=step,
-            finished=tuple(finished),
-            is_in_loop=bool(is_in_loop),
-            is_far=bool(is_far),
-            compares_every=every,
-            patience_ms=patience_ms,
-            precopy=PreCopy(precopy),
-            batches=batches,
-            missed=missed,
-        )
+        names = (each.name for each in fields(MemberProgress))
+        values = *row[:-MAX_GROUPS], row[-MAX_GROUPS:]
+        return msgspec.convert(dict(zip(names, values, strict=True)), MemberProgress, strict=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -293,34 +276,24 @@ def agree(progress: Sequence[MemberProgress]) -> Agreement:
     orders = _hand_overs({i: progress[i].finished for i in able})
     newest = tuple(map(max, zip(*(progress[i].finished for i in able), strict=True)))
     senders = [i for i in able if progress[i].can_give and progress[i].finished == newest]
-    agreed = Agreement(hand_overs=orders, present=tuple(able))
     if not receivers or not senders:
-        return agreed
+        return Agreement(hand_overs=orders, present=tuple(able))
     # The sender of a pre-copy has its digests already, but can not begin another one.
     ends_precopy = any(progress[i].precopy is PreCopy.RECEIVED for i in receivers)
     sender = min(senders, key=lambda i: (progress[i].precopy is PreCopy.SENDING) != ends_precopy)
-    return _with_newcomers(agreed, progress[sender], sender, {i: progress[i] for i in receivers})
-
-
-def _with_newcomers(
-    agreed: Agreement, offer: MemberProgress, sender: int, new: Mapping[int, MemberProgress]
-) -> Agreement:
-    """Add what the sender, whose progress is ``offer``, sends to the ``new`` members."""
+    offer, new = progress[sender], {i: progress[i] for i in receivers}
     far = [i for i in new if offer.holds is HeldState.TRAINED and new[i].is_far]
     asking = [i for i in new if i not in far and new[i].precopy is PreCopy.READY and offer.precopy is not PreCopy.NONE]
     near = tuple(i for i in new if i not in far and i not in asking)
-    return replace(
-        agreed,
-        present=tuple(sorted((*agreed.present, *near))),
+    has_digests = (i for i in near if new[i].precopy is PreCopy.RECEIVED and new[i].step == offer.step)
+    return Agreement(
+        hand_overs=orders,
+        present=tuple(sorted((*able, *near))),
         sender=sender,
         receivers=near,
         far=(*far, *asking),
         linked=asking[0] if asking and offer.precopy is PreCopy.READY else None,
-        with_digests=tuple(
-            i
-            for i in near
-            if new[i].precopy is PreCopy.RECEIVED and new[i].step == offer.step and offer.holds is HeldState.TRAINED
-        ),
+        with_digests=tuple(has_digests) if offer.holds is HeldState.TRAINED else (),
     )
 
 

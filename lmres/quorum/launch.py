@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import msgspec
+
 from lmres.errors import ConfigError
 from lmres.link.environment import REPLICA_VARIABLE
 from lmres.policy.paths import escaped
 from lmres.policy.schema import Policy, Quorum
-from lmres.quorum.corruption.search import SearchSettings
 from lmres.quorum.endpoint import ENDPOINT, RUN
-from lmres.quorum.lighthouse.address import ADDRESS
-from lmres.quorum.lighthouse.client import CONF
-from lmres.quorum.transparent.worker import ReplicaSettings
+from lmres.quorum.lighthouse.client import ADDRESS, CONF
+from lmres.quorum.transparent.worker import ReplicaSettings, attach
 from lmres.rendezvous.options import PATH_KEYS, AgentOptions
 from lmres.system.listen import ANY
 
@@ -40,23 +42,11 @@ def replica_env(options: AgentOptions, policy: Policy, address: str, group: int)
             "REPLICA_GROUP_ID": str(group),
             "NUM_REPLICA_GROUPS": str(options.max_nodes // quorum.replica_nodes),
         }
-    settings = ReplicaSettings(
-        run=options.run_key,
-        nodes=quorum.replica_nodes,
-        store=options.store,
-        address=address,
-        ports=options.ports,
-        least=quorum.min_replicas,
-        algorithm=quorum.algorithm,
-        sync_every=quorum.sync_every,
-        backend=quorum.backend,
-        timeout_s=policy.heartbeat.timeout_s,
-        adapter=policy.adapter,
-        log_level=policy.observe.log_level,
-        search=SearchSettings.of(policy),
-    )
+    policy = replace(policy, observe=replace(policy.observe, webhook=None))  # it may be secret
+    settings = ReplicaSettings(options.run_key, options.store, address, options.ports, policy)
+    value = f"{attach.__module__}:{attach.__name__} {msgspec.json.encode(settings).decode()}"
     starts_itself = policy.workers.resume == "env"  # only then the program may know the stored step
-    return {REPLICA_VARIABLE: settings.encode(), **({} if starts_itself else first)}
+    return {REPLICA_VARIABLE: value, **({} if starts_itself else first)}
 
 
 def conf_of_replicas(options: AgentOptions) -> str:

@@ -5,18 +5,20 @@ Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105. Streaming DiLoCo,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
 from torch import nn
-from torch.utils.hooks import RemovableHandle
+from torch._utils import _flatten_dense_tensors, _take_tensors, _unflatten_dense_tensors
 
 from lmres.adapters.runtime import agent_link
 from lmres.quorum.collectives.device import on_host_like
-from lmres.quorum.collectives.reductions import local_part
+from lmres.quorum.collectives.reductions import local_part, sharded_like
+from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.manager import Manager
-from lmres.quorum.outer_step import outer_step
 
 _Self = TypeVar("_Self", bound="_AfterStep")
 
@@ -27,23 +29,27 @@ def extract_local_tensor(tensor: torch.Tensor) -> torch.Tensor:
 
 
 class _AfterStep:
-    """Calls a function after each step of an optimizer, within a ``with`` block."""
+    """Counts the steps of an optimizer within a ``with`` block, and calls ``_after_step`` after each."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, call: Callable[[], None]) -> None:
-        self._optimizer, self._call = optimizer, call
-        self._hook: RemovableHandle = None
+    def __init__(self, manager: Manager, optimizer: torch.optim.Optimizer) -> None:
+        self._manager, self._optimizer = manager, optimizer
+        self._local_step = 0
 
     def __enter__(self: _Self) -> _Self:
         self._hook = self._optimizer.register_step_post_hook(self._stepped)
         return self
 
+    def __exit__(self, *error: object) -> None:
+        self._hook.remove()
+
     def _stepped(self, *_: object) -> None:
         if (worker := agent_link.current()) is not None:  # the agent counts the manager's steps, which are rare here
             worker.mark_progress()
-        self._call()
+        self._local_step += 1
+        self._after_step()
 
-    def __exit__(self, *error: object) -> None:
-        self._hook.remove()
+    def _after_step(self) -> None:
+        raise NotImplementedError
 
 
 class LocalSGD(_AfterStep):
@@ -62,13 +68,10 @@ class LocalSGD(_AfterStep):
     def __init__(self, manager: Manager, model: nn.Module, optimizer: torch.optim.Optimizer, sync_every: int) -> None:
         if sync_every < 1:
             raise ValueError(f"sync_every must be at least 1, found {sync_every}")
-        super().__init__(optimizer, self._after_step)
-        self._manager, self._model = manager, model
-        self._sync_every = sync_every
-        self._local_step = 0
+        super().__init__(manager, optimizer)
+        self._model, self._sync_every = model, sync_every
 
     def _after_step(self) -> None:
-        self._local_step += 1
         if self._local_step >= self._sync_every:
             self.sync()
 
@@ -85,116 +88,26 @@ class LocalSGD(_AfterStep):
         self._local_step = 0
 
 
+@dataclass(slots=True)
 class _Fragment:
-    """A part of the model that is averaged at once.
+    """A part of the model that is averaged at once. ``original_parameters`` are the global parameters, equal on all
+    replicas: those after the last average."""
 
-    ``original_parameters`` are the global parameters, equal on all replicas: those after the last average.
-    """
-
-    def __init__(
-        self,
-        manager: Manager,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        *,
-        device: torch.device | None,
-        bucket_bytes: int,
-        alpha: float,
-        pins: bool,
-        quantizes: bool,
-    ) -> None:
-        self._manager, self._model, self._outer = manager, model, optimizer
-        self._bucket_bytes, self._alpha, self._quantizes = bucket_bytes, alpha, quantizes
-        device = torch.device(device or "cpu")
-        self.original_parameters = {
-            name: on_host_like(local_part(parameter))
-            if pins and device.type == "cpu"
-            else torch.empty_like(local_part(parameter), device=device)
-            for name, parameter in model.named_parameters()
-        }
-        self._grads: dict[str, torch.Tensor] = {}
-        self._finish: list[Callable[[], None]] = []
-        self.save_parameters()
+    model: nn.Module
+    outer: torch.optim.Optimizer
+    original_parameters: dict[str, torch.Tensor]
 
     def state(self) -> object:
-        return {"original_parameters": self.original_parameters, "outer_optimizer": self._outer.state_dict()}
+        return {"original_parameters": self.original_parameters, "outer_optimizer": self.outer.state_dict()}
 
     def load(self, state: dict[str, Any]) -> None:
         for name, parameter in state["original_parameters"].items():
             self.original_parameters[name].copy_(parameter)
-        self._outer.load_state_dict(state["outer_optimizer"])
+        self.outer.load_state_dict(state["outer_optimizer"])
 
-    def save_parameters(self) -> None:
-        """Take the model's parameters as the global ones."""
-        for name, parameter in self._model.named_parameters():
-            self.original_parameters[name].copy_(local_part(parameter))
-
-    def prepare_sync(self) -> None:
-        """Start to average how far the replicas have moved since the last average."""
-        self._save_grads()
-        self._average_grads()
-
-    def _save_grads(self) -> None:
-        for name, parameter in self._model.named_parameters():
-            local = local_part(parameter)
-            self._grads[name] = self.original_parameters[name].to(local.device) - local
-
-    def _average_grads(self) -> None:
-        for bucket in _buckets(self._grads.values(), self._bucket_bytes):
-            self._finish.append(_mean_of(self._manager, bucket, quantizes=self._quantizes))
-
-    def _set_grads(self) -> None:
-        while self._finish:
-            self._finish.pop(0)()
-        for name, parameter in self._model.named_parameters():
-            gradient = self._grads.pop(name)
-            if hasattr(parameter, "to_local"):
-                parameter.grad = torch.zeros_like(parameter)
-                local_part(parameter.grad).copy_(gradient)
-            else:
-                parameter.grad = gradient
-
-    def perform_sync(self) -> None:
-        """Step from the global parameters along the mean, and mix in the local ones."""
-        self._outer.zero_grad()  # it may also have other fragments, whose gradients differ between the replicas
-        self._set_grads()
-        common = [self.original_parameters[name] for name, _ in self._model.named_parameters()]
-        outer_step(lambda: list(map(local_part, self._model.parameters())), common, self._step, self._alpha)
-        self._outer.zero_grad()
-
-    def _step(self) -> bool:
-        commits = self._manager.should_commit()
-        if commits:
-            self._outer.step()
-        return commits
-
-
-def _buckets(tensors: Iterable[torch.Tensor], limit_bytes: int) -> list[list[torch.Tensor]]:
-    """Group tensors of one type, so that fewer collectives are needed."""
-    found: list[list[torch.Tensor]] = []
-    size = 0
-    for tensor in tensors:
-        own = tensor.numel() * tensor.element_size()
-        if not found or size + own > limit_bytes or found[-1][0].dtype != tensor.dtype:
-            found.append([])
-            size = 0
-        found[-1].append(tensor)
-        size += own
-    return found
-
-
-def _mean_of(manager: Manager, tensors: list[torch.Tensor], *, quantizes: bool) -> Callable[[], None]:
-    """Start to average tensors. The returned function waits for the result and writes it into them."""
-    flat = torch.cat([tensor.reshape(-1) for tensor in tensors]) if len(tensors) > 1 else tensors[0]
-    work = manager.allreduce(flat, should_quantize=quantizes)
-
-    def finish() -> None:
-        work.wait()
-        if len(tensors) > 1:
-            for tensor, part in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
-                tensor.copy_(part.view_as(tensor))
-
-    return finish
+    def pairs(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Return each local parameter with the global one. An optimizer may give the first new memory."""
+        return [(local_part(each), self.original_parameters[name]) for name, each in self.model.named_parameters()]
 
 
 class DiLoCo(_AfterStep):
@@ -247,35 +160,56 @@ class DiLoCo(_AfterStep):
             raise ValueError(f"fragment_sync_delay must be below {sync_every // parts}, found {fragment_sync_delay}")
         if not 0 <= fragment_update_alpha <= 1:
             raise ValueError(f"fragment_update_alpha must be from 0 to 1, found {fragment_update_alpha}")
-        super().__init__(inner_optimizer, self._after_step)
-        self._manager = manager
+        super().__init__(manager, inner_optimizer)
         self._every, self._delay = sync_every // parts, fragment_sync_delay
-        self._local_step = 0
-        self._fragments = [
-            _Fragment(
-                manager,
-                model,
-                optimizer,
-                device=backup_device,
-                bucket_bytes=(bucket_cap_mb or 1024) * 2**20 if use_bucketization else 0,
-                alpha=fragment_update_alpha,
-                pins=pin_memory,
-                quantizes=should_quantize,
-            )
-            for model, optimizer in zip(model_fragments, outer, strict=True)
-        ]
-        for i, fragment in enumerate(self._fragments):
+        self._bucket_bytes = (bucket_cap_mb or 1024) * 2**20 if use_bucketization else 0
+        self._alpha, self._quantizes = fragment_update_alpha, should_quantize
+        self._gradients: list[torch.Tensor] = []
+        self._buckets: list[tuple[list[torch.Tensor], torch.Tensor, LaterWork]] = []
+        self._fragments: list[_Fragment] = []
+        device = torch.device(backup_device or "cpu")
+        like = on_host_like if pin_memory and device.type == "cpu" else partial(torch.empty_like, device=device)
+        for i, (model, optimizer) in enumerate(zip(model_fragments, outer, strict=True)):
+            copies = {name: like(local_part(each)).copy_(local_part(each)) for name, each in model.named_parameters()}
+            self._fragments.append(fragment := _Fragment(model, optimizer, copies))
             manager.register_state_dict_fn(f"fragment {i}", fragment.load, fragment.state)
 
     def _after_step(self) -> None:
-        self._local_step += 1
         if self._local_step == self._every - self._delay:
             self._manager.start_quorum()
-            self._current().prepare_sync()
+            self._start_average(self._current())
         if self._local_step == self._every:
-            self._current().perform_sync()
+            self._outer_step(self._current())
             self._local_step = 0
 
     def _current(self) -> _Fragment:
         """Return the fragment whose turn it is. All replicas count the same steps."""
         return self._fragments[self._manager.current_step() % len(self._fragments)]
+
+    def _start_average(self, fragment: _Fragment) -> None:
+        """Start to average how far the replicas have moved since the last average."""
+        self._gradients = [common.to(own.device) - own for own, common in fragment.pairs()]
+        for bucket in _take_tensors(self._gradients, self._bucket_bytes):
+            flat = _flatten_dense_tensors(bucket)
+            self._buckets.append((bucket, flat, self._manager.allreduce(flat, should_quantize=self._quantizes)))
+
+    def _outer_step(self, fragment: _Fragment) -> None:
+        """Step from the global parameters along the mean, and mix in the local ones."""
+        fragment.outer.zero_grad()  # it may also have other fragments, whose gradients differ between the replicas
+        while self._buckets:
+            bucket, flat, work = self._buckets.pop(0)
+            work.wait()
+            for gradient, mean in zip(bucket, _unflatten_dense_tensors(flat, bucket), strict=True):
+                gradient.copy_(mean)
+        for parameter in fragment.model.parameters():
+            parameter.grad = sharded_like(parameter, self._gradients.pop(0))
+        former = [own.clone() for own, _ in fragment.pairs()] if self._alpha else []
+        for own, common in fragment.pairs():
+            own.copy_(common)
+        if self._manager.should_commit():
+            fragment.outer.step()
+            for own, common in fragment.pairs():
+                common.copy_(own)
+            for (own, _), before in zip(fragment.pairs(), former, strict=False):
+                own.lerp_(before, self._alpha)
+        fragment.outer.zero_grad()

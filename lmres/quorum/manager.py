@@ -7,7 +7,9 @@ the others begin a step.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import logging
+import os
 import threading
 import zlib
 from collections.abc import Callable
@@ -22,29 +24,37 @@ import torch.distributed as dist
 from lmres.adapters.replica.manager_snapshots import ManagerSnapshots, leave_state_to_manager
 from lmres.adapters.runtime import agent_link
 from lmres.errors import ConfigError, ProgramError
+from lmres.policy.messages import shown
+from lmres.policy.values import number
 from lmres.quorum.checkpointing import CheckpointTransport, PGTransport
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
 from lmres.quorum.collectives.nccl import NcclUse
-from lmres.quorum.collectives.overdue import watch
 from lmres.quorum.collectives.program_group import in_backward
 from lmres.quorum.collectives.reductions import Reduction, Reductions
 from lmres.quorum.collectives.states import Entering, ReplicaRules
-from lmres.quorum.collectives.works import LaterWork, with_default
-from lmres.quorum.endpoint import connect_replica, leave
+from lmres.quorum.collectives.works import LaterWork
+from lmres.quorum.endpoint import connect_replica, leave, place_of
 from lmres.quorum.epoch import HeldState
-from lmres.quorum.manager_arguments import WorldSizeMode, check_supported, is_usable, name_needless, place_of, seconds
-from lmres.quorum.manager_state import ManagerState
-from lmres.quorum.manager_transport import GivenTransport
-from lmres.quorum.process_group import TIMEOUT, ProcessGroup, own_timeout, uses_nccl
+from lmres.quorum.manager_state import GivenTransport, ManagerState
+from lmres.quorum.process_group import TIMEOUT, ProcessGroup, ProcessGroupNCCL, unwrapped
+from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
 
 JOIN_S = 1.0
 """How long a step waits for a replica that has begun to join, unless a lighthouse allows more."""
+_OVERDUE_TURN_S = 0.5
 _NO_DIGEST = -1 << 40
 """Of a rank that has averaged nothing. Less than any other one, with any sign."""
 _T = TypeVar("_T")
+
+
+class WorldSizeMode(Enum):
+    """How many replicas count in a mean. Only DYNAMIC, all living ones, is supported."""
+
+    DYNAMIC = 0
+    FIXED_WITH_SPARES = 1
 
 
 class _Phase(Enum):
@@ -106,9 +116,6 @@ class Manager:
         TimeoutError: The lighthouse does not answer.
     """
 
-    first: object = None
-    """The optimizer that begins each step."""
-
     def __init__(
         self,
         pg: ProcessGroup | None = None,
@@ -134,16 +141,25 @@ class Manager:
         max_retries: int | None = None,
         quorum_retries: int = 0,
     ) -> None:
-        check_supported(pg, world_size_mode, checkpoint_transport)
-        name_needless(port=port, heartbeat_interval=heartbeat_interval, quorum_retries=quorum_retries or None)
+        kind, transport_kind = type(pg).__name__, type(checkpoint_transport).__name__
+        if pg is not None and not isinstance(pg, ProcessGroup):
+            raise ConfigError(f"pg must be a lmres.quorum.ProcessGroupGloo or ProcessGroupNCCL, found {kind}")
+        if WorldSizeMode(world_size_mode) is not WorldSizeMode.DYNAMIC:
+            raise ConfigError("world_size_mode must be DYNAMIC: all living replicas count")
+        if checkpoint_transport is not None and not isinstance(checkpoint_transport, CheckpointTransport):
+            raise ConfigError(f"checkpoint_transport {transport_kind} must be a CheckpointTransport")
+        needless = {"port": port, "heartbeat_interval": heartbeat_interval, "quorum_retries": quorum_retries or None}
+        if names := ", ".join(name for name, value in needless.items() if value is not None):
+            log.warning("Manager does not use %s: the replicas watch each other, and need no server", names)
         if (worker := agent_link.current()) is not None:
             leave_state_to_manager(worker)
         self._pg, self._transport, self._use_async_quorum = pg, checkpoint_transport, use_async_quorum
-        self._timeout_s = seconds("TORCHFT_TIMEOUT_SEC", timeout) or 5.0
-        self._quorum_s = seconds("TORCHFT_QUORUM_TIMEOUT_SEC", quorum_timeout)
+        self._timeout_s = _seconds("TORCHFT_TIMEOUT_SEC", timeout) or 5.0
+        self._quorum_s = _seconds("TORCHFT_QUORUM_TIMEOUT_SEC", quorum_timeout)
         self._initial = HeldState.INITIAL if init_sync else HeldState.ALIKE
         self._max_retries, self._skipped = max_retries, 0
-        rules = ReplicaRules(least=max(1, min_replica_size), nccl=NcclUse() if uses_nccl(pg) else None)
+        uses_nccl = torch.cuda.is_available() if pg is None else isinstance(unwrapped(pg), ProcessGroupNCCL)
+        rules = ReplicaRules(least=max(1, min_replica_size), nccl=NcclUse() if uses_nccl else None)
         if worker is None:  # an agent would restart a replica that is removed
             rules = replace(rules, may_return=True, state_s=self._timeout_s)
         self._connection = connect_replica(
@@ -151,11 +167,12 @@ class Manager:
             rules,
             timeout_s=self._timeout_s,
             lighthouse=lighthouse_addr,
-            connect_s=seconds("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),
+            connect_s=_seconds("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),
             address=hostname,
         )
-        self.replicas = self._connection.replicas
-        self._state = ManagerState(lambda: getattr(self.first, "optim", None), self._give_way, self._carrier())
+        self.replicas, lighthouse = self._connection.replicas, self._connection.lighthouse
+        self._join_s = JOIN_S if lighthouse is None else max(JOIN_S, lighthouse.join_timeout_ms / 1000)
+        self._state = ManagerState(self._give_way, self._carrier())
         if load_state_dict is not None and state_dict is not None:
             self.register_state_dict_fn("default", load_state_dict, state_dict)
         self.replicas.serve(self._state)
@@ -169,39 +186,65 @@ class Manager:
         """Held while the ranks begin or end a step, in which all must see the same errors."""
         self.assigner: Assigner | None = None
         """Assigns the samples, if the program's sampler knows this manager."""
-        self._limit_waits(own_timeout(pg))
+        group = unwrapped(pg)
+        if lighthouse is not None:
+            limit_s = (TIMEOUT if group is None else group.timeout or TIMEOUT).total_seconds() + self._join_s
+            self.replicas.threads.start(lambda: self._skip_when_overdue(limit_s), "lmres-overdue")
+        elif group is not None and group.timeout is not TIMEOUT:  # the program has chosen it
+            log.warning("without a lighthouse, Manager does not use the timeout of its group: only agents end a hang")
         atexit.register(self.shutdown)
 
     def _carrier(self) -> GivenTransport | None:
         given = self._transport
-        if given is None or not is_usable(given):
+        pg = unwrapped(given.pg if isinstance(given, PGTransport) else self._pg)
+        if isinstance(given, PGTransport) and pg is None:
+            log.warning(
+                "Manager does not use checkpoint_transport: its group is no ProcessGroupGloo or ProcessGroupNCCL"
+            )
             return None
-        pg = given.pg if isinstance(given, PGTransport) else self._pg
-        return GivenTransport(given, pg, self.replicas.hand_over, self._timeout_s)
+        return None if given is None else GivenTransport(given, pg, self.replicas.hand_over, self._timeout_s)
 
     def _give_way(self, error: Exception) -> None:
         log.warning("%s, so this one skips its step; the next one begins with the newest state", error)
         self._error = error
 
     @property
-    def _join_s(self) -> float:
-        lighthouse = self._connection.lighthouse
-        return JOIN_S if lighthouse is None else max(JOIN_S, lighthouse.join_timeout_ms / 1000)
-
-    @property
     def _has_joined(self) -> bool:
         return self._phase is _Phase.JOINED
 
-    def _limit_waits(self, timeout: timedelta | None) -> None:
-        def skip(error: Exception) -> None:
-            log.warning("%s. They go on, and it gets their state when its next step begins", error)
-            self.report_error(error)
+    def _skip_when_overdue(self, limit_s: float) -> None:
+        """Let the others go on without this replica whenever its process lives, but its program does not come.
 
-        if self._connection.lighthouse is not None:
-            limit_s, units = (timeout or TIMEOUT).total_seconds() + self._join_s, self.reductions.units
-            self.replicas.threads.start(lambda: watch(self.replicas, units, limit_s, skip), "lmres-overdue")
-        elif timeout is not None:
-            log.warning("without a lighthouse, Manager does not use the timeout of its group: only agents end a hang")
+        No member removes another for that: its program may only evaluate, or compile. A member that has waited so long
+        for a unit notes that in the store. One that has been away for as long, and finds the note, skips the step. If
+        all are away, there is no note.
+        """
+        replicas, connector, units = self.replicas, self.replicas.connector, self.reductions.units
+        limit, finished = TimeLimit(limit_s, _OVERDUE_TURN_S), units.finished
+        while not replicas.threads.leaving.wait(_OVERDUE_TURN_S):
+            if units.finished != finished or replicas.is_new or len(replicas.slots) < 2:
+                finished = units.finished
+                limit.restart()
+            elif limit.is_over():
+                with replicas.presence.replaced() as is_away:
+                    waits = not is_away and (units.begun > finished or replicas.training_step() is None)
+                store, key = connector.open_store(f"{connector.seen}/{replicas.rank}/"), f"overdue/{finished + 1}"
+                with contextlib.suppress(RuntimeError), contextlib.closing(store):  # a lost store is reported elsewhere
+                    if waits:
+                        store.set(key, "")
+                    if is_away and store.check([key]) and units.finished == finished:
+                        error = TimeoutError(f"the other replicas have waited {limit_s:g} s for this one")
+                        log.warning("%s. They go on, and it gets their state when its next step begins", error)
+                        self.report_error(error)
+                        limit.restart()
+
+    def claim_steps(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether this is the first optimizer to ask, which begins and ends all steps. ``Optimizer`` calls it;
+        programs do not."""
+        is_first = self._state.optimizer is None
+        if is_first:
+            self._state.optimizer = optimizer
+        return is_first
 
     def assign_with(self, assigner: Assigner) -> None:
         """Count the samples of each step with this object. ``DistributedSampler`` calls it; programs do not."""
@@ -519,7 +562,26 @@ class Manager:
             A future that never fails, with the value of ``fut`` or ``default``.
         """
         limit_s = self._timeout_s if timeout is None else timeout.total_seconds()
-        return with_default(fut, default, limit_s, self.report_error)
+        wrapped: torch.futures.Future[_T] = torch.futures.Future()
+        is_first = threading.Lock()
+
+        def end(_: object = None) -> None:
+            timer.cancel()
+            if is_first.acquire(blocking=False):
+                try:
+                    if not fut.done():
+                        raise TimeoutError(f"a future has timed out after {limit_s:g} s")
+                    value = fut.value()
+                except Exception as error:
+                    self.report_error(error)
+                    value = default
+                wrapped.set_result(value)
+
+        timer = threading.Timer(limit_s, end)
+        timer.daemon = True
+        timer.start()
+        fut.add_done_callback(end)
+        return wrapped
 
     # -- numbers -------------------------------------------------------------------------------------------------------
 
@@ -571,3 +633,13 @@ class Manager:
         self._connection.close()
         if self._transport is not None:
             self._transport.shutdown(wait=wait)
+
+
+def _seconds(variable: str, given: timedelta | None) -> float | None:
+    """Return a timeout. As in torchft, the variable comes first. Raises ConfigError."""
+    if text := os.environ.get(variable, "").strip():
+        found = number(text, "s")
+        if found is None or found <= 0:
+            raise ConfigError(f"{variable}: found {shown(text)}; allowed: seconds, more than 0")
+        return found
+    return None if given is None else given.total_seconds()

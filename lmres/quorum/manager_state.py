@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import contextlib
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from datetime import timedelta
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from lmres.errors import ConfigError
-from lmres.quorum.collectives.hand_over import Carrier, ReplicatedProgram
+from lmres.quorum.checkpointing import CheckpointTransport
+from lmres.quorum.collectives import transport
+from lmres.quorum.collectives.gloo import GroupBroken
+from lmres.quorum.collectives.hand_over import Carrier, HandOver, ReplicatedProgram
+from lmres.quorum.collectives.reconfigure import ConnectedEpoch
+from lmres.quorum.process_group import ProcessGroupGloo
+
+log = logging.getLogger("lmres")
+
+SLOW_BYTES_PER_S = 1e7
 
 
 class ManagerState(ReplicatedProgram):
@@ -16,22 +29,16 @@ class ManagerState(ReplicatedProgram):
 
     The learning rates belong to the state, whatever the parts hold: TorchTitan's hold the rates of its first step.
 
-    Args:
-        optimizer: Returns the optimizer that makes the same steps on all replicas, if there is one.
-        on_skipped: Called when this process has given up its step, because the others have a newer state.
-        carrier: Sends the state with the program's own transport.
+    Attributes:
+        parts: The program's functions that load and return each part.
+        optimizer: Begins each step, and so makes the same steps on all replicas.
     """
 
-    def __init__(
-        self,
-        optimizer: Callable[[], torch.optim.Optimizer | None],
-        on_skipped: Callable[[Exception], None] = lambda error: None,
-        carrier: Carrier | None = None,
-    ) -> None:
+    def __init__(self, on_skipped: Callable[[Exception], None], carrier: Carrier | None) -> None:
         self.step = self.batches = 0
         self.parts: dict[str, tuple[Callable[[Any], None], Callable[[], object]]] = {}
-        """The program's functions that load and return each part."""
-        self._optimizer, self._on_skipped, self.carrier = optimizer, on_skipped, carrier
+        self.optimizer: torch.optim.Optimizer | None = None
+        self._on_skipped, self.carrier = on_skipped, carrier
 
     def state(self, digests: Mapping[str, str], *, is_far: bool) -> object:
         return self.save()
@@ -71,6 +78,71 @@ class ManagerState(ReplicatedProgram):
                 group["lr"] = rate
 
     def _param_groups(self) -> list[dict[str, object]]:
-        found = self._optimizer()
-        optimizers = [] if found is None else getattr(found, "optimizers", [found])
+        optimizers = [] if self.optimizer is None else getattr(self.optimizer, "optimizers", [self.optimizer])
         return [group for optimizer in optimizers for group in optimizer.param_groups]
+
+
+class GivenTransport:
+    """The ``Carrier`` that calls the program's ``checkpoint_transport``.
+
+    The sender announces where to fetch the state, and the receiver confirms it. The transport gets torchft's arguments:
+    ranks are places among the members, and the state has the keys ``user`` and ``torchft``.
+
+    Args:
+        pg: The group that the transport may use, which gets the members of the meeting.
+        timeout_s: For one call, besides the time that a slow network needs.
+    """
+
+    def __init__(
+        self, given: CheckpointTransport[Any], pg: ProcessGroupGloo | None, hand_over: HandOver, timeout_s: float
+    ) -> None:
+        self._given, self._pg, self._hand_over, self._timeout_s = given, pg, hand_over, timeout_s
+        self._failed: set[str] = set()
+        """The incarnations of the receivers whose last transfer has failed."""
+
+    def send(self, now: ConnectedEpoch, receiver: int, state: Any) -> None:
+        """Raises GroupBroken, and another error if that has happened before with this receiver."""
+        (counters, parts, *rates), secret = state, self._hand_over.secret
+        size = sum(each.nbytes for each in tree_leaves(parts) if isinstance(each, torch.Tensor))
+        step, limit_s = counters["step"], self._timeout_s + size / SLOW_BYTES_PER_S
+        life = now.epoch.members[receiver].life
+        try:
+            with self._calling(now, limit_s), contextlib.ExitStack() as offered:
+                offer = {"metadata": self._given.metadata(), "step": step, "limit_s": limit_s, "rates": rates}
+                transport.send(now.control, receiver, offer, secret)
+                offered.callback(self._given.disallow_checkpoint)
+                sent = {"user": parts, "torchft": counters}
+                self._given.send_checkpoint(
+                    dst_ranks=[receiver], step=step, state_dict=sent, timeout=timedelta(seconds=limit_s)
+                )
+                transport.receive(now.control, receiver, secret, within_s=limit_s)
+        except GroupBroken as error:
+            self._failed ^= {life}
+            if life not in self._failed:  # the others would never get to their step
+                raise RuntimeError(f"checkpoint_transport has failed twice: {error}") from error
+            raise
+        self._failed.discard(life)
+
+    def fetch(self, now: ConnectedEpoch, sender: int, offer: object) -> object:
+        """Return the state. Raises GroupBroken."""
+        if not isinstance(offer, dict):  # the sender has no transport, so this is the state
+            return offer
+        limit = timedelta(seconds=offer["limit_s"])
+        with self._calling(now, offer["limit_s"]):
+            sent = self._given.recv_checkpoint(
+                src_rank=sender, metadata=offer["metadata"], step=offer["step"], timeout=limit
+            )
+        transport.send(now.control, sender, None, self._hand_over.secret)
+        return sent["torchft"], sent["user"], *offer["rates"]
+
+    @contextlib.contextmanager
+    def _calling(self, now: ConnectedEpoch, limit_s: float) -> Iterator[None]:
+        """A transport raises its own errors, also if the other replica has died. The members then meet again."""
+        lent = contextlib.nullcontext() if self._pg is None else self._pg.lent(now.control)
+        try:
+            with self._hand_over.or_leaving(now, "checkpoint_transport", limit_s), lent:
+                yield
+        except Exception as error:
+            log.warning("checkpoint_transport has not handed the state over: %s", repr(error))  # not its frames
+            now.control.cut()
+            raise GroupBroken(repr(error)) from error

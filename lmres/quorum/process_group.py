@@ -9,9 +9,11 @@ from __future__ import annotations
 import atexit
 import contextlib
 import json
+import queue
 import socket
+import threading
 import uuid
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Protocol
@@ -22,18 +24,19 @@ from torch._C._distributed_c10d import Work
 from torch.utils._pytree import tree_leaves
 
 from lmres.errors import ProgramError
-from lmres.quorum.collectives.background import BackgroundCollectives
-from lmres.quorum.collectives.device_group import DeviceGroup
-from lmres.quorum.collectives.gloo import GlooGroup, reducing
+from lmres.quorum.collectives.device import DeviceGroup
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, reducing
 from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
 from lmres.quorum.collectives.program_group import Tensors, refuse_other_collectives
 from lmres.quorum.collectives.works import FutureWork, done
-from lmres.quorum.lighthouse.address import host_and_port
+from lmres.quorum.lighthouse.client import host_and_port
 from lmres.store.address import joined
+from lmres.system.time_limit import TimeLimit
 
 TIMEOUT = timedelta(seconds=60)
 _Calls = list[tuple[Any, ...]]
 """The arguments of a collective, for each time that it is called."""
+_END_S = 10.0
 
 
 @dataclass
@@ -196,7 +199,6 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     @property
     def group_name(self) -> str:
-        """Return the name that torch has given."""
         return self._name
 
     def _set_group_name(self, name: str) -> None:
@@ -210,6 +212,81 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
 
 
 refuse_other_collectives(ProcessGroup, "the process groups of lmres.quorum do not support {!r}")
+
+
+class BackgroundCollectives:
+    """Runs the collectives of a group in a thread, one after the other, as all members must launch them in the same
+    order. Each ``send`` and ``recv`` runs at once. After the first ``error`` the group is cut, and all calls fail."""
+
+    def __init__(self, group: GlooGroup) -> None:
+        self.group = group
+        self.error: Exception | None = None
+        self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._open: set[torch.futures.Future[object]] = set()
+        self._thread = threading.Thread(target=self._work, name="lmres-collectives", daemon=True)
+        self._thread.start()
+
+    def start(self, collective: str, calls: Sequence[tuple[object, ...]], result: object, limit_s: float) -> FutureWork:
+        """Run a collective once for each of ``calls``, which are its arguments."""
+        gpus = list({each.device for each in tree_leaves(calls) if isinstance(each, torch.Tensor) and each.is_cuda})
+        future: torch.futures.Future[object] = torch.futures.Future(devices=gpus)
+        stream, is_launched = torch.cuda.current_stream(gpus[0]) if gpus else None, threading.Event()
+
+        def launch() -> list[dist.Work]:
+            try:
+                return [self.group.start(collective, *arguments) for arguments in calls]
+            finally:
+                is_launched.set()
+
+        def run(works: list[dist.Work] | None = None) -> None:
+            limit, failure = TimeLimit(limit_s), None
+            with torch.cuda.stream(stream) if gpus else contextlib.nullcontext():
+                try:
+                    self.group.wait(launch() if works is None else works, limit)
+                except GroupBroken:
+                    if limit.is_over():
+                        self._time_out(limit_s)
+                    self.abort("Connection closed by peer")
+                    failure = RuntimeError(f"{collective}: {self.error}")
+                except Exception as error:  # gloo refuses the arguments
+                    failure = RuntimeError(f"{collective}: {error}")
+                self._open.discard(future)
+                future.set_result(result) if failure is None else future.set_exception(failure)
+
+        self._open.add(future)
+        if collective in ("send", "recv"):
+            works = None
+            with contextlib.suppress(GroupBroken, RuntimeError):  # ``run`` tries it again, and reports that
+                works = launch()
+            threading.Thread(target=run, args=(works,), name="lmres-transfer", daemon=True).start()
+        else:
+            self._calls.put(run)
+            uses_nccl = gpus and collective == "allreduce" and isinstance(self.group, NcclGroup)
+            waits = uses_nccl and threading.current_thread() is not self._thread  # a callback of a future may call
+            if waits and not TimeLimit(limit_s).wait(is_launched.wait):  # before the caller's next use of NCCL
+                self._time_out(limit_s)
+        return FutureWork(future, self._time_out)
+
+    def abort(self, why: str) -> None:
+        """End all collectives of all members with an error. The first reason stays."""
+        self.error = self.error or RuntimeError(f"the process group was aborted: {why}")
+        self.group.cut()
+
+    def _time_out(self, limit_s: float) -> None:
+        self.abort(f"it has timed out after {limit_s:g} s")
+
+    def stop(self) -> None:
+        """End the thread, and the group too if a collective still runs."""
+        if self._open:
+            self.abort("it was closed during a collective")
+        self._calls.put(None)
+        if threading.current_thread() is not self._thread:  # a callback of a future may close it
+            self._thread.join(_END_S)
+
+    def _work(self) -> None:
+        while (run := self._calls.get()) is not None:
+            run()
+            del run  # it holds tensors
 
 
 class _Patient(DeviceGroup):
@@ -246,6 +323,17 @@ class ProcessGroupGloo(ProcessGroup):
             raise ProgramError("process group not initialized: call configure(), or use the collectives of the Manager")
         return self._background.start(collective, calls, result, self.timeout.total_seconds())
 
+    @contextlib.contextmanager
+    def lent(self, group: GlooGroup) -> Iterator[None]:
+        """Have the members of ``group`` within the block."""
+        before, background = (self._background, self._place), BackgroundCollectives(group)
+        self._background, self._place = background, (group.rank, group.size)
+        try:
+            yield
+        finally:
+            self._background, self._place = before
+            background.stop()
+
     def set_timeout(self, timeout: timedelta) -> None:
         self.timeout = timeout
 
@@ -260,7 +348,8 @@ class ProcessGroupGloo(ProcessGroup):
         background, self._background = self._background, None
         if background is not None:
             atexit.unregister(self.shutdown)
-            background.close()
+            background.stop()
+            background.group.let_go()  # the other members may still finish what this one has finished
 
     def getRank(self) -> int:
         return self._place[0]
@@ -390,41 +479,17 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
         return done(result, tree_leaves(result))
 
 
-def uses_nccl(pg: ProcessGroup | None) -> bool:
-    """Return whether a ``Manager`` with this group reduces the tensors of GPUs with NCCL."""
-    return torch.cuda.is_available() if pg is None else isinstance(unwrapped(pg), ProcessGroupNCCL)
-
-
-def own_timeout(pg: ProcessGroup | None) -> timedelta | None:
-    """Return the timeout of a group, if the program has chosen one."""
-    inner = unwrapped(pg)
-    return inner.timeout if isinstance(inner, ProcessGroupGloo) and inner.timeout is not TIMEOUT else None
-
-
-@contextlib.contextmanager
-def lent(pg: ProcessGroup | None, group: GlooGroup) -> Iterator[None]:
-    """Let ``pg`` have the members of ``group`` within the block."""
-    inner = unwrapped(pg)
-    if not isinstance(inner, ProcessGroupGloo):
-        yield
-        return
-    before, background = (inner._background, inner._place), BackgroundCollectives(group)
-    inner._background, inner._place = background, (group.rank, group.size)
-    try:
-        yield
-    finally:
-        inner._background, inner._place = before
-        background.stop()
-
-
-def unwrapped(pg: ProcessGroup | None) -> ProcessGroup | None:
-    return unwrapped(pg.parent) if isinstance(pg, ProcessGroupWrapper) else pg
+def unwrapped(pg: ProcessGroup | None) -> ProcessGroupGloo | None:
+    """Return the group over gloo or NCCL that this one is or wraps, None if there is none."""
+    while isinstance(pg, ProcessGroupWrapper):
+        pg = pg.parent
+    return pg if isinstance(pg, ProcessGroupGloo) else None
 
 
 class _Unavailable:
     """Can be imported, so that a program can choose its group by the device."""
 
-    def __init__(self, timeout: timedelta = timedelta(seconds=60)) -> None:
+    def __init__(self, timeout: timedelta = TIMEOUT) -> None:
         raise ProgramError(
             f"quorum mode does not support {type(self).__name__} in this version: use lmres.quorum.ProcessGroupGloo"
         )

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.quorum.sampling.assignment import SamplePool, after_step, assigned
+from lmres.quorum.assignment import SamplePool, after_step, assigned
 
 SLOTS = range(4)
 

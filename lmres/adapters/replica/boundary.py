@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection
+from dataclasses import dataclass, replace
 from types import FrameType
+from typing import NamedTuple
 
 import torch
 
@@ -14,6 +15,7 @@ from lmres.adapters.capture.state import CollectedState
 from lmres.adapters.capture.tensors import memory_of
 from lmres.adapters.program.engine import Arguments
 from lmres.adapters.program.route import Route
+from lmres.adapters.replica.buckets import BucketOrders
 from lmres.adapters.snapshots.captured import FIRST_GRAPH, FIRST_RNG, GRAPH
 from lmres.gemini.client.mapped import Restored
 
@@ -80,22 +82,31 @@ class StepBoundary:
         return LiveSnapshot(self._parts.checkpointer.snapshot((self.frame, self.arguments)))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DonorState:
-    """A snapshot that another replica has sent.
+class DonorState(NamedTuple):
+    """A replica's answer to a newcomer.
 
     Attributes:
-        step: The number of its steps.
-        parts: The bytes of its own part and of its shared part.
+        step: That of the sender.
+        parts: The bytes of the own part and of the shared part of its snapshot.
+        lacking: Stand in for the tensors that it describes but does not have, by name. If it is complete, the newcomer
+            puts in its own, which are equal.
         is_complete: The newcomer takes part with it. Otherwise it has only the program's variables.
-        lacking: Stand in for the tensors that it describes but does not have, by name. If it is complete, they are
-            the newcomer's own, which are equal.
+        state_bytes: The size of the complete state.
+        update_bytes: The most that one update of a pre-copy needs.
+        repeatable_bytes: How much of the state a pre-copy can bring.
+        orders: Those of DDP's buckets. None with a stored state.
+        groups: Where each process group of the sender was created, and whether the newcomer must have one from there.
     """
 
     step: int
     parts: tuple[torch.Tensor, ...]
-    is_complete: bool
-    lacking: Mapping[str, torch.Tensor] = field(default_factory=dict)
+    lacking: dict[str, torch.Tensor]
+    is_complete: bool = True
+    state_bytes: int = 0
+    update_bytes: int = 0
+    repeatable_bytes: int = 0
+    orders: BucketOrders | None = None
+    groups: tuple[tuple[str, bool], ...] = ()
 
     def as_restored(self) -> Restored:
         own, shared = map(memory_of, self.parts)

@@ -119,8 +119,6 @@ class DonorRules(OtherRank):
     """The rules for the state of another replica.
 
     Args:
-        captured: That state.
-        contents: This program's.
         taken: None before the last head, where no loader is moved.
         steps: By which the state is ahead of this process's variables.
         unchanged: From ``UnchangedPlaces.add``.

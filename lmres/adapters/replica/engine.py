@@ -6,7 +6,6 @@ import traceback
 from collections.abc import Callable
 from dataclasses import replace
 from types import FrameType
-from typing import Protocol
 
 import torch
 
@@ -27,12 +26,11 @@ from lmres.adapters.snapshots.captured import Captured
 from lmres.adapters.snapshots.own_checkpoint import step_of_optimizers
 from lmres.adapters.variables.scopes import is_program, module_of
 from lmres.errors import LmresError, StateError
-from lmres.gemini.client.mapped import Restored
 from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.pace import FIRST_OF_REPLICA
 from lmres.link.settings import ResumeSettings
 
-WITHOUT_VAULT = ResumeSettings(
+_WITHOUT_VAULT = ResumeSettings(
     vault="",
     run_id="",
     generation=1,
@@ -45,75 +43,56 @@ WITHOUT_VAULT = ResumeSettings(
 """For a program whose snapshots are not kept."""
 
 
-class StepFollower(Protocol):
-    """Is called between the program's steps, also if its protection is off."""
-
-    def at_boundary(self, step: int, boundary: StepBoundary) -> None:
-        """Handle the boundary after so many steps."""
-
-    def before_change(self, optimizer: torch.optim.Optimizer | None) -> None:
-        """Prepare for the step of an optimizer, or for another change of the parameters."""
-
-
 class ReplicaEngine:
     """Follows the program of one rank. Create it before any code of the program runs.
 
     Args:
-        settings: How snapshots are taken.
-        vault: Keeps them.
-        stored: The newest one there, which is used if no replica trains.
-        report: Sends events to the agent.
-        on_step: Gets each new step.
-        fail: Ends the process, because the program can not get to the step of the others.
+        encoded: Its ``ResumeSettings``, None if no snapshots are kept.
+        rank: Its place within its replica.
+        adapter: The user's own one for a framework.
 
     Attributes:
         ours: Code within this context does not count as the program's.
         roots: The outermost modules that the program has called.
         optimizers: Those that have stepped.
+        stored: The newest snapshot in the vault, which is used if no replica trains.
     """
 
     def __init__(
-        self,
-        settings: ResumeSettings,
-        vault: WorkerVault,
-        stored: Restored | None,
-        report: Reporter,
-        *,
-        on_step: Callable[[int], None],
-        fail: Callable[[Exception], None],
+        self, encoded: str | None, rank: int, adapter: str | None, session: WorkerSession, counter: StepCounter
     ) -> None:
-        self._settings, self.stored, self.report, self._on_step, self._fail = settings, stored, report, on_step, fail
+        self._session, self._counter, self.report = session, counter, Reporter(session)
+        vault: WorkerVault = NoVault()
+        settings, self.stored = _WITHOUT_VAULT, None
+        try:
+            if encoded is not None:
+                given = ResumeSettings.decode(encoded)
+                vault, self.stored = open_vault(given, rank, self.report)
+                settings = replace(
+                    given,
+                    exact_only=False,  # no replica trains the batches of one that is away
+                    steps_made=0,
+                    overhead_budget=given.overhead_budget / RARELY,
+                    first_interval_steps=FIRST_OF_REPLICA,
+                )
+        except StateError as error:  # the next plan uses an older state
+            end_worker(session, "lmres.errors.StateError", str(error))
+        except LmresError as error:
+            self.report.off(str(error))
+        counter.follow(0)
+        self._settings = replace(settings, adapter=adapter)
         # A state is given at the head of the loop, also if the program could start its loop at a step by itself.
-        self._parts = build(replace(settings, resume="auto"), vault, None, report, self._stepped, on_failure=fail)
+        settings = replace(self._settings, resume="auto")
+        self._parts = build(settings, vault, None, self.report, self._stepped, on_failure=self._fail)
+        session.protect_with(self._parts)
         self._parts.end.has_vault = not isinstance(vault, NoVault)
         self._parts.proof.judge_alone()
         self._engine = engine = self._parts.engine
         self.ours, self.roots, self.optimizers = engine.ours, engine.objects.roots, engine.objects.optimizers
         self._variables: OwnVariables | None = None
 
-    @classmethod
-    def attach(
-        cls, encoded: str | None, rank: int, adapter: str | None, session: WorkerSession, counter: StepCounter
-    ) -> ReplicaEngine:
-        """Return the engine of a worker that an agent has started.
-
-        Args:
-            encoded: Its ``ResumeSettings``, None if no snapshots are kept.
-            rank: Its place within its replica.
-            adapter: The user's own one for a framework.
-            session: Its link to the agent.
-            counter: Shows its steps to the agent.
-        """
-
-        def fail(error: Exception) -> None:
-            end_worker(session, f"lmres.errors.{type(error).__name__}", str(error))
-
-        report = Reporter(session)
-        settings, vault, stored = _open_vault(encoded, rank, session, report)
-        counter.follow(0)
-        engine = cls(replace(settings, adapter=adapter), vault, stored, report, on_step=counter.reached, fail=fail)
-        session.protect_with(engine._parts)
-        return engine
+    def _fail(self, error: Exception) -> None:
+        end_worker(self._session, f"lmres.errors.{type(error).__name__}", str(error))
 
     def _stepped(self, step: int) -> None:
         engine = self._engine
@@ -122,9 +101,7 @@ class ReplicaEngine:
             with engine.ours:
                 made = step_of_optimizers(engine.objects, engine.objects.roots) if has_loaded else None
             self.report.began((made or 1) - 1, loaded=has_loaded and made != 1)
-        self._on_step(step)
-
-    # -- the program ---------------------------------------------------------------------------------------------------
+        self._counter.reached(step)
 
     @property
     def steps(self) -> int:
@@ -148,20 +125,22 @@ class ReplicaEngine:
             stack.pop()
         return " > ".join(f"{frame.f_code.co_name}:{line}" for frame, line in reversed(stack))
 
-    def follow_with(self, follower: StepFollower) -> None:
-        """Call this object between the steps from now on."""
-        self._follower = follower
+    def follow_with(
+        self,
+        at_boundary: Callable[[int, StepBoundary], None],
+        before_change: Callable[[torch.optim.Optimizer | None], None],
+    ) -> None:
+        """Call the first after each step, and the second before the parameters change, also without protection."""
+        self._at_boundary, self._before_change = at_boundary, before_change
         self._engine.follow_with(self)
 
     def at_boundary(self, step: int, frame: FrameType, arguments: Arguments | None) -> None:
         if self._variables is not None and self.is_protected:
             self._variables.at_boundary(step, frame)
-        self._follower.at_boundary(step, StepBoundary(self._parts, frame, arguments))
+        self._at_boundary(step, StepBoundary(self._parts, frame, arguments))
 
     def before_change(self, optimizer: torch.optim.Optimizer | None) -> None:
-        self._follower.before_change(optimizer)
-
-    # -- its snapshots -------------------------------------------------------------------------------------------------
+        self._before_change(optimizer)
 
     def add_state(self, name: str, owner: object) -> None:
         """Add an object with ``state_dict`` and ``load_state_dict`` to the snapshots."""
@@ -171,8 +150,7 @@ class ReplicaEngine:
         self, store: VariableStore, in_thread: Callable[[Callable[[], None], str], None], rank: int, ranks: int
     ) -> None:
         """Keep the variables that only this rank changes. ``OwnVariables`` explains the arguments."""
-        self._variables = OwnVariables(self._engine, self._parts.contents, store, in_thread, rank, ranks)
-        self._variables.follow(self._parts.saves)
+        self._variables = OwnVariables(self._parts, store, in_thread, rank, ranks)
 
     def end_protection(self, reason: str) -> None:
         """Take no more snapshots, and report why."""
@@ -200,8 +178,6 @@ class ReplicaEngine:
         self._parts.checkpointer.replays.use(player)
         return player
 
-    # -- to the step of the others -------------------------------------------------------------------------------------
-
     def begin_together(self, donors: Donors, received: DonorState | None) -> None:
         """Continue from the state that another replica has stored, or else from the one here, if there is one."""
         stored, parts = self.stored, self._parts
@@ -225,41 +201,10 @@ class ReplicaEngine:
     def catch_up(self, donors: Donors, received: DonorState | None = None) -> None:
         """Bring the program to the step of replicas that have begun without it, or to that of ``received``."""
         stored, self.stored = self.stored, None
-        self._parts.resumer = Newcomer(
-            self._parts,
-            donors,
-            self.report,
-            stored=stored,
-            received=received,
-            fail=self._fail,
-            variables=self._variables,
-        )
+        self._parts.resumer = Newcomer(self._parts, donors, self.report, stored, received, self._fail, self._variables)
         self._engine.lead_with(self._parts.resumer)
 
     def require_even(self, problem: str) -> None:
         """Fail with this text if the program is catching up, and has another number of batches than its donor."""
         if isinstance(self._parts.resumer, Newcomer):
             self._parts.resumer.require_even(problem)
-
-
-def _open_vault(
-    encoded: str | None, rank: int, session: WorkerSession, report: Reporter
-) -> tuple[ResumeSettings, WorkerVault, Restored | None]:
-    """Return the settings, the vault, and the newest snapshot there. Ends this process if that is damaged."""
-    if encoded is not None:
-        settings = ResumeSettings.decode(encoded)
-        try:
-            vault, stored = open_vault(settings, rank, report)
-            settings = replace(
-                settings,
-                exact_only=False,  # no replica trains the batches of one that is away
-                steps_made=0,
-                overhead_budget=settings.overhead_budget / RARELY,
-                first_interval_steps=FIRST_OF_REPLICA,
-            )
-            return settings, vault, stored
-        except StateError as error:  # the next plan uses an older state
-            end_worker(session, "lmres.errors.StateError", str(error))
-        except LmresError as error:
-            report.off(str(error))
-    return WITHOUT_VAULT, NoVault(), None

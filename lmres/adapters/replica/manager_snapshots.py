@@ -39,13 +39,8 @@ _NAME = "manager"
 
 
 class ManagerSnapshots:
-    """Takes and restores the snapshots of a ``Manager``. If the vault fails, that is reported, and training continues.
-
-    Args:
-        session: The worker's link to its agent.
-        state: Returns the program's state.
-        max_of_ranks: Returns the maximum of a value over the ranks of this replica.
-    """
+    """Takes and restores the snapshots of a ``Manager``, whose program returns its ``state``. If the vault fails,
+    that is reported, and training continues. ``max_of_ranks`` returns the maximum over the ranks of this replica."""
 
     def __init__(
         self, session: WorkerSession, state: Callable[[], object], max_of_ranks: Callable[[int], list[int]]
@@ -53,9 +48,8 @@ class ManagerSnapshots:
         self._settings, self.counter = session.managed
         session.keep_for_manager(None)  # a later Manager has other steps
         self._session, self._state, self._report = session, state, Reporter(session)
-        self._pace = CapturePace(
-            self._settings.interval_steps, self._settings.overhead_budget / RARELY, self._settings.keep_every
-        )
+        settings = self._settings
+        self._pace = CapturePace(settings.interval_steps, settings.overhead_budget / RARELY, settings.keep_every)
         self._pause = WorkerPause(self._report, round_s=lambda: self._vault.round_s)
         self._copier, self._max_of_ranks = Copier(), max_of_ranks
         self._vault: WorkerVault = NoVault()

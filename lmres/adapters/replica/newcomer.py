@@ -21,12 +21,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lmres.adapters.bootstrap.assemble import Attachment
 from lmres.adapters.capture import rng
-from lmres.adapters.program.engine import Arguments, ProgramEngine
+from lmres.adapters.program.engine import Arguments
 from lmres.adapters.program.outputs import clearing, places, repeats
 from lmres.adapters.program.registry import KINDS
 from lmres.adapters.program.route import Route, Site
 from lmres.adapters.program.source import SourceLoop
-from lmres.adapters.program.structure import StructureChange
 from lmres.adapters.replica import buckets
 from lmres.adapters.replica.boundary import DonorState, StepBoundary
 from lmres.adapters.replica.donor import DonorRules, OwnSlotRules, TakenBatches, UnchangedPlaces
@@ -40,7 +39,7 @@ from lmres.adapters.resume.seeker import Seeker
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.captured import Captured
-from lmres.adapters.snapshots.contents import ARGUMENTS, LEFT, ProgramContents
+from lmres.adapters.snapshots.contents import ARGUMENTS, LEFT
 from lmres.adapters.spi.registry import managed, misfits
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import scopes
@@ -53,11 +52,8 @@ log = logging.getLogger("lmres")
 
 
 class Donors(Protocol):
-    """The replicas from which a new one gets its state. All ranks of a replica must make the same calls.
-
-    Attributes:
-        passed_on: What the methods raise to end the program, because the others have finished or lost their state.
-    """
+    """The replicas from which a new one gets its state. All ranks of a replica must make the same calls. The methods
+    raise ``passed_on`` to end the program, because the others have finished or lost their state."""
 
     passed_on: tuple[type[BaseException], ...]
 
@@ -90,13 +86,9 @@ class Newcomer:
     """Leads the program of a new replica. Create it before any code of the program runs.
 
     Args:
-        attachment: The engine and its parts.
-        donors: The other replicas.
-        report: Sends events to the agent.
         stored: The snapshot of this slot.
         received: That of another replica, if all begin together from it.
         fail: Ends the process with an error.
-        variables: Those that only this rank changes.
     """
 
     def __init__(
@@ -104,19 +96,26 @@ class Newcomer:
         attachment: Attachment,
         donors: Donors,
         report: Reporter,
-        *,
         stored: Restored | None,
         received: DonorState | None,
         fail: Callable[[ResumeError | StateError], None],
         variables: OwnVariables | None,
     ) -> None:
         self._parts, self._donors, self._uneven = attachment, donors, ""
-        engine, contents = attachment.engine, attachment.contents
+        engine = attachment.engine
         self._report, self._on_failure, self._variables = report, fail, variables
         self._stored, self._answer, self._is_together = stored, received, received is not None
-        self._own = _readable(stored)
+        own = Captured(stored) if stored is not None else None
+        self._own = own if own is not None and own.has_graph else None
         self._has_joined = self._is_together
-        self._route = self._find_route()
+        # The others publish their route after their first step, which may need this replica.
+        if not self._has_joined and (route := donors.route()) is not None:
+            self._route = Route.read(route)
+        else:
+            self._join()
+            state = self._answer.as_restored() if self._answer is not None else stored
+            assert state is not None
+            self._route = Captured(state).route
         self._fresh: Any = None
         self._early: ProgramWriter | None = None
         self._of_own: tuple[ProgramWriter, OwnSlotRules] | None = None
@@ -127,27 +126,10 @@ class Newcomer:
         if self._own is not None:
             notes, now = self._own.notes, dividing_time()
             engine.recall(notes.learned, [*notes.lost_times, (now, now)])  # none is lost
-            contents.seed_as_at_first(self._own.initial_rng)
+            attachment.contents.seed_as_at_first(self._own.initial_rng)
         self._seeker = Seeker(self._route, self, self._sandbox, is_loose=False) if self._route.running else None
         if self._seeker is not None:
             self._seeker.start()
-
-    @property
-    def _engine(self) -> ProgramEngine:
-        return self._parts.engine
-
-    @property
-    def _contents(self) -> ProgramContents:
-        return self._parts.contents
-
-    def _find_route(self) -> Route:
-        """Return the route of the others. They publish it after their first step, which may need this replica."""
-        if not self._has_joined and (route := self._donors.route()) is not None:
-            return Route.read(route)
-        self._join()
-        state = self._answer.as_restored() if self._answer is not None else self._stored
-        assert state is not None
-        return Captured(state).route
 
     def _join(self) -> None:
         if not self._has_joined:
@@ -158,7 +140,6 @@ class Newcomer:
         self._uneven = problem
 
     def stop(self) -> None:
-        """Stop seeking without arriving."""
         if self._seeker is not None:
             self._seeker.stop()
         self._sandbox.end(keeps_files=False)
@@ -166,12 +147,12 @@ class Newcomer:
     @contextlib.contextmanager
     def _failing(self) -> Iterator[None]:
         try:
-            with self._engine.ours:
+            with self._parts.engine.ours:
                 self._report.alive()
                 yield
         except self._donors.passed_on:
             self.stop()
-            self._engine.lead_with(None)
+            self._parts.engine.lead_with(None)
             raise
         except Exception as error:
             pass_on(error)
@@ -180,7 +161,7 @@ class Newcomer:
 
     def _fail(self, what: str) -> NoReturn:
         self.stop()
-        self._engine.lead_with(None)
+        self._parts.engine.lead_with(None)
         error = ResumeError(f"the new replica {what}")
         self._on_failure(error)
         raise error
@@ -220,7 +201,7 @@ class Newcomer:
         """Do nothing: the model comes last."""
 
     def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
-        if self._seeker is None and (is_in_loop or self._engine.objects.optimizers):
+        if self._seeker is None and (is_in_loop or self._parts.engine.objects.optimizers):
             with self._failing():
                 self._end_set_up(frame)
                 self._arrive(frame, arguments, None)
@@ -229,14 +210,13 @@ class Newcomer:
         self._fail("has made a step before it was in the loop of the others")
 
     def ended(self) -> None:
-        self._on_failure(
-            ResumeError("the program of the new replica has ended before it was in the loop of the others")
-        )
+        why = "the program of the new replica has ended before it was in the loop of the others"
+        self._on_failure(ResumeError(why))
 
     # -- writing the states --------------------------------------------------------------------------------------------
 
     def _end_set_up(self, frame: FrameType) -> None:
-        engine, contents, own = self._engine, self._contents, self._own
+        engine, contents, own = self._parts.engine, self._parts.contents, self._own
         engine.end_set_up()
         self._fresh = contents.begin(frame)
         if self._variables is not None:
@@ -268,16 +248,13 @@ class Newcomer:
         return captured
 
     def _writer(self, captured: Captured, rules: OtherRank) -> ProgramWriter:
-        changes = Changes(
-            then=captured.notes.set_up,
-            now=self._contents.set_up,
-            before_load=self._parts.saves.before_load if isinstance(rules, OwnSlotRules) else None,
-            is_new_job=False,
-        )
-        return ProgramWriter(self._engine, captured, self._contents, self._fresh, changes, self._parts.proof, rules)
+        parts, before_load = self._parts, self._parts.saves.before_load if isinstance(rules, OwnSlotRules) else None
+        then, now = captured.notes.set_up, parts.contents.set_up
+        changes = Changes(then=then, now=now, before_load=before_load, is_new_job=False)
+        return ProgramWriter(parts.engine, captured, parts.contents, self._fresh, changes, parts.proof, rules)
 
     def _arrive(self, frame: FrameType, arguments: Arguments | None, loop: SourceLoop | None) -> None:
-        contents, boundary = self._contents, StepBoundary(self._parts, frame, arguments)
+        contents, boundary = self._parts.contents, StepBoundary(self._parts, frame, arguments)
         if self._seeker is not None:
             self._seeker.stop()
         self._sandbox.end()
@@ -286,7 +263,12 @@ class Newcomer:
         self._early = None
         self._donors.end_set_up()
         taken = TakenBatches(contents.walk(scopes(frame) | contents.beside() | {ARGUMENTS: arguments}), contents.passes)
-        step = own_step = self._restore_own(boundary, loop, taken)
+        step = own_step = 0
+        if self._of_own is not None and self._own is not None:  # the state of this slot fits
+            self._of_own[1].taken = taken if self._answer is not None else ()
+            self._write(self._own, self._of_own[1], self._of_own[0], boundary, loop, is_complete=True)
+            step = own_step = self._own.step
+        self._of_own = None
         if self._answer is None:  # no replica trains, and the state of this slot is the newest
             assert self._own is not None and self._stored is not None
             self._take_part(self._own, self._stored, time.perf_counter(), is_at_forward=arguments is not None)
@@ -305,16 +287,6 @@ class Newcomer:
             self._variables.put_back(frame, captured, own_step)
         self._take_part(captured, answer.as_restored(), began_s, is_at_forward=arguments is not None)
 
-    def _restore_own(self, boundary: StepBoundary, loop: SourceLoop | None, taken: TakenBatches) -> int:
-        """Restore the state of this slot, and return its step. 0: there is none that fits."""
-        of_own, self._of_own = self._of_own, None
-        if of_own is None or self._own is None:
-            return 0
-        writer, rules = of_own
-        rules.taken = taken if self._answer is not None else ()
-        self._write(self._own, rules, writer, boundary, loop, is_complete=True)
-        return self._own.step
-
     def _write(
         self,
         captured: Captured,
@@ -325,7 +297,8 @@ class Newcomer:
         *,
         is_complete: bool,
     ) -> None:
-        frame, arguments, engine, objects = boundary.frame, boundary.arguments, self._engine, self._engine.objects
+        frame, arguments = boundary.frame, boundary.arguments
+        engine, contents, objects = self._parts.engine, self._parts.contents, self._parts.engine.objects
         is_own, differences = isinstance(rules, OwnSlotRules), self._parts.proof.findings.differences
         is_last = is_complete and (not is_own or self._answer is None)
         own_rng = [] if is_own else rules.own_generators()
@@ -340,9 +313,7 @@ class Newcomer:
             buckets.create_hidden(each for each in found["roots"] if each is not MISSING)
         if is_complete:
             left_out = differences if is_last else []
-            restore.put(
-                captured, found, self._contents, objects, tensors=writer.shards, left_out=left_out, resharding=None
-            )
+            restore.put(captured, found, contents, objects, tensors=writer.shards, left_out=left_out, resharding=None)
         else:  # a pre-copy needs them in the donor's order
             for kind in KINDS:
                 here = [each for each in found[kind] if each is not MISSING]
@@ -367,31 +338,25 @@ class Newcomer:
         self._donors.adopt_groups()
 
     def _take_part(self, captured: Captured, restored: Restored, began_s: float, *, is_at_forward: bool) -> None:
-        engine, proof = self._engine, self._parts.proof
+        engine, contents, proof = self._parts.engine, self._parts.contents, self._parts.proof
+        changes = list(captured.notes.changes or ())
+
+        def check_structure() -> None:  # the first step may still make a change; the donor may have other hooks
+            proof.findings.faults.extend(contents.structure.differences(changes, None, has_new_settings=True))
+            proof.before_step()
+
         self._donors.take_part()
         if is_at_forward:
             proof.findings.differences.append(captured.notes.unsought or "the state was restored at the first forward")
         proof.findings.differences.extend(misfits(engine.objects.roots, "exactness", "position"))
-        proof.call_after_step(functools.partial(self._check_structure, list(captured.notes.changes or ())))
+        proof.call_after_step(check_structure)
         self._report.restored(captured.step, restored.source, restored.bytes, (time.perf_counter() - began_s) * 1000)
-        proof.restored(captured.step, self._contents.fingerprint(with_buffers=True))
+        proof.restored(captured.step, contents.fingerprint(with_buffers=True))
         places.note_loop(engine)
         repeats.allow(engine)
-        self._contents.passes.drop_batches()
+        contents.passes.drop_batches()
         self._answer = self._own = self._stored = self._fresh = self._seeker = None
         numbers = [number for number, _, _ in engine.objects.optimizers.all()]
         engine.aim_at(captured.step)
         engine.count_evaluations(counts=captured.notes.evaluation_counts)
         engine.go_on(captured.step, [numbers[at] for at in captured.notes.stepped if 0 <= at < len(numbers)])
-
-    def _check_structure(self, changes: list[StructureChange]) -> None:
-        """Call it after the first step, which may still make a change. The donor may have other hooks throughout."""
-        faults = self._contents.structure.differences(changes, None, has_new_settings=True)
-        self._parts.proof.findings.faults.extend(faults)
-        self._parts.proof.before_step()
-
-
-def _readable(stored: Restored | None) -> Captured | None:
-    """Return the slot's state if it has the program's variables."""
-    captured = Captured(stored) if stored is not None else None
-    return captured if captured is not None and captured.has_graph else None

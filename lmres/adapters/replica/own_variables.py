@@ -12,7 +12,6 @@ The next process of that rank takes a value back if nothing shows that another r
 
 from __future__ import annotations
 
-import itertools
 import json
 import logging
 import math
@@ -23,14 +22,12 @@ from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
-import xxhash
+from xxhash import xxh3_64_intdigest
 
-from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.bootstrap.assemble import Attachment
 from lmres.adapters.replica.donor import is_as_before
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.snapshots.captured import GRAPH, Captured
-from lmres.adapters.snapshots.contents import ProgramContents
-from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
 from lmres.adapters.variables import compare, nodes, views
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.frozen import freeze, thaw
@@ -78,25 +75,19 @@ class VariableStore(Protocol):
 class OwnVariables:
     """Writes the variables of one rank to the store, and takes them back in its next process.
 
-    Args:
-        engine: Follows the program.
-        contents: Walks its variables.
-        program: The store for what concerns the program of all replicas.
-        in_thread: Runs a function in a thread with the given name.
-        rank: The program's rank.
-        ranks: The number of ranks in a replica.
+    ``in_thread`` runs a function in a thread with the given name. ``rank`` is the program's, and a replica has so many
+    ``ranks``.
     """
 
     def __init__(
         self,
-        engine: ProgramEngine,
-        contents: ProgramContents,
+        parts: Attachment,
         program: VariableStore,
         in_thread: Callable[[Callable[[], None], str], None],
         rank: int,
         ranks: int,
     ) -> None:
-        self._engine, self._contents, self._store, self._in_thread = engine, contents, program, in_thread
+        self._engine, self._contents, self._store, self._in_thread = parts.engine, parts.contents, program, in_thread
         self._key, self._key_of_witness = f"variables/{rank}", f"variables/{ranks if rank < ranks else 0}"
         self._is_regular = rank in (0, ranks)
         self._own, self._of_witness = _Record(), _Record()
@@ -105,16 +96,13 @@ class OwnVariables:
         self._looks, self._due_s = 0, 0.0
         self._is_written = threading.Event()
         self._is_written.set()
-
-    def follow(self, saves: OwnCheckpoints) -> None:
-        """Notice the program's own saves."""
-        before = saves.on_save
+        before = parts.saves.on_save
 
         def on_save() -> None:
             self._has_saved = True
             before()
 
-        saves.on_save = on_save
+        parts.saves.on_save = on_save
 
     def at_boundary(self, step: int, frame: FrameType) -> None:
         """Write the variables if that is due. While the store does not answer, training goes on."""
@@ -137,10 +125,13 @@ class OwnVariables:
 
     def _record(self, step: int, frame: FrameType) -> bytes:
         values, (_, taken) = self._values(self._walk(frame)), self._engine.learned.get(_TAKEN, (0, {}))
-        self._changed.update(key for key, value in values.items() if _digest(value) != taken.get(key))
-        pairs = sorted(((key, value) for key, value in values.items() if key in self._changed), key=_size)
-        sizes, room = itertools.accumulate(map(_size, pairs)), MAX_BYTES if self._is_regular else MAX_BYTES_OF_OTHERS
-        kept = dict(pair for pair, size in zip(pairs, sizes, strict=True) if size <= room)
+        self._changed.update(key for key, value in values.items() if xxh3_64_intdigest(value) != taken.get(key))
+        sizes = {key: len(key) + len(value) for key, value in values.items() if key in self._changed}
+        kept, room = {}, MAX_BYTES if self._is_regular else MAX_BYTES_OF_OTHERS
+        for key in sorted(sizes, key=sizes.__getitem__):
+            room -= sizes[key]
+            if room >= 0:
+                kept[key] = values[key]
         return msgspec.msgpack.encode(_Record(step, kept))
 
     def _write(self, data: bytes) -> None:
@@ -185,7 +176,7 @@ class OwnVariables:
         own, walk = self._own, self._walk(frame)
         graph = nodes.decode(donor.note(GRAPH), Graph)  # the write has changed ``donor.graph``
         changed = {key for key, each in _variables(graph, donor.first).items() if each.is_changed}
-        digests = {key: _digest(value) for key, value in self._values(walk).items() if key in changed}
+        digests = {key: xxh3_64_intdigest(value) for key, value in self._values(walk).items() if key in changed}
         taken_at, taken = donor.notes.learned.get(_TAKEN, (0, {}))
         borrowed = {key for key, digest in digests.items() if taken.get(key) == digest and taken_at <= own.step}
         owners = {path: walk.objects[index] for index, path in own_paths(walk.graph).items()}
@@ -223,11 +214,8 @@ def _is_plain(graph: Graph, part: Any) -> bool:
             if node.kind in (Kind.TENSOR, Kind.ARRAY):
                 described = Described(*node.data)
                 is_joined = described.holds == ValueSource.VIEW and graph[node.items[0][0]].first is None
-                if (
-                    not (described.holds == ValueSource.STORED or is_joined)
-                    or described.is_sharded
-                    or math.prod(described.shape) > MAX_ELEMENTS
-                ):
+                is_small = not described.is_sharded and math.prod(described.shape) <= MAX_ELEMENTS
+                if not is_small or not (described.holds == ValueSource.STORED or is_joined):
                     return False
             elif node.kind is not Kind.VALUE and not (node.label in _CONTAINERS and node.kind <= Kind.TUPLE):
                 return False
@@ -251,11 +239,3 @@ def _assign(owner: Any, place: str | list[Any], frozen: bytes) -> None:
         views.set_attribute(owner, place, value)
     else:
         owner[place[0]] = value
-
-
-def _digest(frozen: bytes) -> int:
-    return xxhash.xxh3_64_intdigest(frozen)
-
-
-def _size(pair: tuple[str, bytes]) -> int:
-    return len(pair[0]) + len(pair[1])

@@ -18,7 +18,7 @@ from typing import Any
 from lmres.adapters.capture.tensors import memory_of
 from lmres.quorum.checkpointing.transport import CheckpointTransport, T
 from lmres.quorum.collectives import transport
-from lmres.quorum.lighthouse.address import ADDRESS
+from lmres.quorum.lighthouse.client import ADDRESS
 from lmres.store.address import joined
 from lmres.system.addresses import advertised_address
 from lmres.system.time_limit import TimeLimit

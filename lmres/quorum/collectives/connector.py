@@ -17,11 +17,9 @@ from typing import NoReturn, Protocol
 import torch.distributed as dist
 
 from lmres.quorum.collectives import gloo
-from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
-from lmres.quorum.collectives.reconfigure import ConnectedEpoch
+from lmres.quorum.collectives.reconfigure import ConnectedEpoch, EntryAgreement
 from lmres.quorum.collectives.states import Entering, Finishing, ReplicaRules, ReplicaState, Skipping
-from lmres.quorum.collectives.threads import ReplicaThreads
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import STOPPED_S, has_lost, newcomers
 from lmres.quorum.membership.heartbeat import is_alive
@@ -62,12 +60,31 @@ class LaneMember(Protocol):
     def on_connected(self, met: ConnectedEpoch) -> None: ...
 
 
-class WaitDeadline:
-    """The program's own timeout for its waits for other replicas. ``cut`` ends the collectives that wait.
+class ReplicaThreads:
+    """The threads of one process that work beside the training. ``changed`` guards what they share with the training,
+    and is notified of each change. Once ``leaving`` is set, no thread starts."""
 
-    Attributes:
-        reason: The text of the TimeoutError once the time is over, else empty. ``changed`` guards it.
-    """
+    def __init__(self) -> None:
+        self.changed = threading.Condition()
+        self.leaving = threading.Event()
+        self.started: list[threading.Thread] = []
+
+    def start(self, work: Callable[[], None], name: str) -> None:
+        """Run ``work`` in a thread that ends before this process does."""
+        with self.changed:
+            if not self.leaving.is_set():
+                thread = threading.Thread(target=work, name=name, daemon=True)
+                thread.start()
+                self.started = [*(each for each in self.started if each.is_alive()), thread]
+
+    def leave(self) -> None:
+        with self.changed:
+            self.leaving.set()
+
+
+class WaitDeadline:
+    """The program's own timeout for its waits for other replicas. ``cut`` ends the collectives that wait. Once the time
+    is over, ``reason`` has the text of the TimeoutError; ``changed`` guards it."""
 
     def __init__(self, changed: threading.Condition, cut: Callable[[], None]) -> None:
         self._changed, self._cut = changed, cut
@@ -118,17 +135,12 @@ class Connector:
     """
 
     def __init__(
-        self,
-        member: LaneMember,
-        membership: Membership,
-        rules: ReplicaRules,
-        open_store: Callable[[str], RunStore],
-        threads: ReplicaThreads,
+        self, member: LaneMember, membership: Membership, rules: ReplicaRules, open_store: Callable[[str], RunStore]
     ) -> None:
-        self._member, self._membership, self._rules = member, membership, rules
-        self.open_store, self._threads = open_store, threads
+        self._member, self.membership, self.rules = member, membership, rules
+        self.open_store, self.threads = open_store, ReplicaThreads()
         self.now = self.met = self.newest = _alone(membership.me)
-        self.deadline = WaitDeadline(threads.changed, lambda: self.met.cut())  # noqa: PLW0108
+        self.deadline = WaitDeadline(self.threads.changed, lambda: self.met.cut())  # noqa: PLW0108
         self.seen = self._awaited = self._returns_left = 0
         self.is_last = self.is_out = False
         self.expected_after: int | None = None
@@ -141,14 +153,13 @@ class Connector:
 
     @property
     def slot(self) -> int:
-        """The slot of this replica."""
         return self.now.epoch.members[self.now.control.rank].slot
 
     @property
     def least(self) -> int:
         """The number of members that an epoch needs to be connected."""
         state = self._member.state
-        return state.least if isinstance(state, Entering) and state.least else self._rules.least
+        return state.least if isinstance(state, Entering) and state.least else self.rules.least
 
     def start(self, after: int) -> None:
         """Follow the epochs that are newer than ``after``."""
@@ -157,10 +168,14 @@ class Connector:
 
     def stop(self) -> None:
         """End the threads, and wait for them a little longer than a connection may take."""
-        gloo.stop_connecting(self._threads.leave())
+        self.threads.leave()
+        gloo.stop_connecting(self.threads.started)
         for store in self._stores:
             store.close()
-        self._threads.join(TimeLimit(CONNECT_S + LAST_S))
+        limit = TimeLimit(CONNECT_S + LAST_S)
+        for thread in self.threads.started:
+            while thread.is_alive() and not limit.is_over():
+                thread.join(limit.next_turn_s())
 
     def close(self) -> None:
         """Free all groups. Call ``stop`` before."""
@@ -179,30 +194,27 @@ class Connector:
                 return True
             return newest.epoch.number >= self.seen and newest.entry is not None and newest.entry.is_settled
 
-        with self._threads.changed:
+        with self.threads.changed:
             if not is_settled():
-                gloo.as_wait(self._threads.changed.wait_for, is_settled, limit_s)
+                gloo.as_wait(self.threads.changed.wait_for, is_settled, limit_s)
                 self._awaited = self.seen
 
-    def leave_met(self) -> None:
-        """Leave the epoch that was entered last, before ``enter_newer``."""
-        if self.met.takes_part:
-            self._leave(self.met)
-        else:
-            self._passed.append(self.met)
-
     def enter_newer(self, after: int, meanwhile: Callable[[], None]) -> None:
-        """Wait until a newer epoch than ``after`` is connected, and make it ``met``.
+        """Leave ``met``, wait until a newer epoch than ``after`` is connected, and make that ``met``.
 
         Raises:
             TimeoutError: The program's deadline is over, or it has ended and the others have too.
             Outdated: The others have removed this process, which has the training state.
             SystemExit: The others have finished the training without this newcomer.
         """
-        changed = self._threads.changed
+        if self.met.takes_part:
+            self._leave(self.met)
+        else:
+            self._passed.append(self.met)
+        changed = self.threads.changed
         while True:
             if isinstance(self._member.state, Skipping) and self.is_out:
-                self._membership.join()
+                self.membership.join()
             with changed:
                 changed.wait_for(lambda: self.deadline.reason or self.newest.epoch.number > after, RENEW_S)
                 state = self._member.state
@@ -222,17 +234,17 @@ class Connector:
             if self.is_last and isinstance(state, Entering) and not isinstance(state, Skipping):
                 self.end_with_others()
             if self.seen <= after:
-                self._membership.renew(after)
+                self.membership.renew(after)
             meanwhile()
 
     def pass_newest(self) -> bool:
         """Enter the newest epoch without taking part. Return False instead if its members wait for this newcomer."""
-        with self._threads.changed:
+        with self.threads.changed:
             if self.expected_after is not None:
                 return False
             self._passed.append(self.met)
             self.met = self.newest
-        self.met.stay_out()
+        self.met.takes_part = False
         return True
 
     def expect_after(self, number: int | None) -> None:
@@ -248,21 +260,21 @@ class Connector:
     def step_aside(self) -> None:
         """Leave the other members, and let the program use the groups of an epoch of this process alone."""
         self._leave(self.met)
-        self.met.stay_out()
-        self.now = _alone(replace(self._membership.me, slot=self.slot))
+        self.met.takes_part = False
+        self.now = _alone(replace(self.membership.me, slot=self.slot))
         self._passed.append(self.now)
 
     def note_taking_part(self, step: int) -> None:
         """Note that the members of ``met`` train on from this step. The first of them writes that to the store."""
-        self._returns_left, self._deserted = RETURNS if self._rules.may_return else 0, None
+        self._returns_left, self._deserted = RETURNS if self.rules.may_return else 0, None
         if self.met.control.rank == self.met.present[0]:
-            members = [self.met.epoch.members[i] for i in self.met.present]
-            self._threads.start(functools.partial(self._membership.note_holders, members, step), "lmres-holders")
+            members = [self.met.epoch.members[i].heartbeat(self.membership.rank) for i in self.met.present]
+            self.threads.start(functools.partial(self.membership.note_holders, members, step), "lmres-holders")
 
     def awaits_stopped(self, step: int) -> bool:
         """Return whether the training must not begin again at this step yet, because a replica that was removed may
         return with a later one. Meanwhile the program would overwrite its checkpoints with older ones."""
-        if not self._rules.may_return or not self._membership.is_left_behind(step, self.met.epoch):
+        if not self.rules.may_return or not self.membership.is_left_behind(step, self.met.epoch):
             return False
         if self._deserted is None:
             self._deserted = TimeLimit(STOPPED_S, turn_s=CONNECT_S)
@@ -272,11 +284,11 @@ class Connector:
     def end_with_others(self) -> None:
         """Raise SystemExit if the others have really finished. One that has failed with an exit code looks like that
         until its agent starts it again."""
-        with self._threads.changed:
-            if TimeLimit(LAST_S).wait(functools.partial(self._threads.changed.wait_for, lambda: not self.is_last)):
+        with self.threads.changed:
+            if TimeLimit(LAST_S).wait(functools.partial(self.threads.changed.wait_for, lambda: not self.is_last)):
                 return
         log.warning("the other replicas have finished the training, so this one ends")
-        self._threads.leave()
+        self.threads.leave()
         raise SystemExit(0)
 
     # -- connecting ----------------------------------------------------------------------------------------------------
@@ -295,18 +307,18 @@ class Connector:
                 result: GlooGroup | Exception = create(dist.PrefixStore(name, now.store), rank, size, GROUP_S)
             except RuntimeError as error:
                 result = GroupBroken(str(error))  # its frames would keep the parts of the group
-            with self._threads.changed:
+            with self.threads.changed:
                 made.append(result)
-                self._threads.changed.notify_all()
+                self.threads.changed.notify_all()
 
         def wait() -> None:  # a member comes only when its program needs the group
             while not made and not self.is_over(now):
-                with self._threads.changed:
-                    self._threads.changed.wait_for(lambda: made, POLL_S)
+                with self.threads.changed:
+                    self.threads.changed.wait_for(lambda: made, POLL_S)
                 if gloo.on_wait is not None:
                     gloo.on_wait()
 
-        self._threads.start(work, "lmres-connect")
+        self.threads.start(work, "lmres-connect")
         gloo.as_wait(wait)
         if not made:
             raise GroupBroken("a member was lost while the group was connected")
@@ -320,18 +332,18 @@ class Connector:
 
     def _leave(self, connected: ConnectedEpoch) -> None:
         connected.leave()
-        self._threads.start(connected.free, "lmres-free")
+        self.threads.start(connected.free, "lmres-free")
 
     def _follow(self) -> None:
         while True:
-            epoch = self._membership.next(self.seen)
-            with self._threads.changed:
+            epoch = self.membership.next(self.seen)
+            with self.threads.changed:
                 self.seen, self.is_last = epoch.number, epoch.is_last
-                self._threads.changed.notify_all()
+                self.threads.changed.notify_all()
             self._member.on_epoch(epoch)
-            if self._threads.leaving.is_set() or (epoch.is_last and isinstance(self._member.state, Finishing)):
+            if self.threads.leaving.is_set() or (epoch.is_last and isinstance(self._member.state, Finishing)):
                 return
-            if epoch.index(self._membership.me.life) is None:
+            if epoch.index(self.membership.me.life) is None:
                 self._has_left = self.slot in epoch.finished
                 if self._has_left:  # this rank may still save its results, which needs no other replica
                     self.met.cut()
@@ -339,29 +351,29 @@ class Connector:
                 self._returns_left -= not self.is_out
                 if self._returns_left < 0:
                     self._end_unfit()
-                with self._threads.changed:
+                with self.threads.changed:
                     self.is_out = True
                     self.met.cut()
                     self.newest.cut()
                 continue
             self.is_out = False
             if len(epoch.members) >= self.least or epoch.is_last:
-                self._threads.start(functools.partial(self._prepare, epoch), "lmres-prepare")
+                self.threads.start(functools.partial(self._prepare, epoch), "lmres-prepare")
 
     def _end_unfit(self) -> NoReturn:
         log.error("the other replicas continue without this one (slot %d), so this process ends", self.slot)
-        if len(self._membership.me.pulses) > 1:
+        if len(self.membership.me.pulses) > 1:
             time.sleep(LEFT_OUT_S)
         os._exit(NOT_FIT)
 
     def _prepare(self, epoch: Epoch) -> None:
         """Connect an epoch beside the training. If a member was lost, end the collectives that wait for it."""
-        index = epoch.index(self._membership.me.life)
+        index = epoch.index(self.membership.me.life)
         assert index is not None
-        with self._threads.changed:
-            if self._threads.leaving.is_set():
+        with self.threads.changed:
+            if self.threads.leaving.is_set():
                 return
-            store, entries = (self.open_store(f"{epoch.number}/{name}/") for name in (self._membership.rank, "entry"))
+            store, entries = (self.open_store(f"{epoch.number}/{name}/") for name in (self.membership.rank, "entry"))
             self._stores = [*(each for each in self._stores if not each.is_closed), store, entries]
         store.set_timeout(timedelta(seconds=CONNECT_S))
         entries.set_timeout(timedelta(seconds=2 * CONNECT_S))  # the other ranks of a replica may connect later
@@ -375,16 +387,15 @@ class Connector:
                 return
         store.set_timeout(gloo.FOREVER)  # a member may still compute when another one needs a group of the program
         ranks = sum(len(member.pulses) for member in epoch.members)
-        entry = EntryAgreement(
-            entries, ranks, self._threads.changed, self._member.training_step, self._rules.enters_every
-        )
+        every = self.rules.enters_every
+        entry = EntryAgreement(entries, ranks, self.threads.changed, self._member.training_step, every)
         connected = ConnectedEpoch(epoch, store, control, tuple(range(len(epoch.members))), entry=entry)
-        with self._threads.changed:
+        with self.threads.changed:
             if self.newest.epoch.number > epoch.number:
                 self._leave(connected)
                 return
             old, self.newest, met = self.newest, connected, self.met
-            self._threads.changed.notify_all()
+            self.threads.changed.notify_all()
         if old is not met:  # so the program will never enter it
             self._leave(old)
         if has_lost(met.epoch, epoch):
@@ -407,25 +418,25 @@ class Connector:
             silent = [
                 member
                 for i, member in enumerate(epoch.members)
-                if not (store.check([f"control/0/{i}"]) and is_alive(member.heartbeat(self._membership.rank)))
+                if not (store.check([f"control/0/{i}"]) and is_alive(member.heartbeat(self.membership.rank)))
             ]
         except RuntimeError as error:  # no member is to blame if the store fails
             log.debug("epoch %d: the store does not tell which members are there: %s", epoch.number, error)
             return
-        if all(member.life != self._membership.me.life for member in silent):
+        if all(member.life != self.membership.me.life for member in silent):
             for member in silent or newcomers(epoch, self.met.epoch)[:1]:
-                self._membership.remove(member, "the others can not connect with it")
+                self.membership.remove(member, "the others can not connect with it")
 
     def _try_again(self, epoch: Epoch, store: RunStore, error: RuntimeError, *, was_stopped: bool = False) -> None:
         """Ask for a new epoch, because this one could not be entered."""
-        if self._threads.leaving.is_set():
+        if self.threads.leaving.is_set():
             return
         if not (was_stopped or isinstance(error, dist.DistNetworkError)):  # else no member is to blame
             self._remove_unconnected(epoch, store)
         time.sleep(RETRY_S)
         if epoch.number == self.seen:
             log.warning("the replicas can not connect (epoch %d): %s; they try again", epoch.number, error)
-            self._membership.renew(epoch.number)
+            self.membership.renew(epoch.number)
 
 
 def _alone(me: EpochMember) -> ConnectedEpoch:

@@ -73,6 +73,9 @@ class LanePosition(msgspec.Struct, frozen=True):
         return len(leads) == 1 if leads else len({self.waits_in, other.waits_in} - {""}) < 2
 
 
+_DECODER = msgspec.json.Decoder(LanePosition)
+
+
 def deviation(positions: Mapping[int, LanePosition], rank: int) -> str:
     """Return why this rank must end, or an empty string. ``positions``: those of its lane, by rank."""
     usual, count = Counter(positions[each] for each in sorted(positions)).most_common(1)[0]
@@ -87,13 +90,8 @@ def deviation(positions: Mapping[int, LanePosition], rank: int) -> str:
 
 
 class DesyncWatch:
-    """Compares the position of this process with those of its lane while it waits.
-
-    Args:
-        replicas: This process among the replicas.
-        store: The folder of the epochs' groups.
-        end: Ends this process with a reason.
-    """
+    """Compares the position of this process with those of its lane while it waits. ``store``: the folder of the epochs'
+    groups. ``end`` ends this process with a reason."""
 
     def __init__(self, replicas: Replicas, store: RunStore, end: Callable[[str], None]) -> None:
         self._replicas, self._store, self._end = replicas, store, end
@@ -131,8 +129,8 @@ class DesyncWatch:
         if not self._is_written:
             store.set(own, msgspec.json.encode(mine))
             self._is_written = True
-        elif (found := store.find(following)) is not None and not mine.fits(_decoded(found)):
-            positions = dict(zip(lane, map(_decoded, store.multi_get(keys)), strict=True))
+        elif (found := store.find(following)) is not None and not mine.fits(_DECODER.decode(found)):
+            positions = dict(zip(lane, map(_DECODER.decode, store.multi_get(keys)), strict=True))
             if why := deviation(positions, rank):
                 self._end(why)
 
@@ -144,7 +142,3 @@ class DesyncWatch:
         shapes = [f"{str(t.dtype).removeprefix('torch.')}{list(t.shape)}" for u in unfinished for t in u.writes[:1]]
         text = f"{name} ({', '.join(shapes)})" if shapes else name
         return LanePosition(tuple(units.begun for units in self._replicas.units), text if unfinished else "")
-
-
-def _decoded(text: bytes) -> LanePosition:
-    return msgspec.json.decode(text, type=LanePosition)

@@ -1,17 +1,38 @@
-"""Work on a GPU beside the program's streams, and copies of its tensors in the host's memory.
+"""The tensors of a GPU: work beside the program's streams, copies in the host's memory, and a group that takes them.
 
-A program may use all of its GPU's memory, so what must be kept for a repetition is kept on the host. Nothing here makes
-the host wait, except ``HostCopy.values``. For tensors on the CPU all of it is an ordinary copy, or nothing.
+A program may use all of its GPU's memory, so what must be kept for a repetition is kept on the host. To copy does not
+make the host wait, except in ``HostCopy.values``. For tensors on the CPU it is an ordinary copy, or nothing.
+
+A collective is launched only when this process's GPU has computed its inputs. For gloo a thread waits for that, so the
+backward goes on meanwhile. Three things follow:
+
+* *Each wait has a known cause.* To wait for other replicas counts as progress (``gloo.on_wait``), to wait for the own
+  GPU does not. So a GPU that hangs raises the alarm of its own agent, and of no other.
+* *A cut ends every wait.* Neither gloo nor NCCL can end a collective that still waits for a stream.
+* *gloo sees only the host's memory.* Its own copies would run on streams that nothing waits for after a cut. Here a
+  result reaches the GPU only in ``wait``, on the caller's stream.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Literal
 
 import torch
+import torch.distributed as dist
+from torch.utils import _pytree as pytree
+
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.system.time_limit import NO_LIMIT, TimeLimit
+
+_POLL_S = 0.0002
+_TURN_S = 0.02
 
 
 @contextlib.contextmanager
@@ -85,3 +106,111 @@ def restorer(tensor: torch.Tensor) -> functools.partial[None]:
     it: that waits for the copy, and the program's stream does not."""
     with behind(tensor.device) if tensor.is_cuda else contextlib.nullcontext():
         return functools.partial(HostCopy(tensor).restore, tensor)
+
+
+@dataclass(slots=True, eq=False)
+class DeferredCollective:
+    """A collective that is launched after ``inputs``, an event of ``device``. ``results``: each tensor of the GPU
+    that it writes, with the memory on the host that gloo writes instead."""
+
+    launch: Callable[[], dist.Work] | None
+    device: torch.device
+    inputs: torch.cuda.Event | None = None
+    results: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
+    work: dist.Work | None = None
+    error: Exception | None = None
+    is_launched: threading.Event = field(default_factory=threading.Event)
+
+    def is_completed(self) -> bool:
+        return self.work is not None and bool(self.work.is_completed())
+
+
+class DeviceGroup(GlooGroup):
+    """A ``GlooGroup`` that also takes the tensors of a GPU. A collective writes the tensors of its first argument."""
+
+    def __init__(self, store: dist.Store, rank: int, size: int, connect_s: float = 30.0) -> None:
+        super().__init__(store, rank, size, connect_s)
+        self._deferred: deque[DeferredCollective] = deque()
+        self._deferring = threading.Lock()
+
+    def start(self, collective: str, *args: object) -> dist.Work:
+        first: object = args
+        while isinstance(first, (list, tuple)) and first:
+            first = first[0]
+        if not (isinstance(first, torch.Tensor) and first.is_cuda):
+            if not self._deferred:
+                return super().start(collective, *args)
+            launch = functools.partial(self._launch, collective, *args)
+            return self._defer(DeferredCollective(launch, torch.device("cpu")))  # all members launch in the same order
+        with behind(first.device) as stream:
+            written = pytree.tree_map(on_host_like if collective == "allgather" else _copied, args[0])
+            others = pytree.tree_map_only(torch.Tensor, _copied, args[1:])
+            launch = functools.partial(self._launch, collective, written, *others)
+            results = list(zip(pytree.tree_leaves(args[0]), pytree.tree_leaves(written), strict=True))
+            return self._defer(DeferredCollective(launch, first.device, stream.record_event(), results))
+
+    def wait(
+        self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None
+    ) -> None:
+        super().wait(works, limit, meanwhile)
+        for work in works:
+            while isinstance(work, DeferredCollective) and work.results:
+                overwrite(*work.results.pop(), waits=False)
+
+    def leave(self) -> None:
+        for work in self._running:
+            if isinstance(work, DeferredCollective):
+                work.results.clear()
+        super().leave()
+
+    def _defer(self, deferred: DeferredCollective) -> DeferredCollective:
+        if self._cut.is_set():
+            raise GroupBroken("the group was cut")
+        with self._deferring:
+            self._deferred.append(deferred)
+            if len(self._deferred) == 1:
+                threading.Thread(target=self._launch_all, name="lmres-launch", daemon=True).start()
+        self._running.append(deferred)
+        return deferred
+
+    def _launch_all(self) -> None:
+        """Launch the deferred collectives in their order, until none is left."""
+        is_last = False
+        while not is_last:
+            first = self._deferred[0]
+            try:
+                with aside(first.device):  # else NCCL would wait for the default stream
+                    while first.inputs is not None and not first.inputs.query() and not self._cut.wait(_POLL_S):
+                        pass
+                    assert first.launch is not None
+                    first.work = first.launch()
+            except GroupBroken as error:
+                first.error = GroupBroken(str(error))  # its frames would keep the tensors
+            except Exception as error:
+                first.error = error
+            first.launch = None  # it holds tensors
+            with self._deferring:
+                self._deferred.popleft()
+                is_last = not self._deferred
+            first.is_launched.set()
+
+    def _wait(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+        if not isinstance(work, DeferredCollective):
+            super()._wait(work, limit, meanwhile)
+            return
+        while not work.is_launched.wait(_TURN_S):
+            self._while_waiting(limit, meanwhile)
+        if isinstance(work.error, GroupBroken):
+            raise RuntimeError(str(work.error))  # as gloo reports it
+        if work.error is not None:
+            raise work.error
+        self._wait(work.work, limit, meanwhile)
+
+    def _while_waiting(self, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+        if self._deferred:  # the own GPU is late, so this is no wait for other replicas
+            self._told_s = time.monotonic()
+        super()._while_waiting(limit, meanwhile)
+
+
+def _copied(tensor: torch.Tensor) -> torch.Tensor:
+    return HostCopy(tensor).memory

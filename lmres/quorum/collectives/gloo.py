@@ -126,11 +126,10 @@ class GlooGroup:
             del _connecting[thread]
         self._group.set_timeout(FOREVER)
         self._cut = threading.Event()
-        self._is_being_cut = False
-        self._is_left_behind = False
+        self._is_being_cut = self._is_left_behind = False
         self._told_s = time.monotonic()
         self._running: list[dist.Work] = []
-        self._unconfirmed: TimeLimit | None = None
+        self._unconfirmed = NO_LIMIT
         published = store.multi_get([f"0/{i}" for i in range(size)]) if size > 1 else []
         self._connections = _connections({_address(each) for each in published})
         self._inodes = {os.fstat(each.fileno()).st_ino for each in self._connections}
@@ -154,13 +153,6 @@ class GlooGroup:
         for each in self._connections:
             with contextlib.suppress(OSError):  # the group is cut already
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
-
-    def _has_lost_link(self) -> bool:
-        if self._unconfirmed is None:
-            return False
-        if not any(map(_is_unconfirmed, self._connections)):
-            self._unconfirmed.restart()
-        return self._unconfirmed.is_over()
 
     def start(self, collective: str, *args: object) -> dist.Work:
         """Start a collective, such as ``allreduce``. Raises GroupBroken if the group can not start any more, and gloo's
@@ -206,7 +198,6 @@ class GlooGroup:
         self.free()
 
     def close(self) -> None:
-        """Leave the group and free it."""
         self.leave()
         self.free()
 
@@ -259,14 +250,19 @@ class GlooGroup:
                     break
                 self._while_waiting(limit, meanwhile)
         resting = TimeLimit(_GIVE_UP_S)
-        while not work.is_completed():
-            if self._is_at_rest() or resting.is_over():
+        while not work.is_completed():  # until gloo has closed the connections, and its threads have slept for a moment
+            before = _gloo_threads()
+            time.sleep(_SETTLE_S)
+            is_open = any(inode in self._inodes for _, inode in _sockets())
+            if (not is_open and before is not None and before == _gloo_threads()) or resting.is_over():
                 self._leave_behind()
                 raise RuntimeError("the group was cut")
         work.wait()
 
     def _while_waiting(self, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
-        if (self.ends_with_member and self.is_broken) or limit.is_over() or self._has_lost_link():
+        if self._unconfirmed is not NO_LIMIT and not any(map(_is_unconfirmed, self._connections)):
+            self._unconfirmed.restart()
+        if (self.ends_with_member and self.is_broken) or limit.is_over() or self._unconfirmed.is_over():
             self.cut()
         if on_wait is not None and time.monotonic() > self._told_s + _WAIT_S:
             self._told_s = time.monotonic()
@@ -288,13 +284,6 @@ class GlooGroup:
                 with each, contextlib.suppress(OSError):  # the other end was faster
                     each.shutdown(socket.SHUT_RDWR)
             self._cut.set()
-
-    def _is_at_rest(self) -> bool:
-        """Return whether gloo has closed all connections of this group and its threads have slept for a moment."""
-        before = _gloo_threads()
-        time.sleep(_SETTLE_S)
-        is_open = any(inode in self._inodes for _, inode in _sockets())
-        return not is_open and before is not None and before == _gloo_threads()
 
 
 def _create(store: dist.Store, rank: int, size: int, timeout: timedelta) -> dist.ProcessGroupGloo:
@@ -368,20 +357,13 @@ def _connections(ends: set[tuple[str, int]]) -> list[socket.socket]:
             if copy >= 0:
                 os.close(copy)
             continue
-        if _is_between(one, ends):
-            found.append(one)
-        else:
-            one.close()
+        with contextlib.suppress(OSError):  # it is not connected
+            is_inet = one.family in (socket.AF_INET, socket.AF_INET6)
+            if is_inet and (one.getpeername()[:2] in ends or one.getsockname()[:2] in ends):
+                found.append(one)
+                continue
+        one.close()
     return found
-
-
-def _is_between(one: socket.socket, ends: set[tuple[str, int]]) -> bool:
-    if one.family not in (socket.AF_INET, socket.AF_INET6):
-        return False
-    try:
-        return one.getpeername()[:2] in ends or one.getsockname()[:2] in ends
-    except OSError:  # it is not connected
-        return False
 
 
 def _gloo_threads() -> dict[str, str] | None:

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -29,8 +30,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.program_group import ProgramGroup, in_backward
-from lmres.quorum.collectives.reductions import Reduction, Reductions
+from lmres.quorum.collectives.reductions import Reduction, Reductions, local_part
 from lmres.quorum.collectives.works import LaterWork
+
+_BROADCAST_BYTES = 1 << 24
 
 
 class GradientGroup(ProgramGroup):
@@ -53,17 +56,20 @@ class GradientGroup(ProgramGroup):
     def serve(self, ddp: DistributedDataParallel) -> None:
         """Reduce the gradients of this module, which is complete now."""
         self.ddp, self.keeps_own = ddp, self.replicas.rules.trains_alone
-        parameters, are_sparse = ddp._build_params_for_reducer()
-        if not any(are_sparse) and not ddp._delay_all_reduce_params and all(map(_is_plain, parameters)):
-            self._elements = sum(parameter.numel() for parameter in parameters)
+        trained, are_sparse = ddp._build_params_for_reducer()
+        # A bucket must hold each gradient with the parameter's own type and strides.
+        are_plain = (torch.empty_like(p, device="meta").stride() == p.stride() and not p.is_complex() for p in trained)
+        if not any(are_sparse) and not ddp._delay_all_reduce_params and all(are_plain):
+            self._elements = sum(parameter.numel() for parameter in trained)
 
     def allreduce(self, tensors: list[torch.Tensor], opts: dist.AllreduceOptions = None) -> Work:
         is_ordinary = not self._elements or self.ddp._comm_hooks or self.replicas.rules.trains_alone
-        if not in_backward() or is_ordinary or self._uses_join():
+        # Once ``join()`` has been used, a rank without data answers each bucket by itself.
+        if not in_backward() or is_ordinary or self.ddp._join_config.enable:
             return super().allreduce(tensors, opts)
         if self.ddp.static_graph and self._first_backward < 0:
             self._first_backward = torch._C._current_graph_task_id()
-        if self._is_delayed():
+        if self._first_backward == torch._C._current_graph_task_id():  # there the reducer waits for each bucket at once
             return super().allreduce(tensors, opts)
         if not self._reductions:
             self._buckets, self._layout, self._elements_left = 0, [], self._elements
@@ -82,24 +88,15 @@ class GradientGroup(ProgramGroup):
             Reduction(tensor=tensor, options=opts, restore=restore, scale=scale, answer=answer, value=tensors)
         )
 
-    def _uses_join(self) -> bool:
-        """Return whether ``join()`` has been used, where a rank without data answers each bucket by itself."""
-        return bool(self.ddp._join_config.enable)
-
     def keep_weight(self) -> None:
         """Count this member in the next backward as in the last sum, because the reducer divides by that sum."""
         self._kept_weight = self._last_weight
 
     def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
-        if in_backward() and self._uses_join() and not self.ddp._divide_by_initial_world_size:
+        if in_backward() and self.ddp._join_config.enable and not self.ddp._divide_by_initial_world_size:
             return self._kept_weight
         self._last_weight = super()._weight(group, tensor)
         return self._last_weight
-
-    def _is_delayed(self) -> bool:
-        """Return whether the reducer waits for each bucket in its own callback, so that it must be answered at once.
-        With ``static_graph`` it does that in the first backward."""
-        return bool(self._first_backward == torch._C._current_graph_task_id())
 
     def _missing(self, living: int) -> float:
         """Return what makes a mean over the living replicas of a sum that was divided by the number of all."""
@@ -141,13 +138,29 @@ def make_refillable(module: torch.nn.Module, settings: dict[str, object]) -> Non
     settings.pop("lazy_bucket_allocation", None)  # they must stay until the others have the result
 
 
-def _is_plain(parameter: torch.Tensor) -> bool:
-    """Return whether a bucket holds the gradient with the parameter's own type and strides."""
-    return not parameter.is_complex() and torch.empty_like(parameter, device="meta").stride() == parameter.stride()
-
-
 def ddp_modules() -> dict[int, DistributedDataParallel]:
     """Return the DDP modules that join replicas, by the number of their group. The program may never call them:
     ``replicate()`` hides its one."""
     groups = (group for group in distributed_c10d._world.pg_map if isinstance(group, GradientGroup))
     return {group.units.group: group.ddp for group in groups if group.ddp is not None}
+
+
+def equalize_copies(tensors: Iterable[torch.Tensor]) -> None:
+    """Broadcast the DTensors among these along each dimension of their mesh that replicates them within this replica.
+    That uses the program's own process groups. All ranks of a mesh must call this.
+
+    With tensor parallelism several ranks of a replica have the same parameter, such as the weight of a norm. Each
+    reduces its gradient by itself. A replica that dies meanwhile may be in the mean of one rank and not in that of
+    another, and the copies would differ for the rest of the run. To ask the others would make the host wait.
+    """
+    by_layout = defaultdict(list)
+    for tensor in tensors:
+        if hasattr(tensor, "device_mesh"):
+            by_layout[tensor.device_mesh, tensor.placements].append(tensor)
+    for (mesh, placements), alike in by_layout.items():
+        replicating = (at for at, each in enumerate(placements) if each.is_replicate() and mesh.size(at) > 1)
+        for group in map(mesh.get_group, replicating):
+            if not isinstance(group, ProgramGroup):
+                devices = {device.type for device in group._device_types}  # NCCL cannot send what is on the host
+                sent = [each for each in map(local_part, alike) if each.numel() and each.device.type in devices]
+                dist._broadcast_coalesced(group, sent, _BROADCAST_BYTES, 0)

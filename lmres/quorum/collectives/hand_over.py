@@ -17,10 +17,8 @@ from lmres.quorum.collectives.connector import Connector
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.reconfigure import ConnectedEpoch
 from lmres.quorum.collectives.states import Entering
-from lmres.quorum.collectives.threads import ReplicaThreads
 from lmres.quorum.collectives.units import Units
-from lmres.quorum.epoch import Agreement, MemberProgress, PreCopy, is_replaceable, sender_patience_s
-from lmres.quorum.membership.membership import Membership
+from lmres.quorum.epoch import Agreement, MemberProgress, is_replaceable, sender_patience_s
 from lmres.rendezvous.protocol.records import Epoch
 from lmres.system.auth import Secret
 from lmres.system.time_limit import TURN_S, TimeLimit
@@ -30,7 +28,6 @@ class Carrier(Protocol):
     """Takes a state to a newcomer on another way than the members' own connections."""
 
     def send(self, now: ConnectedEpoch, receiver: int, state: object) -> None: ...
-
     def fetch(self, now: ConnectedEpoch, sender: int, offer: object) -> object: ...
 
 
@@ -78,21 +75,13 @@ class HandOver:
     """Both ends of the transfers in a meeting, and the link for a pre-copy.
 
     Attributes:
-        secret: That of the run.
         patience_s: The time that this process wants the next sender to get (``sender_patience_s``).
     """
 
-    def __init__(
-        self,
-        connector: Connector,
-        membership: Membership,
-        threads: ReplicaThreads,
-        secret: Secret | None,
-        state_s: float,
-    ) -> None:
+    def __init__(self, connector: Connector, secret: Secret | None) -> None:
         self.secret, self.patience_s = secret, 0.0
-        self._connector, self._membership, self._threads = connector, membership, threads
-        self._least_s = self._limit_s = state_s
+        self._connector, self._membership, self._threads = connector, connector.membership, connector.threads
+        self._least_s = self._limit_s = connector.rules.state_s
         self._link: tuple[GlooGroup, str] | None = None
         """The link, and the incarnation at its other end."""
         self._holders: set[str] = set()
@@ -107,22 +96,20 @@ class HandOver:
         program: ReplicatedProgram,
         request: Entering | None,
     ) -> object:
-        """Send and receive what the members have agreed on. Return what this newcomer gets. Raises GroupBroken.
-
-        Args:
-            now: The epoch of the meeting.
-            agreed: What the members do.
-            progress: That of each member.
-            units: Those of this process, by the number of their group.
-            program: Returns the state for newcomers.
-            request: What this process asks for, None if it has the training state.
-        """
+        """Send and receive what the members have agreed on. Return what this newcomer gets, which has asked with
+        ``request``. ``units``: those of this process, by the number of their group. Raises GroupBroken."""
         rank = now.control.rank
         self._limit_s = sender_patience_s(progress, self._least_s)
         self._holders = {now.epoch.members[i].life for i in set(agreed.present) - {*agreed.receivers, rank}}
         self._connector.deadline.spare(True)
         try:
-            self._pass_results(now, agreed, units)
+            for order in agreed.hand_overs:
+                if order.sender == rank:
+                    for receiver in order.receivers:
+                        with self._serving(now, receiver):
+                            transport.send(now.control, receiver, units[order.group].result(), self.secret)
+                elif rank in order.receivers:
+                    units[order.group].take(transport.receive(now.control, order.sender, self.secret))
             now.settle(agreed.present)
             if rank == agreed.sender:
                 self._give(now, agreed, program, request)
@@ -131,15 +118,6 @@ class HandOver:
             return None
         finally:
             self._connector.deadline.spare(False)
-
-    def _pass_results(self, now: ConnectedEpoch, agreed: Agreement, units: Sequence[Units]) -> None:
-        for order in agreed.hand_overs:
-            if order.sender == now.control.rank:
-                for receiver in order.receivers:
-                    with self._serving(now, receiver):
-                        transport.send(now.control, receiver, units[order.group].result(), self.secret)
-            elif now.control.rank in order.receivers:
-                units[order.group].take(transport.receive(now.control, order.sender, self.secret))
 
     def _receive(self, now: ConnectedEpoch, agreed: Agreement, carrier: Carrier | None, request: Entering) -> object:
         assert agreed.sender is not None
@@ -218,12 +196,6 @@ class HandOver:
             raise GroupBroken(str(error)) from error
 
     # -- the link for a pre-copy ---------------------------------------------------------------------------------------
-
-    def offer(self, program: ReplicatedProgram) -> PreCopy:
-        """Return what this process can do for a newcomer that asks for a pre-copy."""
-        if not program.sends_precopy:
-            return PreCopy.NONE
-        return PreCopy.READY if self.link is None else PreCopy.SENDING
 
     @property
     def link(self) -> GlooGroup | None:

@@ -4,7 +4,7 @@ NCCL may not notice a death, and an aborted collective ends as if it had succeed
 member that has not aborted yet. So a gloo group of the same members carries everything else:
 
 * *Order.* NCCL may deadlock unless all ranks launch on their communicators in the same order. So the thread that calls
-  launches, once its GPU has computed the input (``device_group.py`` says why not before).
+  launches, once its GPU has computed the input (``device.py`` says why not before).
 * *Abort.* When the gloo group is cut, a thread aborts the communicator, and its kernels end. NCCL allows that at any
   time only if the communicator does not block.
 * *Confirm.* The host waits until the kernels have ended, then for a barrier of gloo. A member aborts only after it has
@@ -29,9 +29,8 @@ import torch
 import torch.distributed as dist
 
 from lmres.errors import LmresError
-from lmres.quorum.collectives.device import aside, behind
-from lmres.quorum.collectives.device_group import DeviceGroup
-from lmres.quorum.collectives.gloo import FOREVER, GroupBroken, as_wait, reducing
+from lmres.quorum.collectives.device import DeviceGroup, aside, behind
+from lmres.quorum.collectives.gloo import FOREVER, GroupBroken, reducing
 from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
 log = logging.getLogger("lmres")
@@ -159,21 +158,17 @@ class NcclGroup(DeviceGroup):
             while not computed.query() and not self._cut.wait(_POLL_S):
                 self._told_s = time.monotonic()  # the own GPU is late, so this is no wait for other replicas
                 self._while_waiting(NO_LIMIT, None)
-        with aside(tensor.device):  # else NCCL would wait for what other threads add to the stream
-            work = self._all_reduce(communicator, tensor, options.reduceOp)
-        self._running.append(work)
-        self._kernels.append(work)
-        return work
-
-    def _all_reduce(self, communicator: Communicator, tensor: torch.Tensor, operation: dist.ReduceOp) -> _Kernel:
-        with self._launching:
+        with aside(tensor.device), self._launching:  # else NCCL would wait for what other threads add to the stream
             if self._cut.is_set():
                 raise GroupBroken("the group was cut")
             try:
-                return _Kernel(communicator.all_reduce(tensor, operation), tensor.nbytes)
+                work = _Kernel(communicator.all_reduce(tensor, options.reduceOp), tensor.nbytes)
             except dist.DistBackendError as error:
                 self.cut()
                 raise GroupBroken(str(error)) from error
+        self._running.append(work)
+        self._kernels.append(work)
+        return work
 
     def wait(
         self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None
@@ -194,13 +189,10 @@ class NcclGroup(DeviceGroup):
         super().free()
         self._communicator = None
 
-    def _wait(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+    def _poll(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         if not isinstance(work, _Kernel):
-            super()._wait(work, limit, meanwhile)
+            super()._poll(work, limit, meanwhile)
             return
-        as_wait(self._poll_kernel, work, limit, meanwhile)
-
-    def _poll_kernel(self, work: _Kernel, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
         allowed_s = STUCK_S + work.nbytes / STUCK_BYTES_PER_S
         stuck = TimeLimit(allowed_s)
         while not work.has_ended() and not self._cut.wait(_POLL_S):

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
@@ -35,14 +35,14 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Work
 
+from lmres.adapters.capture.tensors import as_bytes, bytes_of
 from lmres.adapters.runtime.any_source import may_come_from_any
 from lmres.errors import ProgramError
-from lmres.quorum.collectives.device import HostCopy, overwrite, writable
-from lmres.quorum.collectives.device_group import DeviceGroup
-from lmres.quorum.collectives.first_results import FirstResults
+from lmres.quorum.collectives.device import DeviceGroup, HostCopy, overwrite, writable
 from lmres.quorum.collectives.gloo import GlooGroup, reducing
 from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Units
 from lmres.quorum.collectives.works import done
 from lmres.quorum.epoch import players
@@ -54,11 +54,60 @@ _CONNECT_S = 5 * dist.default_pg_timeout.total_seconds()
 
 Tensors = list[torch.Tensor]
 BeforeUnit = Callable[[GlooGroup, Tensors], None]
+PIECE_BYTES = MAX_TENSOR_BYTES = 1 << 18
+"""Larger tensors, such as the model's first parameters, are not needed: they are replaced by the others' state."""
+MAX_OBJECT_BYTES = 1 << 24
+"""For pickled objects, such as a list of files. torch sends them as bytes."""
 
 
 def in_backward() -> bool:
-    """Return whether this thread runs a backward."""
     return bool(torch._C._current_graph_task_id() != -1)
+
+
+class FirstResults:
+    """What the program's collectives have returned before its first step, such as the name of the run.
+
+    A replica that ``is_new`` runs its set-up alone, so it reads these results from the store, where the first replica
+    has written them. ``rank`` is the program's, and a replica has so many ``ranks``.
+    """
+
+    def __init__(self, store: RunStore, rank: int, ranks: int, *, is_new: bool) -> None:
+        self._store, self._folder = store, f"first/{rank % ranks}"
+        self._is_new, self._writes = is_new, rank < ranks and not is_new
+
+    def end(self) -> None:
+        """Neither read nor write from now on, because the set-up is over."""
+        self._is_new = self._writes = False
+
+    def take(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> bool:
+        """Fill the tensors with the result that the others got. Return False if it is not known."""
+        if not self._is_new or not _is_needed(tensors):
+            return False
+        size = sum(tensor.nbytes for tensor in tensors)
+        pieces = [f"{self._folder}/{group}/{unit}/{at}" for at in range(0, size, PIECE_BYTES)]
+        if not self._store.check(pieces[-1:]):
+            return False
+        data = torch.frombuffer(bytearray().join(self._store.multi_get(pieces)), dtype=torch.uint8)
+        if len(data) != size:  # the program does something else than before
+            return False
+        for tensor, part in zip(tensors, data.split([tensor.nbytes for tensor in tensors]), strict=True):
+            if tensor.nbytes:
+                overwrite(tensor, part.clone().view(tensor.dtype).view(tensor.shape))
+        return True
+
+    def note(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> None:
+        if self._writes and _is_needed(tensors):
+            data = as_bytes(torch.cat([bytes_of(tensor.detach()).cpu() for tensor in tensors if tensor.nbytes]))
+            for at in range(0, len(data), PIECE_BYTES):
+                self._store.set(f"{self._folder}/{group}/{unit}/{at}", data[at : at + PIECE_BYTES])
+
+
+def _is_needed(tensors: Sequence[torch.Tensor]) -> bool:
+    if any(tensor.is_sparse for tensor in tensors):
+        return False
+    most = MAX_OBJECT_BYTES if all(tensor.dtype == torch.uint8 for tensor in tensors) else MAX_TENSOR_BYTES
+    size: int = sum(tensor.nbytes for tensor in tensors)
+    return 0 < size <= most
 
 
 class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
@@ -105,13 +154,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     @staticmethod
     def serve_all(replicas: Replicas, first_results: FirstResults, before_unit: BeforeUnit | None) -> None:
-        """Prepare the groups that torch creates from now on.
-
-        Args:
-            replicas: This process among the replicas.
-            first_results: Keeps the results of the set-up.
-            before_unit: Called with the group and the written tensors before a collective starts (``desync.py``).
-        """
+        """Prepare the groups that torch creates from now on. ``before_unit`` is called with the group and the written
+        tensors before a collective starts (``desync.py``)."""
         ProgramGroup.replicas, ProgramGroup._first_results = replicas, first_results
         ProgramGroup._before_unit = before_unit
 
@@ -296,19 +340,6 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         group.run("barrier")  # end together, so that none gets the state of another one
         self.replicas.begin_again(why)
 
-    def _connected(self) -> GlooGroup:
-        """Return the group of the living replicas, if they are enough for what the program does."""
-        group = self.replicas.connected(self.units)
-        if self._needs_all is not None and group.size < self._slots:
-            missing = next(filter(self.replicas.is_missing, range(self._slots)), None)
-            if missing is None:
-                raise ProgramError(
-                    f"{self._needs_all} in its set-up, which a new replica runs without the others. Do that after the"
-                    " first step, or use mode: restart"
-                )
-            self._begin_again(group, f"{self._needs_all}, but slot {missing} is missing")
-        return group
-
     def _run(self, attempt: Callable[[GlooGroup], None], writes: Tensors) -> None:
         units, first = self.units, self._first_results
         units.begin(writes)
@@ -316,7 +347,15 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             units.continue_after(units.begun)
 
         def guarded() -> None:
-            group = self._connected()
+            group = self.replicas.connected(units)
+            if self._needs_all is not None and group.size < self._slots:
+                missing = next(filter(self.replicas.is_missing, range(self._slots)), None)
+                if missing is None:
+                    raise ProgramError(
+                        f"{self._needs_all} in its set-up, which a new replica runs without the others. Do that after"
+                        " the first step, or use mode: restart"
+                    )
+                self._begin_again(group, f"{self._needs_all}, but slot {missing} is missing")
             if ProgramGroup._before_unit is not None:
                 ProgramGroup._before_unit(group, writes)
             attempt(group)
@@ -326,23 +365,15 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             first.note(units.group, units.begun, writes)
 
 
-def _is_collective(method: str) -> bool:
-    """Return whether this method of a process group returns a work, according to its signature."""
-    return re.search(r"\) -> \S*Work\b", getattr(dist.ProcessGroup, method, None).__doc__ or "") is not None
-
-
 def refuse_other_collectives(kind: type, message: str) -> None:
     """Let each collective of this version of torch raise that the class does not define. ``message`` gets its name."""
 
-    def refusing(name: str) -> Callable[..., None]:
-        def refuse(self: object, *args: object, **settings: object) -> None:
-            raise ProgramError(message.format(name))
+    def refuse(name: str, /, *args: object, **settings: object) -> None:
+        raise ProgramError(message.format(name))
 
-        return refuse
-
-    for name in filter(_is_collective, dir(dist.ProcessGroup)):
-        if name not in vars(kind):
-            setattr(kind, name, refusing(name))
+    for name in set(dir(dist.ProcessGroup)) - set(vars(kind)):
+        if re.search(r"\) -> \S*Work\b", getattr(dist.ProcessGroup, name, None).__doc__ or ""):  # it returns a work
+            setattr(kind, name, staticmethod(partial(refuse, name)))
 
 
 # Else torch would run them in the placeholder.

@@ -1,20 +1,118 @@
-"""A connected epoch: the groups that its members share, and what they report to each other there."""
+"""A connected epoch: the step after which its members enter it, and the groups that they share."""
 
 from __future__ import annotations
 
-import contextlib
+import itertools
+import math
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import torch.distributed as dist
 
-from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import MemberProgress
 from lmres.rendezvous.protocol.records import Epoch
 
-_REFUSAL = "refusal"
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
+
+
+class EntryAgreement:
+    """The agreement of all ranks on the step after which they enter one epoch.
+
+    The ranks of a replica depend on each other, so a newcomer must get the state of the same step from all of them.
+    While the training goes on, the ranks agree on a step a little ahead, through the run's store. A rank that reaches
+    this step before all have answered waits there.
+
+    Args:
+        store: Must be new to this epoch.
+        ranks: The number of processes in all its replicas.
+        changed: Is held whenever the result of ``step`` changes.
+        step: Returns how many steps this process has made, None if it does not train now.
+        every: The agreed step is a multiple of this.
+    """
+
+    def __init__(
+        self, store: RunStore, ranks: int, changed: threading.Condition, step: Callable[[], int | None], every: int = 1
+    ) -> None:
+        self._store, self._ranks = store, ranks
+        self._changed, self._step, self._every = changed, step, every
+        self._promised = -1
+        self._is_agreed = False
+
+    def agree(self) -> None:
+        """Agree on a step with the others. Returns also when ``close`` is called before that. Raises RuntimeError if
+        the store fails. Then all ranks need a new epoch, because this one did not answer."""
+        store = self._store
+        try:
+            if store.add("connected", 1) == self._ranks:
+                store.set("all", "1")
+            store.get("all")  # a rank that can not connect must not delay the training
+            for attempt in itertools.count():
+                if self._attempt(f"{attempt}/", ahead=1 << attempt):
+                    return
+        except RuntimeError:
+            if not store.is_closed:
+                self.close()
+                raise
+
+    def _attempt(self, key: str, ahead: int) -> bool:
+        store, wanted = self._store, self._proposed(f"{key}step", ahead)
+        with self._changed:
+            step = self._step()
+            is_late = step is not None and step >= wanted
+            self._promised = -1 if is_late else wanted
+        if is_late:
+            store.set(f"{key}late", "1")
+        if store.add(f"{key}answers", 1) == self._ranks:
+            store.set(f"{key}result", "late" if store.check([f"{key}late"]) else "agreed")
+        is_agreed = store.get(f"{key}result") == b"agreed"
+        with self._changed:
+            self._is_agreed = is_agreed
+            if not is_agreed:
+                self._promised = -1
+            self._changed.notify_all()
+        return is_agreed
+
+    def _proposed(self, key: str, ahead: int) -> int:
+        """Return the step that the first training rank has proposed. At first perhaps none trains, because all meet."""
+        pause_s = _FIRST_PAUSE_S  # the others may stand still until this rank has answered
+        while (step := self._step()) is None:
+            if (proposed := self._store.find(key)) is not None:
+                return int(proposed)
+            with self._changed:
+                self._changed.wait(pause_s)
+            pause_s = min(1.5 * pause_s, _LONGEST_PAUSE_S)
+        wanted = math.ceil((step + ahead) / self._every) * self._every
+        return int(self._store.compare_set(key, "", str(wanted)))
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the ranks have agreed, or never will."""
+        return self._is_agreed or self._store.is_closed
+
+    def is_after(self, step: int) -> bool:
+        """Return whether all ranks enter after this step, which this process has just completed."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_agreed or self._promised != step)
+            return self._promised == step
+
+    def forget_if_missed(self, step: int) -> bool:
+        """Forget the agreed step if it is before this one, and return whether it was. A rank that was in a
+        meeting has agreed to any step."""
+        with self._changed:
+            is_missed = self._is_agreed and 0 <= self._promised < step
+            if is_missed:
+                self._promised = -1
+            return is_missed
+
+    def close(self) -> None:
+        """End the agreement. No rank waits for it any more."""
+        self._store.close()
+        with self._changed:
+            if not self._is_agreed:
+                self._promised = -1
+            self._changed.notify_all()
 
 
 @dataclass(slots=True)
@@ -22,7 +120,6 @@ class ConnectedEpoch:
     """An epoch whose members are connected. Members are given by their index.
 
     Attributes:
-        epoch: The members.
         store: New to this epoch. Python must keep it alive, because gloo holds only its C++ part.
         control: The group of all members, in which they meet.
         present: The members that take part in collectives.
@@ -49,31 +146,6 @@ class ConnectedEpoch:
     def settle(self, present: tuple[int, ...]) -> None:
         """Note which members take part, as all have agreed."""
         self.present, self.takes_part = present, self.control.rank in present
-
-    def stay_out(self) -> None:
-        """Note that this process does not take part."""
-        self.takes_part = False
-
-    def exchange(self, mine: MemberProgress, meanwhile: Callable[[], None] | None = None) -> list[MemberProgress]:
-        """Return the progress of all members. ``meanwhile`` is called again and again during the wait. Raises
-        GroupBroken."""
-        return [MemberProgress.of(row) for row in self.control.gather(mine.as_row(), meanwhile)]
-
-    def refuse(self, why: str, in_thread: Callable[[Callable[[], None], str], None]) -> None:
-        """Publish why this process gives its state to no newcomer."""
-
-        def publish() -> None:
-            with contextlib.suppress(RuntimeError):  # the epoch is over; the next one gets its own report
-                self.store.set(_REFUSAL, why)
-
-        self.refusal = why
-        in_thread(publish, "lmres-refuse")
-
-    def published_refusal(self) -> str:
-        """Return why a member gives its state to no newcomer, or an empty string."""
-        with contextlib.suppress(RuntimeError):  # the store is lost, which is reported elsewhere
-            return str((self.store.find(_REFUSAL) or b"").decode())
-        return ""
 
     def close_entry(self) -> None:
         if self.entry is not None:

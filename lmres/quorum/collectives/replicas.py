@@ -1,8 +1,7 @@
 """This process among its replicas: it follows the committed epochs and carries each unit through a change of them.
 
-The ``Connector`` prepares each new epoch. Members enter it when a step is over, or at once if a member was lost. Then
-they *meet*: they compare how many units they have finished, send the results that some of them lack, and repeat the
-rest. Newcomers get their state in a meeting. If the program waits elsewhere, a thread meets the others in its place.
+The ``Connector`` prepares each new epoch. Members enter it when a step is over, or at once if a member was lost, and
+meet there. If the program waits elsewhere, a thread meets the others in its place.
 """
 
 from __future__ import annotations
@@ -17,16 +16,26 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import NoReturn
 
+import torch
+import torch.distributed as dist
+
 from lmres.adapters.runtime import agent_link
 from lmres.errors import ProgramError
 from lmres.link.messages import Participation, ReplicasMet
 from lmres.quorum.collectives import gloo
-from lmres.quorum.collectives.connector import CONNECT_S, LAST_S, NOT_FIT, POLL_S, RENEW_S, Connector, Outdated
-from lmres.quorum.collectives.device_group import DeviceGroup
-from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.connector import (
+    CONNECT_S,
+    LAST_S,
+    NOT_FIT,
+    POLL_S,
+    RENEW_S,
+    Connector,
+    Outdated,
+)
+from lmres.quorum.collectives.device import DeviceGroup
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, reducing
 from lmres.quorum.collectives.hand_over import HandOver, ReplicatedProgram
 from lmres.quorum.collectives.nccl import NcclGroup
-from lmres.quorum.collectives.own_ranks import OwnRanks
 from lmres.quorum.collectives.reconfigure import ConnectedEpoch
 from lmres.quorum.collectives.states import (
     Alone,
@@ -38,7 +47,6 @@ from lmres.quorum.collectives.states import (
     Skipping,
     Training,
 )
-from lmres.quorum.collectives.threads import ReplicaThreads
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Contributors, ProgramPresence, Units
 from lmres.quorum.epoch import (
@@ -64,18 +72,63 @@ log = logging.getLogger("lmres")
 STAND_IN_S = 1.0
 """How long the program may take to enter a new epoch by itself, once the last one is over."""
 SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
+_REFUSAL = "refusal"
+_MAXIMUM = reducing(dist.ReduceOp.MAX)
+
+
+class OwnRanks:
+    """The ranks of this process's replica. ``group`` joins them, unless this process is the only one. ``meet_if_over``
+    enters a newer epoch if a member has left the current one."""
+
+    def __init__(self, group: GlooGroup | None, presence: ProgramPresence, meet_if_over: Callable[[], None]) -> None:
+        self.group, self.size = group, 1 if group is None else group.size
+        self._presence, self._meet_if_over = presence, meet_if_over
+
+    def run(self, collective: str, *calls: tuple[object, ...], group: GlooGroup | None = None) -> None:
+        """Run collectives of the ranks of this replica, or those in ``group``, one for each of ``calls``, which are the
+        arguments. Another rank may come late because it needs a result from its partner in another replica, whose own
+        ranks wait for a result from here. So meet the others meanwhile."""
+        group = group or self.group
+        assert group is not None
+        works = [group.start(collective, *arguments) for arguments in calls]  # NCCL may connect: a thread stands in
+        with self._presence:
+            group.wait(works, meanwhile=self._meet_if_over)
+
+    def max_of(self, *values: int, meets: bool = True, waits: bool = True) -> list[int]:
+        """Return the maximum of each value over the ranks of this replica. All must call this.
+
+        ``meets``: meet the other replicas meanwhile, as ``run`` does; a newcomer must not. Without that and ``waits``,
+        this rank only gives its values.
+        """
+        if self.group is None:
+            return list(values)
+        found = torch.tensor(values, dtype=torch.int64, device="cpu")
+        if meets:
+            self.run("allreduce", ([found], _MAXIMUM))
+        else:
+            work = self.group.start("allreduce", [found], _MAXIMUM)
+            if not waits:
+                return list(values)
+            self.group.wait([work])
+        return list(found.tolist())
+
+    def for_all(self, *facts: bool) -> list[bool]:
+        """Return which facts are true on all ranks of this new replica. All must call this. A rank where none is true
+        knows the answer, and does not wait for the others."""
+        are_false = self.max_of(*(not fact for fact in facts), meets=False, waits=any(facts))
+        return [not is_false for is_false in are_false]
+
+    def await_leaving(self, limit: TimeLimit) -> None:
+        """Wait until all ranks are ready to leave, because the replica leaves as soon as one of them does."""
+        if self.group is not None:
+            with contextlib.suppress(GroupBroken):
+                self.group.run("barrier", limit=limit)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Meeting:
-    """How a meeting has ended for this process.
-
-    Attributes:
-        has_joined: It takes part, or has received the variables that it has asked for.
-        received: What the sender has given it.
-        source: The progress of the member whose state it continues from.
-        is_skipped: A member was skipping its step.
-    """
+    """How a meeting has ended for this process. ``has_joined``: it takes part, or has received the variables that it
+    has asked for. ``source``: the member whose state it continues from. ``is_skipped``: a member was skipping."""
 
     has_joined: bool = False
     received: object = None
@@ -87,15 +140,12 @@ class Replicas:
     """One rank's part in the training of all replicas. Its collectives join the ranks of its lane.
 
     Args:
-        membership: This rank's view of the committed epochs.
         open_store: Returns a store for the groups of an epoch, in which all keys begin with the given prefix.
-        rules: How the replicas train together.
         local: The group of this replica's ranks, None if it has only one.
-        secret: That of the run.
         heartbeat: That of this process, which ``close`` ends.
 
     Attributes:
-        state: See ``states.py``.
+        rank: The place of this process within its replica.
         step: The number of steps at the last boundary.
         can_give: The training state is still that of the boundary at which all enter the newest epoch, so newcomers
             can start from it.
@@ -115,15 +165,16 @@ class Replicas:
         heartbeat: Heartbeat | None = None,
     ) -> None:
         self.membership, self.rules, self._heartbeat = membership, rules, heartbeat
+        self.rank = membership.rank
         self.state: ReplicaState = Alone()
         self.step, self.compares_every = 0, 1
         self.can_give = self.is_late = self._is_meeting = False
         self.units: list[Units] = []
         self.contributors = Contributors()
         self.presence = ProgramPresence()
-        self.threads = ReplicaThreads()
-        self.connector = Connector(self, membership, rules, open_store, self.threads)
-        self.hand_over = HandOver(self.connector, membership, self.threads, secret, rules.state_s)
+        self.connector = Connector(self, membership, rules, open_store)
+        self.threads = self.connector.threads
+        self.hand_over = HandOver(self.connector, secret)
         self.ranks = OwnRanks(local, self.presence, self._meet_if_over)
         self._program = ReplicatedProgram()
         self._participation = Participation()
@@ -142,13 +193,7 @@ class Replicas:
         return isinstance(self.state, Entering)
 
     @property
-    def rank(self) -> int:
-        """The place of this process within its replica."""
-        return self.membership.rank
-
-    @property
     def slot(self) -> int:
-        """The slot of this replica."""
         return self.connector.slot
 
     @property
@@ -166,7 +211,7 @@ class Replicas:
         return self.connector.now.takes_part and slot not in self.slots
 
     def compare_every(self, boundaries: int) -> None:
-        """Set ``compares_every``. All members of the lane must set the same."""
+        """All members of the lane must set the same."""
         self.compares_every = boundaries
 
     # -- joining -------------------------------------------------------------------------------------------------------
@@ -175,7 +220,6 @@ class Replicas:
         """Become a member, and meet the others as soon as there are enough.
 
         Args:
-            request: What this process has, and what it asks for.
             step: The step of the state that it has.
             may_begin_anew: The end of an earlier training does not count if none of its members lives.
 
@@ -294,9 +338,8 @@ class Replicas:
     def new_group(self) -> Units:
         """Count the units of one more process group. All replicas must create their groups in the same order."""
         if len(self.units) == MAX_GROUPS:
-            raise ProgramError(
-                f"quorum mode supports {MAX_GROUPS} process groups of all replicas, the program wants more"
-            )
+            why = f"quorum mode supports {MAX_GROUPS} process groups of all replicas, the program wants more"
+            raise ProgramError(why)
         self.units.append(Units(self, len(self.units), self._program.call_site()))
         return self.units[-1]
 
@@ -351,7 +394,12 @@ class Replicas:
     def wait_for_enough(self, step: int) -> None:
         """Wait between two steps while fewer than ``ReplicaRules.least`` replicas take part."""
         with self.presence:
-            while self._vote_on_waiting(step):
+            while self.rules.least > 1 and not step % self.rules.enters_every:
+                connector, is_skipping = self.connector, isinstance(self.state, Skipping)
+                are_few = connector.now.takes_part and len(self.slots) < self.rules.least and not connector.is_last
+                waits, skips = self.ranks.max_of(are_few, is_skipping)  # one rank may know of a death before another
+                if skips or not waits:
+                    break
                 log.info("waiting for other replicas; training needs %d", self.rules.least)
                 self.can_give = True
                 self.hand_over.cut_link()  # a pre-copy needs steps
@@ -371,10 +419,15 @@ class Replicas:
     def refuse(self, why: str) -> None:
         """Report to newcomers that this process can not give them its state. Call it in place of ``at_boundary``."""
         newest = self.connector.newest
+
+        def publish() -> None:
+            with contextlib.suppress(RuntimeError):  # the epoch is over; the next one gets its own report
+                newest.store.set(_REFUSAL, newest.refusal)
+
         if not newest.refusal and newcomers(newest.epoch, self.connector.met.epoch):
-            refusal = f"replica {self.slot} can not give its state to a new replica, because {why}"
-            log.warning("%s", refusal)
-            newest.refuse(refusal, self.threads.start)
+            newest.refusal = f"replica {self.slot} can not give its state to a new replica, because {why}"
+            log.warning("%s", newest.refusal)
+            self.threads.start(publish, "lmres-refuse")
 
     def _leave_if_asked(self, *, have_met: bool) -> None:
         """Leave the training if this replica's agent has asked for that. The agent then stops this process.
@@ -394,15 +447,6 @@ class Replicas:
         self.membership.leave(has_finished=False)
         threading.Event().wait()
 
-    def _vote_on_waiting(self, step: int) -> bool:
-        """Return whether training must wait for a new replica. The ranks of this one agree on that, because one may
-        know of a death before another."""
-        if self.rules.least == 1 or step % self.rules.enters_every:
-            return False
-        are_few = self.connector.now.takes_part and len(self.slots) < self.rules.least
-        waits, skips = self.ranks.max_of(are_few and not self.connector.is_last, isinstance(self.state, Skipping))
-        return bool(waits and not skips)
-
     # -- for the connector's threads -----------------------------------------------------------------------------------
 
     def training_step(self) -> int | None:
@@ -410,7 +454,6 @@ class Replicas:
         return None if self._is_meeting or self.is_new else self.step
 
     def on_epoch(self, epoch: Epoch) -> None:
-        """Handle a newly committed epoch."""
         self.hand_over.cut_link(unless_in=epoch)
 
     def on_connected(self, met: ConnectedEpoch) -> None:
@@ -431,18 +474,14 @@ class Replicas:
                 if not is_absent or self.connector.met is not met:  # the program has entered a newer one meanwhile
                     continue
                 if self.is_new:
-                    self._stay_away()
+                    if self.connector.pass_newest():  # the others enter that epoch without this newcomer
+                        holds = HeldState.SKIPPING if isinstance(self.state, Skipping) else HeldState.AWAY
+                        with contextlib.suppress(GroupBroken):
+                            self.connector.met.control.gather(replace(self._progress(), holds=holds).as_row())
                 elif isinstance(self.state, Training) and self.ranks.size > 1:
                     with contextlib.suppress(TimeoutError):  # the program has ended meanwhile, or waits no longer
                         if self.connector.now is met:
                             self._meet_if_over()
-
-    def _stay_away(self) -> None:
-        """Let the others enter the newest epoch without this newcomer."""
-        if self.connector.pass_newest():
-            holds = HeldState.SKIPPING if isinstance(self.state, Skipping) else HeldState.AWAY
-            with contextlib.suppress(GroupBroken):
-                self.connector.met.exchange(replace(self._progress(), holds=holds))
 
     # -- a meeting -----------------------------------------------------------------------------------------------------
 
@@ -516,7 +555,6 @@ class Replicas:
 
     def _enter_newer(self, after: int) -> None:
         remind = _Reminder(lambda: f"waiting for other replicas; training needs {self.connector.least}")
-        self.connector.leave_met()
         gloo.as_wait(self.connector.enter_newer, after, remind)
 
     def _meet_in(self, now: ConnectedEpoch) -> _Meeting:
@@ -531,7 +569,7 @@ class Replicas:
                 remind = _Reminder(functools.partial(_why_no_state, now))
         elif len(now.epoch.members) > len(self.slots):
             self.threads.start(functools.partial(self._check_newcomers, now, self.step), "lmres-newcomers")
-        progress = now.exchange(self._progress(), remind)
+        progress = [MemberProgress.of(row) for row in now.control.gather(self._progress().as_row(), remind)]
         self._check_members(now, progress)
         agreed = agree(progress)
         source = None
@@ -552,13 +590,14 @@ class Replicas:
     def _progress(self) -> MemberProgress:
         state, (batches, missed) = self.state, self._participation.counts(self.step)
         are_enough = len(self.slots) >= self.rules.least  # else the members wait anyway, and need no pre-copy
+        offer = PreCopy.READY if self.hand_over.link is None else PreCopy.SENDING
         mine = MemberProgress(
             holds=HeldState.TRAINED,
             can_give=self.can_give,
             step=self.step,
             compares_every=self.compares_every,
             patience_ms=round(self.hand_over.patience_s * 1000),
-            precopy=self.hand_over.offer(self._program) if are_enough else PreCopy.NONE,
+            precopy=offer if are_enough and self._program.sends_precopy else PreCopy.NONE,
             batches=batches,
             missed=missed,
             finished=tuple(units.finished for units in self.units),
@@ -636,5 +675,7 @@ class _Reminder:
 
 
 def _why_no_state(now: ConnectedEpoch) -> str:
-    why = now.published_refusal() or "they have not ended their step"
-    return f"this new replica waits for the state of the others: {why}"
+    why = b""
+    with contextlib.suppress(RuntimeError):  # the store is lost, which is reported elsewhere
+        why = now.store.find(_REFUSAL) or b""
+    return f"this new replica waits for the state of the others: {why.decode() or 'they have not ended their step'}"

@@ -28,8 +28,7 @@ class RunStore(dist.Store):  # type: ignore[misc]
 
     def __init__(self, store: Store, prefix: str, wait_s: float = 300.0) -> None:
         super().__init__()
-        self._store, self._prefix = store, prefix
-        self._wait_s = wait_s
+        self._store, self._prefix, self._wait_s = store, prefix, wait_s
         self.is_closed = False
 
     def close(self) -> None:
@@ -51,7 +50,7 @@ class RunStore(dist.Store):  # type: ignore[misc]
 
     def find(self, key: str) -> bytes | None:
         """Return the value of a key, None if it does not exist. Unlike ``get``, this does not wait."""
-        return next((entry.value.encode("latin-1") for entry in self._entries([key])), None)
+        return next((entry.value.encode("latin-1") for entry in self._read([key])[0]), None)
 
     def has_extended_api(self) -> bool:
         return True
@@ -61,62 +60,56 @@ class RunStore(dist.Store):  # type: ignore[misc]
 
     def multi_set(self, keys: list[str], values: Sequence[bytes | str]) -> None:
         pairs = zip(keys, values, strict=True)
-        self._transact(Txn(success=tuple(Put(key=self._prefix + key, value=_text(value)) for key, value in pairs)))
+        txn = Txn(success=tuple(Put(key=self._prefix + key, value=_text(value)) for key, value in pairs))
+        _ask(partial(self._store.transact, txn), _REQUEST_MS)
 
     def check(self, keys: list[str]) -> bool:
-        return len(self._entries(keys)) == len(keys)
+        return len(self._read(keys)[0]) == len(keys)
 
     def add(self, key: str, amount: int) -> int:
         while True:
-            value, unchanged = self._read(key)
-            total = int(value or 0) + amount
-            txn = Txn(compares=(unchanged,), success=(Put(key=self._prefix + key, value=str(total)),))
-            if _ask(partial(self._store.transact, txn), _REQUEST_MS, may_repeat=False).succeeded:  # it would add twice
+            found, _ = self._read([key])
+            total = (int(found[0].value or 0) if found else 0) + amount
+            if self._replace(key, found, str(total), may_repeat=False):  # it would add twice
                 return total
 
     def compare_set(self, key: str, expected: bytes | str, desired: bytes | str) -> bytes:
         while True:
-            value, unchanged = self._read(key)
-            if (value or "") != _text(expected):
-                return (_text(expected) if value is None else value).encode("latin-1")
-            change = Put(key=self._prefix + key, value=_text(desired))
-            if self._transact(Txn(compares=(unchanged,), success=(change,)))[0]:
+            found, _ = self._read([key])
+            if (found[0].value if found else "") != _text(expected):
+                return (found[0].value if found else _text(expected)).encode("latin-1")
+            if self._replace(key, found, _text(desired), may_repeat=True):
                 return _text(desired).encode("latin-1")
 
-    def _read(self, key: str) -> tuple[str | None, Compare]:
-        """Return the value of a key, and the condition that it has not changed since."""
-        value, revision = next(((each.value, each.mod_revision) for each in self._entries([key])), (None, 0))
-        return value, Compare(key=self._prefix + key, mod_revision=revision)
+    def _read(self, keys: Sequence[str]) -> tuple[list[StoreEntry], int]:
+        """Return the entries of those keys that exist, and a revision of the store that is not newer than these."""
+        results = []
+        for first in range(0, max(1, len(keys)), MAX_TXN_OPS):
+            reads = tuple(Get(key=self._prefix + key) for key in keys[first : first + MAX_TXN_OPS])
+            results.append(_ask(partial(self._store.transact, Txn(success=reads)), _REQUEST_MS))
+        return [entry for result in results for read in result.reads for entry in read], results[0].revision
+
+    def _replace(self, key: str, found: Sequence[StoreEntry], value: str, *, may_repeat: bool) -> bool:
+        """Write the value unless the key has changed since it was ``found``, and return whether it was written."""
+        unchanged = Compare(key=self._prefix + key, mod_revision=found[0].mod_revision if found else 0)
+        txn = Txn(compares=(unchanged,), success=(Put(key=self._prefix + key, value=value),))
+        return _ask(partial(self._store.transact, txn), _REQUEST_MS, may_repeat=may_repeat).succeeded
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        """Wait until all keys exist. Raises RuntimeError after ``timeout``."""
         self._await(keys, timeout.total_seconds() if timeout is not None else self._wait_s)
 
-    def _await(self, keys: list[str], timeout_s: float) -> tuple[StoreEntry, ...]:
+    def _await(self, keys: list[str], timeout_s: float) -> list[StoreEntry]:
         limit = TimeLimit(timeout_s, turn_s=min(max(1.0, timeout_s / _TURNS), _REQUEST_MS / 1000))
         while True:
-            found: list[StoreEntry] = []
-            revision = 0
-            for first in range(0, len(keys), MAX_TXN_OPS):
-                reads = tuple(Get(key=self._prefix + key) for key in keys[first : first + MAX_TXN_OPS])
-                _, now, entries = self._transact(Txn(success=reads))
-                found += entries
-                revision = revision or now
+            found, revision = self._read(keys)
             if len(found) == len(keys):
-                return tuple(found)
+                return found
             missing = sorted({self._prefix + key for key in keys} - {entry.key for entry in found})
             if limit.is_over():
                 raise dist.DistStoreError(f"no process has set these keys in time: {', '.join(missing)}")
             # All keys are needed, so a change of some missing ones must come first.
             wait = partial(self._store.wait, tuple(missing[:MAX_WAIT_PREFIXES]), after_revision=revision)
             _ask(wait, max(_LEAST_WAIT_MS, round(limit.next_turn_s() * 1000)))
-
-    def _entries(self, keys: list[str]) -> tuple[StoreEntry, ...]:
-        return self._transact(Txn(success=tuple(Get(key=self._prefix + key) for key in keys)))[2]
-
-    def _transact(self, txn: Txn) -> tuple[bool, int, tuple[StoreEntry, ...]]:
-        result = _ask(partial(self._store.transact, txn), _REQUEST_MS)
-        return result.succeeded, result.revision, tuple(entry for read in result.reads for entry in read)
 
 
 def _ask(request: Callable[..., _T], timeout_ms: int, *, may_repeat: bool = True) -> _T:

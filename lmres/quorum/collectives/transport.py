@@ -43,6 +43,7 @@ PART_S = 30.0
 FIRST_S = 1800.0
 """How long the sender may take to begin. It may serve others before."""
 PARTS_AHEAD = 4
+_PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 _Place: TypeAlias = tuple[int, Sequence[int], torch.dtype]
 """Where a tensor begins, its shape and its type."""
@@ -100,25 +101,20 @@ class _Packer(pickle.Pickler):
         self._known: dict[int, int] = {}
 
     def persistent_id(self, found: object) -> int | None:
-        if type(found) not in (torch.Tensor, torch.nn.Parameter, JoinedTensors):
-            return None
-        if isinstance(found, torch.Tensor) and found.is_sparse:  # torch pickles it as two dense tensors
+        if isinstance(found, JoinedTensors):
+            tensors, shape, dtype = found.tensors, (sum(each.nbytes for each in found.tensors),), torch.uint8
+        elif isinstance(found, torch.Tensor) and type(found) in _PLAIN and not found.is_sparse:
+            tensors, shape, dtype = [found], tuple(found.shape), found.dtype
+        else:  # torch pickles a sparse tensor as two dense ones
             return None
         if id(found) not in self._known:
             self._known[id(found)] = len(self.places)
-            self._add(found)
+            self.places.append((self.size, shape, dtype))
+            for tensor in tensors:
+                is_strided = tensor.is_cuda and not tensor.is_contiguous()  # a GPU may have no room for copies of those
+                self._append(bytes_of(tensor.detach().cpu() if is_strided else tensor.detach()))
+            self._append(torch.zeros(-self.size % ALIGNMENT, dtype=torch.uint8))
         return self._known[id(found)]
-
-    def _add(self, found: torch.Tensor | JoinedTensors) -> None:
-        start = self.size
-        for tensor in found.tensors if isinstance(found, JoinedTensors) else [found]:
-            is_strided = tensor.is_cuda and not tensor.is_contiguous()  # a GPU may have no room for copies of all those
-            self._append(bytes_of(tensor.detach().cpu() if is_strided else tensor.detach()))
-        shape, dtype = (
-            ((self.size - start,), torch.uint8) if isinstance(found, JoinedTensors) else (found.shape, found.dtype)
-        )
-        self.places.append((start, tuple(shape), dtype))
-        self._append(torch.zeros(-self.size % ALIGNMENT, dtype=torch.uint8))
 
     def _append(self, piece: torch.Tensor) -> None:
         if piece.numel():
@@ -172,7 +168,6 @@ def _wait(group: ByteLink, work: dist.Work, limit_s: float) -> None:
 
 
 def pack(payload: object) -> PackedObject:
-    """Pickle an object without its tensors."""
     file = io.BytesIO()
     packer = _Packer(file)
     with quiet():
@@ -183,10 +178,6 @@ def pack(payload: object) -> PackedObject:
 def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None = None) -> None:
     """Send ``payload`` to the member with index ``receiver``, and wait until it is there. ``secret``: that of the run.
     Raises GroupBroken, and TooSlow if a part takes longer than ``PART_S``. The group is cut then."""
-
-    def transfer(direction: str, tensor: torch.Tensor) -> None:
-        _wait(group, group.start(direction, [tensor], receiver, 0), PART_S)
-
     packed = payload if isinstance(payload, PackedObject) else pack(payload)
     with quiet():
         blocks = list(_blocks(packed.pieces))
@@ -196,8 +187,8 @@ def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None 
         first = torch.tensor([len(header)]), torch.frombuffer(bytearray(header), dtype=torch.uint8)
         for block in (*([each] for each in first), *blocks):
             joined = block[0] if len(block) == 1 else torch.cat([piece.cpu() for piece in block])
-            transfer("send", joined.cpu())
-        transfer("recv", torch.zeros(1))  # sent data may still be on its way
+            _wait(group, group.start("send", [joined.cpu()], receiver, 0), PART_S)
+        _wait(group, group.start("recv", [torch.zeros(1)], receiver, 0), PART_S)  # sent data may still be on its way
 
 
 class IncomingObject:
@@ -215,7 +206,8 @@ class IncomingObject:
         memory: torch.Tensor | None = None,
         within_s: float = FIRST_S,
     ) -> None:
-        self._group, self._sender, self._within_s = group, sender, within_s
+        self._group, self._sender = group, sender
+        self._part_s = min(within_s, 2 * PART_S)  # longer than the sender, so that it finds out whom it can not reach
         size = torch.zeros(1, dtype=torch.int64, device="cpu")
         _wait(group, group.start("recv", [size], sender, 0), within_s)
         header = as_bytes(self._transfer("recv", torch.empty(int(size), dtype=torch.uint8, device="cpu")))
@@ -232,7 +224,10 @@ class IncomingObject:
     def content(self, *, copied_below: int = 0) -> Any:
         """Return the object. Its tensors have their values only after ``wait``. Those of fewer bytes than
         ``copied_below`` are copied now. Raises NotLoadable."""
-        tensors = (_tensor(self._memory, *place) for place in self._places)
+        tensors = (
+            self._memory[start : start + math.prod(shape) * dtype.itemsize].view(dtype).view(shape)
+            for start, shape, dtype in self._places
+        )
         return unpickling.loads(self._body, [t.clone() if t.nbytes < copied_below else t for t in tensors])
 
     def wait(self, tensors: Iterable[torch.Tensor] | None = None) -> None:
@@ -244,19 +239,15 @@ class IncomingObject:
                 self._works.append(self._group.start("recv", [part], self._sender, 0))
             if self._parts[0].data_ptr() >= end:
                 return
-            self._wait(self._works.popleft())
+            _wait(self._group, self._works.popleft(), self._part_s)
             self._parts.popleft()
         if not self._is_complete:
             self._is_complete = True
             self._transfer("send", torch.zeros(1, device="cpu"))
 
     def _transfer(self, direction: str, tensor: torch.Tensor) -> torch.Tensor:
-        self._wait(self._group.start(direction, [tensor], self._sender, 0))
+        _wait(self._group, self._group.start(direction, [tensor], self._sender, 0), self._part_s)
         return tensor
-
-    def _wait(self, work: dist.Work) -> None:
-        """Wait longer than the sender does, so that the sender finds out whom it can not reach."""
-        _wait(self._group, work, min(self._within_s, 2 * PART_S))
 
 
 def receive(
@@ -275,12 +266,6 @@ def receive(
     began_s = time.monotonic()
     incoming.wait()
     if what:
-        log.debug(
-            "received %d bytes from another replica in %.2f s: %s", incoming.size, time.monotonic() - began_s, what
-        )
+        took_s = time.monotonic() - began_s
+        log.debug("received %d bytes from another replica in %.2f s: %s", incoming.size, took_s, what)
     return incoming.content(copied_below=SMALL_BYTES)  # programs keep small ones, but not all the memory
-
-
-def _tensor(memory: torch.Tensor, start: int, shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
-    count = torch.Size(shape).numel()
-    return memory[start : start + count * dtype.itemsize].view(dtype).view(shape)

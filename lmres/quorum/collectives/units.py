@@ -103,8 +103,7 @@ class Units:
     def __init__(self, replicas: UnitOwner, group: int, call_site: str = "") -> None:
         self._replicas = replicas
         self.group, self.call_site = group, call_site
-        self.begun = 0
-        self.finished = 0
+        self.begun = self.finished = 0
         self.writes: list[torch.Tensor] = []
         self._kept: list[HostCopy] = []
 
@@ -116,7 +115,6 @@ class Units:
         self.begun = self.finished = unit
 
     def begin(self, writes: list[torch.Tensor]) -> None:
-        """Begin a unit that fills these tensors."""
         self.begun += 1
         self.writes = writes
 

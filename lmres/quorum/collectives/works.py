@@ -56,29 +56,3 @@ def done(result: Any, tensors: Iterable[torch.Tensor] | None = None) -> FutureWo
     work = LaterWork(result if tensors is None else tensors)
     work.future.set_result(result)
     return work
-
-
-def with_default(
-    future: torch.futures.Future[object], default: object, limit_s: float, on_error: Callable[[Exception], None]
-) -> torch.futures.Future[object]:
-    """Return a future with the same value, or with ``default`` if that one fails or takes longer than ``limit_s``."""
-    wrapped: torch.futures.Future[object] = torch.futures.Future()
-    is_first = threading.Lock()
-
-    def end(_: object = None) -> None:
-        timer.cancel()
-        if is_first.acquire(blocking=False):
-            try:
-                if not future.done():
-                    raise TimeoutError(f"a future has timed out after {limit_s:g} s")
-                value = future.value()
-            except Exception as error:
-                on_error(error)
-                value = default
-            wrapped.set_result(value)
-
-    timer = threading.Timer(limit_s, end)
-    timer.daemon = True
-    timer.start()
-    future.add_done_callback(end)
-    return wrapped

@@ -7,14 +7,19 @@ others handle like a death. The replicas also compare their states before one of
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import itertools
 import json
 import logging
 import math
 import os
+import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -26,12 +31,13 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.protocol.certify import Replayed, part_name
 from lmres.gemini.protocol.pace import FADES, RECENT
 from lmres.link.messages import Difference
-from lmres.policy.schema import Corruption, Policy
-from lmres.quorum.collectives.gloo import as_wait
+from lmres.policy.schema import Policy
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, as_wait
+from lmres.quorum.collectives.reconfigure import ConnectedEpoch
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.corruption.exchange import Gathering, LaneExchange
 from lmres.quorum.corruption.vote import REPLAY_SHARE, STATE_SHARE, Ballot, RankRemoval, interval_for, leaving, tally
+from lmres.quorum.epoch import has_lost
 from lmres.system.time_limit import TimeLimit
 from lmres.system.torch_names import describe
 
@@ -42,36 +48,8 @@ STATE = "the state"
 WAIT_S = 2.0
 """How long a rank waits for the digests of the others. If they come later, it reads them at a later boundary."""
 FEW_DIGESTS = 4
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SearchSettings:
-    """What the search needs of the policy.
-
-    Attributes:
-        policy: Its section about corruption.
-        budget: ``checkpoint.overhead_budget``.
-        capture_steps: A fixed interval of snapshots, 0 if the intervals are measured.
-        timeout_s: How long a replica may be silent.
-    """
-
-    policy: Corruption
-    budget: float
-    capture_steps: int
-    timeout_s: float
-
-    @staticmethod
-    def of(policy: Policy) -> SearchSettings | None:
-        """Return the settings of a policy, None if it turns detection off."""
-        checkpoint, fixed = policy.checkpoint, policy.checkpoint.interval_steps
-        if not policy.detection.enabled:
-            return None
-        return SearchSettings(
-            policy=policy.detection.corruption,
-            budget=checkpoint.overhead_budget,
-            capture_steps=fixed if isinstance(fixed, int) and checkpoint.enabled else 0,
-            timeout_s=policy.heartbeat.timeout_s,
-        )
+_POLL = timedelta(milliseconds=20)
+_Numbers = dict[int, list[int]]
 
 
 class _Row(NamedTuple):
@@ -97,45 +75,98 @@ class _Check:
         return part_name(self.what) if self.what else STATE
 
 
+class LaneExchange:
+    """Gathers one row of numbers from each rank of a lane, in a thread and over a group of its own in each epoch.
+
+    It is no unit, and its caller waits only for a limited time. One rank may reach a boundary alone, for example to
+    evaluate the model while the others wait in a barrier: a collective that must finish would then wait for ever. After
+    a death some ranks may have the rows and others not, which only costs one comparison.
+
+    Attributes:
+        over: Is set when the last gathering has ended. Only then the next one may start.
+        rows: Its result by slot. Empty if the epoch has ended before.
+    """
+
+    def __init__(self, replicas: Replicas) -> None:
+        self._replicas = replicas
+        self._connected_in: ConnectedEpoch | None = None
+        self._group: GlooGroup | None = None
+        self.rows: _Numbers = {}
+
+    def start(self, row: Sequence[int]) -> None:
+        self.over, self.rows = threading.Event(), {}
+        now, mine = self._replicas.connector.now, torch.tensor(row, dtype=torch.int64, device="cpu")
+        self._replicas.threads.start(functools.partial(self._gather, now, mine, self.over, self.rows), "lmres-compare")
+
+    def _gather(self, now: ConnectedEpoch, mine: torch.Tensor, over: threading.Event, found: _Numbers) -> None:
+        connector, is_leaving = self._replicas.connector, self._replicas.threads.leaving.is_set
+        try:
+            if self._connected_in is not now:
+                self._drop()
+                self._connected_in = now
+                self._group = connector.connect(now, "compare", now.present)
+            if (group := self._group) is not None:
+                rows = [torch.zeros_like(mine) for _ in range(group.size)]
+                work = group.start("allgather", [rows], [mine])
+                while not work.is_completed():  # ``wait`` would count as progress, and could hide a hang
+                    has_ended = connector.now is not now or has_lost(now.epoch, connector.newest.epoch)
+                    if group.is_broken or has_ended or is_leaving():
+                        group.cut()
+                        break
+                    with contextlib.suppress(RuntimeError):  # not over yet; ``wait`` below raises a real error
+                        work.wait(_POLL)
+                group.wait([work])
+                found.update({slot: row.tolist() for slot, row in zip(now.slots, rows, strict=True)})
+        except (GroupBroken, RuntimeError) as error:
+            log.debug("a comparison in epoch %d was interrupted: %s", now.epoch.number, error)
+            self._drop()
+        finally:
+            over.set()
+
+    def _drop(self) -> None:
+        group, self._group = self._group, None
+        if group is not None:
+            group.leave()
+            self._replicas.threads.start(group.free, "lmres-free")
+
+
 class _Pace:
     """Chooses the intervals of comparisons and replays from their costs. Both count the boundaries at which the
-    replicas are equal. ``is_fixed``: the policy's intervals count instead."""
+    replicas are equal. ``fixed``: the policy's interval of snapshots, if that counts instead, else 0."""
 
-    def __init__(self, settings: SearchSettings, replicas: Replicas, *, is_fixed: bool) -> None:
-        self._settings, self._replicas, self._is_fixed = settings, replicas, is_fixed
+    def __init__(self, policy: Policy, replicas: Replicas, fixed: int) -> None:
+        self._budget, self._replicas, self._fixed = policy.checkpoint.overhead_budget, replicas, fixed
         self._round = replicas.rules.enters_every
-        self._least = math.ceil(settings.policy.interval_steps / self._round)
+        self._least = math.ceil(policy.detection.corruption.interval_steps / self._round)
         self._player: TimedPlayer | None = None
-        self._compared_s: deque[float] = deque(maxlen=RECENT)
+        self.compared_s: deque[float] = deque(maxlen=RECENT)
         self._replay_s = 0.0
         self._since: tuple[int, float] | None = None
         """The step and the time of the last boundary that was timed."""
 
     def start_replays(self, engine: ReplicaEngine, tell: Callable[..., None]) -> None:
-        every = self._least if self._is_fixed else interval_for(0.0, 1.0, 1.0, self._least)
+        every = self._least if self._fixed else interval_for(0.0, 1.0, 1.0, self._least)
         self._player = engine.start_replays(every * self._round, tell)
 
     def is_due(self, step: int) -> bool:
         if self._since is None:
             self._since = step, time.perf_counter()
-        return step % (self._replicas.compares_every * self._round) == 0 or (self._is_fixed and step % self._least == 0)
-
-    def note_comparison(self, took_s: float) -> None:
-        self._compared_s.append(took_s)
+        is_fixed = self._fixed > 0 and step % self._least == 0
+        return is_fixed or step % (self._replicas.compares_every * self._round) == 0
 
     def wanted(self, step: int, now_s: float, snapshot_interval: int | None) -> tuple[int, int]:
         """Return the intervals of comparisons and of replays that this rank can afford, 0 if it does not know yet."""
-        if self._is_fixed:
-            return self._settings.capture_steps, 0
+        if self._fixed:
+            return self._fixed, 0
         (then, then_s), self._since = self._since or (step, now_s), (step, now_s)
         if then == step:
             return 0, 0
         if self._player is not None:  # most spans have no replay
             self._replay_s = max(self._player.take_spent_s(), FADES * self._replay_s)
-        round_s, budget = (now_s - then_s) / (step - then) * self._round, self._settings.budget
+        round_s = (now_s - then_s) / (step - then) * self._round
         least = self._least if snapshot_interval is None else min(self._least, snapshot_interval)
-        every = interval_for(min(self._compared_s, default=0.0), round_s, STATE_SHARE * budget, least)
-        return every, interval_for(self._replay_s, round_s, REPLAY_SHARE * budget, self._least)
+        every = interval_for(min(self.compared_s, default=0.0), round_s, STATE_SHARE * self._budget, least)
+        return every, interval_for(self._replay_s, round_s, REPLAY_SHARE * self._budget, self._least)
 
     def agree(self, rows: Collection[_Row]) -> None:
         """Take the shortest intervals that a rank asks for: the costs of the others include their wait for it."""
@@ -159,6 +190,7 @@ class _Removals:
 
     def add(self, check: _Check, *, is_accused: bool) -> None:
         self._removals[check.subject] = RankRemoval(check.step, self._node_id if is_accused else "")
+        self.store()
 
     def clear(self, check: _Check) -> bool:
         """Forget a removal, because the replicas have agreed since. Return whether there was one."""
@@ -178,10 +210,7 @@ class CorruptionSearch:
     """One rank's part in the comparisons of its lane.
 
     Args:
-        engine: Has the program's state.
-        replicas: This process among the replicas.
         program: The store for what concerns the program of all replicas.
-        settings: Those of the policy.
         leave: Ends this replica.
         averaged: Returns the models that were averaged last, if the replicas are equal only then.
     """
@@ -191,17 +220,19 @@ class CorruptionSearch:
         engine: ReplicaEngine,
         replicas: Replicas,
         program: RunStore,
-        settings: SearchSettings,
+        policy: Policy,
         *,
         leave: Callable[[], None],
         averaged: Callable[[], list[torch.nn.Module]] | None = None,
     ) -> None:
         self._engine, self._replicas, self._report = engine, replicas, engine.report
-        self._settings, self._leave, self._averaged = settings, leave, averaged
-        self._pace = _Pace(settings, replicas, is_fixed=settings.capture_steps > 0 and averaged is None)
+        self._policy, self._leave, self._averaged = policy, leave, averaged
+        every = policy.checkpoint.interval_steps if policy.checkpoint.enabled and averaged is None else 0
+        self._pace = _Pace(policy, replicas, every if isinstance(every, int) else 0)
         self._removals = _Removals(program, f"removed/{self._rank(replicas.membership.me.slot)}")
         self._exchange = LaneExchange(replicas)
-        self._open: tuple[Gathering, tuple[_Check, _Check]] | None = None
+        self._open: tuple[_Check, _Check] | None = None
+        """The checks in the exchange that is not over yet."""
         self._compared_step = 0
         """The newest step for which any rank of the lane has sent its digests."""
         self._agreed_step: int | None = None
@@ -211,7 +242,7 @@ class CorruptionSearch:
         self._equal: set[str] = set()
         self._reported: set[tuple[str, str]] = set()
         """What was reported of a subject. Differences are forgotten when the replicas agree on it."""
-        if settings.policy.replay and engine.is_protected:
+        if policy.detection.corruption.replay and engine.is_protected:
             self._pace.start_replays(engine, self._note_replay)
 
     def _rank(self, slot: int) -> int:
@@ -235,10 +266,8 @@ class CorruptionSearch:
 
     def before_giving(self, step: int) -> None:
         """Compare before a newcomer gets the state, so that it does not get a wrong one."""
-        if self._settings.policy.action == "replace":
-            self._compare(step, self._settings.timeout_s)
-
-    # -- a comparison --------------------------------------------------------------------------------------------------
+        if self._policy.detection.corruption.action == "replace":
+            self._compare(step, self._policy.heartbeat.timeout_s)
 
     def _compare(self, step: int, wait_s: float) -> None:
         engine = self._engine
@@ -250,12 +279,13 @@ class CorruptionSearch:
         checks = (self._state(step), self._replay()) if is_able else (_Check(), _Check())
         can_go_back = 0 <= engine.saved_step <= (self._agreed_step or 0)
         row = _Row(step, *self._pace.wanted(step, began_s, engine.snapshot_interval), can_go_back)
-        ballots = (number for check in checks for number in self._ballot(check))
-        self._open, self._compared_step = (self._exchange.start([*row, *ballots]), checks), step
+        ballots = (Ballot(c.kind, c.digest, c.subject in self._equal, self._removals.excuse(c)) for c in checks)
+        self._exchange.start([*row, *itertools.chain(*ballots)])
+        self._open, self._compared_step = checks, step
         is_in_time = self._finish(wait_s)
         self._wait_s = WAIT_S if is_in_time else self._wait_s / 2  # the program may keep its ranks apart each time
         if is_able and len(self._states) > 1:  # the first one also loads code and connects
-            self._pace.note_comparison(time.perf_counter() - began_s)
+            self._pace.compared_s.append(time.perf_counter() - began_s)
 
     def _state(self, step: int) -> _Check:
         try:
@@ -288,31 +318,34 @@ class CorruptionSearch:
             return _Check()
         return _Check(replayed.step, replayed.what, _number((state, replayed.what)), _number(replayed.digest))
 
-    def _ballot(self, check: _Check) -> Ballot:
-        return Ballot(check.kind, check.digest, check.subject in self._equal, self._removals.excuse(check))
-
     def _finish(self, wait_s: float) -> bool:
         """Act on the digests of the others, if they come within this time. Return whether the exchange is over."""
         assert self._open is not None
-        gathering, checks = self._open
-        if not as_wait(TimeLimit(wait_s).wait, gathering.over.wait):
+        exchange, checks = self._exchange, self._open
+        if not as_wait(TimeLimit(wait_s).wait, exchange.over.wait):
             return False
         self._open, size, fields = None, len(_Row._fields), len(Ballot._fields)
-        rows = {slot: _Row(*row[:size]) for slot, row in gathering.rows.items()}
+        numbers = exchange.rows  # a judgement may start the next exchange
+        rows = {slot: _Row(*row[:size]) for slot, row in numbers.items()}
         if rows:
             self._compared_step = max(self._compared_step, *(row.step for row in rows.values()))
             self._pace.agree(rows.values())
             for at, check in zip((size, size + fields), checks, strict=True):
-                self._judge(check, {slot: Ballot(*row[at : at + fields]) for slot, row in gathering.rows.items()}, rows)
+                self._judge(check, {slot: Ballot(*row[at : at + fields]) for slot, row in numbers.items()}, rows)
         return True
 
-    # -- what follows --------------------------------------------------------------------------------------------------
-
     def _judge(self, check: _Check, ballots: dict[int, Ballot], rows: dict[int, _Row]) -> None:
-        slot, subject = self._replicas.slot, check.subject
+        slot, subject, step = self._replicas.slot, check.subject, check.step
         found = tally(ballots, slot)
         if found.result == "equal":
-            self._note_equal(check)
+            self._equal.add(subject)
+            self._reported -= {(subject, "program"), (subject, "differs")}
+            if not check.what:
+                self._agreed_step = step
+                if self._is_news(subject, "armed"):
+                    self._report.compared("the state is compared with that of the other replicas", armed=True)
+            if self._removals.clear(check):
+                self._replicas.threads.start(self._removals.store, "lmres-note")
         if found.result in ("alone", "equal"):
             return
         if found.result == "program":
@@ -324,34 +357,19 @@ class CorruptionSearch:
         if check.what and found.result == "tie" and len(voters) < len(rows):
             return  # a new replica can decide at the next turn of this part
         gone = found.wrong if check.what else leaving(found, can_go_back=all(rows[i].can_go_back for i in voters))
-        if gone and self._settings.policy.action == "replace":
+        if gone and self._policy.detection.corruption.action == "replace":
             # All ranks must have the digests before one leaves, because that ends the exchange.
-            self._open = self._exchange.start([0] * len(_Row._fields + 2 * Ballot._fields)), (_Check(), _Check())
+            self._exchange.start([0] * len(_Row._fields + 2 * Ballot._fields))
+            self._open = _Check(), _Check()
             self._finish(WAIT_S)
             if slot in gone:
-                self._withdraw(check, found.groups, is_accused=bool(found.wrong) and found.was_equal)
+                self._engine.withdraw_snapshots(after=self._agreed_step or 0)  # no later process may restore those
+                self._removals.add(check, is_accused=bool(found.wrong) and found.was_equal)
+                self._tell(check, found.groups, leaves=True)
+                log.error("the replicas differ in %s after step %d, so this one leaves the training", subject, step)
+                self._leave()
         elif self._is_news(subject, "differs") and slot in (found.wrong or voters[:1]):
             self._tell(check, found.groups, leaves=False)
-
-    def _note_equal(self, check: _Check) -> None:
-        subject = check.subject
-        self._equal.add(subject)
-        self._reported -= {(subject, "program"), (subject, "differs")}
-        if not check.what:
-            self._agreed_step = check.step
-            if self._is_news(subject, "armed"):
-                self._report.compared("the state is compared with that of the other replicas", armed=True)
-        if self._removals.clear(check):
-            self._replicas.threads.start(self._removals.store, "lmres-note")
-
-    def _withdraw(self, check: _Check, groups: tuple[tuple[int, ...], ...], *, is_accused: bool) -> None:
-        """Leave the training, and let no later process restore what this one has captured since it last agreed."""
-        self._engine.withdraw_snapshots(after=self._agreed_step or 0)
-        self._removals.add(check, is_accused=is_accused)
-        self._removals.store()
-        self._tell(check, groups, leaves=True)
-        log.error("the replicas differ in %s after step %d, so this one leaves the training", check.subject, check.step)
-        self._leave()
 
     def _tell(self, check: _Check, groups: tuple[tuple[int, ...], ...], *, leaves: bool) -> None:
         """Report a difference. Without ``groups``, two replays of this rank have differed from each other."""

@@ -6,10 +6,7 @@ The newcomer follows one replica step by step, over a link of their own::
     before an optimizer steps   update   ──▶ makes the same step (``updates.py``)
     after the step              StepOver ──▶ counts the step
     ...                                     once it has all parameters, it asks for a new epoch
-    when the members meet       Meets    ──▶ comes too, and gets only the tensors that differ (``digests.py``)
-
-The results never depend on a pre-copy. If it ends early or predicts wrongly, more tensors differ, and the others wait
-while those are sent.
+    when the members meet       Meets    ──▶ comes too, and gets only the tensors that differ
 """
 
 from __future__ import annotations
@@ -26,7 +23,8 @@ from typing import NamedTuple
 import torch
 
 from lmres.adapters.capture.tensors import memory_of
-from lmres.adapters.replica.boundary import StepBoundary
+from lmres.adapters.replica.boundary import DonorState, StepBoundary
+from lmres.adapters.replica.checks import digests
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.memory import host_room
@@ -36,16 +34,7 @@ from lmres.quorum.collectives.connector import POLL_S
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.epoch import PreCopy
-from lmres.quorum.healing.digests import digests
-from lmres.quorum.healing.records import ForNewcomer
-from lmres.quorum.healing.updates import (
-    OptimizerUpdate,
-    UpdateSource,
-    UpdateTarget,
-    largest_update,
-    repeatable_bytes,
-    repeatable_parts,
-)
+from lmres.quorum.healing import updates
 
 log = logging.getLogger("lmres")
 
@@ -92,7 +81,7 @@ class PreCopySender:
     def __init__(self, engine: ReplicaEngine, replicas: Replicas, link: GlooGroup) -> None:
         self._engine, self._replicas, self._link = engine, replicas, link
         self._step = replicas.step
-        self._source = UpdateSource()
+        self._source = updates.UpdateSource()
         self._waiting: queue.Queue[object] = queue.Queue()
         self._memory: torch.Tensor | None = None
         self._is_free = threading.Event()
@@ -102,8 +91,8 @@ class PreCopySender:
         self.is_over = self.is_complete = False
         size, self._patience_s = 0, PATIENCE_S
         with self.guarded():
-            size = largest_update(engine.optimizers)
-            self._patience_s = max(PATIENCE_S, repeatable_bytes(engine.optimizers) / PATIENCE_BYTES_PER_S)
+            size = updates.largest_update(engine.optimizers)
+            self._patience_s = max(PATIENCE_S, updates.repeatable_bytes(engine.optimizers) / PATIENCE_BYTES_PER_S)
         replicas.threads.start(lambda: self._run(size), "lmres-precopy")
 
     def _run(self, size: int) -> None:
@@ -113,8 +102,13 @@ class PreCopySender:
                 raise MemoryError(f"this host has too little free memory for {size} bytes")
             self._memory = transport.allocate(size)
             while not self._link.is_broken:
-                with contextlib.suppress(queue.Empty):
-                    self._send(self._waiting.get(timeout=POLL_S))
+                try:
+                    message = self._waiting.get(timeout=POLL_S)
+                except queue.Empty:
+                    continue
+                transport.send(self._link, 1 - self._link.rank, message, self._replicas.hand_over.secret)
+                if isinstance(message, transport.PackedObject) or (not self._updated_steps and self._waiting.empty()):
+                    self._is_free.set()
         except Exception as error:
             self._end(error)
         finally:
@@ -123,13 +117,7 @@ class PreCopySender:
             self._is_free.set()
             self._replicas.hand_over.end_link(self._link)
 
-    def _send(self, message: object) -> None:
-        transport.send(self._link, 1 - self._link.rank, message, self._replicas.hand_over.secret)
-        if isinstance(message, transport.PackedObject) or (not self._updated_steps and self._waiting.empty()):
-            self._is_free.set()
-
     def at_boundary(self, step: int) -> None:
-        """Report that a step is over."""
         if self.is_over or step == self._step:
             return
         with self.guarded():
@@ -148,7 +136,7 @@ class PreCopySender:
         if self.is_over or not self._updated_steps:
             return
         with self.guarded(), self._engine.ours:
-            for number, part in repeatable_parts(optimizer, self._engine.optimizers).items():
+            for number, part in updates.repeatable_parts(optimizer, self._engine.optimizers).items():
                 began_s = time.monotonic()
                 if not self._is_free.wait(self._patience_s):
                     raise TimeoutError("the new replica, or the network to it, is slower than the training")
@@ -163,7 +151,6 @@ class PreCopySender:
         self._waiting.put_nowait(Meets(epoch))
 
     def stop(self) -> None:
-        """End the pre-copy, unless it is over."""
         if not self.is_over:
             self._end(RuntimeError("the protection of this worker has ended"))
 
@@ -196,7 +183,7 @@ class PreCopyReceiver:
     def __init__(self, engine: ReplicaEngine, replicas: Replicas) -> None:
         self._engine, self._replicas = engine, replicas
         self._link: GlooGroup | None = None
-        self._target: UpdateTarget | None = None
+        self._target: updates.UpdateTarget | None = None
         self._memory: torch.Tensor | None = None
         self._has_gradients = self._has_decided = False
         self._steps = 0
@@ -208,7 +195,7 @@ class PreCopyReceiver:
     def is_running(self) -> bool:
         return self._link is not None
 
-    def before_meeting(self, last: ForNewcomer, boundary: StepBoundary) -> None:
+    def before_meeting(self, last: DonorState, boundary: StepBoundary) -> None:
         """Decide what to ask of the others. ``last``: their last answer."""
         replicas = self._replicas
         if not self._has_decided:
@@ -230,7 +217,7 @@ class PreCopyReceiver:
         if has_state or self.wish is not PreCopy.READY:
             self._end(PreCopy.NONE)
             return
-        self._link, self._target = replicas.hand_over.link, UpdateTarget(self._engine.optimizers)
+        self._link, self._target = replicas.hand_over.link, updates.UpdateTarget(self._engine.optimizers)
         all_have, none_has = replicas.ranks.for_all(self.is_running, not self.is_running)
         if not all_have and not none_has:
             self._end(PreCopy.NONE)
@@ -253,14 +240,14 @@ class PreCopyReceiver:
         self._has_gradients, self._steps = found.has_gradients, self._steps + 1
         return found
 
-    def _receive(self, target: UpdateTarget) -> StepOver | None:
+    def _receive(self, target: updates.UpdateTarget) -> StepOver | None:
         link = self._link
         assert link is not None
         try:
             while True:
                 incoming = transport.IncomingObject(link, 1 - link.rank, self._replicas.hand_over.secret, self._memory)
                 message, after = incoming.content(), self._replicas.connector.expected_after
-                if isinstance(message, OptimizerUpdate):
+                if isinstance(message, updates.OptimizerUpdate):
                     target.apply(message, incoming.wait)
                 incoming.wait()
                 if isinstance(message, StepOver):

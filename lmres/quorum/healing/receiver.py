@@ -1,13 +1,11 @@
 """Ask the other replicas for their state, in rounds, until this one takes part.
 
-Each answer but the last has only the program's variables. The newcomer moves its loaders by them, which may take long,
-while the others train. Once that is fast, it asks for the complete state, and the others wait until it is in place. A
-large state is sent before, beside the training (``precopy.py``).
+The newcomer moves its loaders by each answer but the last, which may take long, while the others train. Once that is
+fast, it asks for the complete state, and the others wait until it is in place.
 """
 
 from __future__ import annotations
 
-import functools
 import logging
 import math
 import os
@@ -21,17 +19,17 @@ import torch
 from lmres.adapters.replica import buckets
 from lmres.adapters.replica.boundary import DonorState, StepBoundary
 from lmres.adapters.replica.engine import ReplicaEngine
-from lmres.gemini.client.mapped import Restored
+from lmres.errors import ResumeError
 from lmres.quorum.collectives.connector import NOT_FIT
-from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gradients import ddp_modules
+from lmres.quorum.collectives.program_group import FirstResults
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.states import Entering
 from lmres.quorum.collectives.transport import allocate
+from lmres.quorum.collectives.units import Units
 from lmres.quorum.epoch import HeldState, PreCopy, StateLost
-from lmres.quorum.healing import groups
 from lmres.quorum.healing.precopy import PreCopyReceiver
-from lmres.quorum.healing.records import ForNewcomer, TrainingRecords
+from lmres.quorum.healing.sender import TrainingRecords
 
 log = logging.getLogger("lmres")
 
@@ -55,7 +53,7 @@ class HealReceiver:
     ) -> None:
         self._engine, self._replicas, self._records, self._first_results = engine, replicas, records, first_results
         self._stored, self._precopy = engine.stored, PreCopyReceiver(engine, replicas)
-        self._last: ForNewcomer | None = None
+        self._last: DonorState | None = None
         self._memory: torch.Tensor | None = None
         self._rounds, self._took_s, self._is_ready = 0, math.inf, False
 
@@ -123,9 +121,22 @@ class HealReceiver:
         return ddp_modules()
 
     def adopt_groups(self) -> None:
-        if self._last is not None and self._last.orders is not None:
-            groups.renumber(self._replicas, self._last.groups)
-            buckets.put_orders(ddp_modules(), self._last.orders)
+        """Groups are numbered in the order in which the program creates them. A new replica leaves out the earlier
+        rounds of its loops, such as the folds of a cross-validation, and so the groups of those rounds. Its own groups
+        then stand for the newest ones that the others have created at the same places of the program."""
+        if self._last is None or self._last.orders is None:
+            return
+        replicas, mine, theirs = self._replicas, self._replicas.units, self._last.groups
+        if len(mine) < len(theirs):  # else no round was left out, and the script may have been edited
+            left = {each.call_site: [units for units in mine if units.call_site == each.call_site] for each in mine}
+            if lacking := [site for site, is_needed in theirs if is_needed and site not in left]:
+                what = "a process group or DDP module"
+                raise ResumeError(f"the others have {what} that this one has not created: {lacking[0]}")
+            found = [left[site].pop() if left.get(site) else Units(replicas, 0, site) for site, _ in reversed(theirs)]
+            if any(left.values()):
+                raise ResumeError("it has created a process group or DDP module that the others do not have")
+            replicas.renumber(found[::-1])
+        buckets.put_orders(ddp_modules(), self._last.orders)
 
     def take_part(self) -> None:
         self._last = self._stored = self._memory = None
@@ -134,11 +145,19 @@ class HealReceiver:
 
     def _enter(self, request: Entering) -> DonorState | None:
         """Join the others with the stored snapshot. ``request``: for the case that there is none."""
-        stored, step = self._stored, 0
-        if stored is not None:
-            request = replace(request, holds=HeldState.STORED, stored=functools.partial(_stored_answer, stored))
-            step = stored.step
-        return self._asked(lambda: self._replicas.enter(request, step))
+        stored = self._stored
+        if stored is None:
+            return self._asked(lambda: self._replicas.enter(request))
+
+        def answer() -> DonorState:
+            parts = (
+                torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0, device="cpu")
+                for memory in (stored.own, stored.shared)
+            )
+            return DonorState(stored.step, tuple(parts), {})
+
+        request = replace(request, holds=HeldState.STORED, stored=answer)
+        return self._asked(lambda: self._replicas.enter(request, stored.step))
 
     def _asked(self, ask: Callable[[], object]) -> DonorState | None:
         try:
@@ -146,17 +165,9 @@ class HealReceiver:
         except StateLost:
             self._records.note_begun(False)
             raise
-        if not isinstance(answer, ForNewcomer):
+        if not isinstance(answer, DonorState):
             return None
-        self._last, nothing = answer, torch.empty(0, device="cpu")
-        lacking = {name: self._precopy.tensors[name] if answer.is_complete else nothing for name in answer.left_out}
-        return DonorState(step=answer.step, parts=answer.parts, is_complete=answer.is_complete, lacking=lacking)
-
-
-def _stored_answer(stored: Restored) -> ForNewcomer:
-    """Return what another replica needs to continue from a stored snapshot."""
-    parts = (
-        torch.frombuffer(bytearray(memory), dtype=torch.uint8) if memory else torch.empty(0, device="cpu")
-        for memory in (stored.own, stored.shared)
-    )
-    return ForNewcomer(stored.step, tuple(parts))
+        if answer.is_complete:
+            answer.lacking.update({name: self._precopy.tensors[name] for name in answer.lacking})
+        self._last = answer
+        return answer

@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
 import torch
+from torch.distributed import distributed_c10d
 
 from lmres.adapters.replica import buckets
-from lmres.adapters.replica.boundary import LiveSnapshot, StepBoundary
+from lmres.adapters.replica.boundary import DonorState, LiveSnapshot, StepBoundary
+from lmres.adapters.replica.checks import digests
 from lmres.adapters.replica.engine import ReplicaEngine
-from lmres.quorum.collectives.copies import equalize_copies
-from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup
-from lmres.quorum.collectives.gradients import ddp_modules
+from lmres.quorum.collectives.gradients import GradientGroup, ddp_modules, equalize_copies
 from lmres.quorum.collectives.hand_over import ReplicatedProgram
+from lmres.quorum.collectives.program_group import FirstResults, ProgramGroup
 from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.transport import JoinedTensors
-from lmres.quorum.healing import groups
-from lmres.quorum.healing.digests import digests
 from lmres.quorum.healing.precopy import PreCopySender
-from lmres.quorum.healing.records import ForNewcomer, TrainingRecords
 from lmres.quorum.healing.updates import largest_update, repeatable_bytes
+from lmres.rendezvous.protocol.codec import decode, encode
+from lmres.rendezvous.protocol.records import Begun, Keys
+from lmres.store.api import Store
 
 log = logging.getLogger("lmres")
 
@@ -29,14 +32,34 @@ ORDERING_STEPS = 2
 """DDP orders its buckets in the forward after its first step, with ``static_graph`` after its second."""
 
 
+class TrainingRecords:
+    """What a new process must know before its program begins: whether the others have begun, and in which loops they
+    train. ``rank``: its place within its replica. All calls raise RuntimeError if the store fails."""
+
+    def __init__(self, store: Store, keys: Keys, rank: int) -> None:
+        self._begun, self._key = RunStore(store.clone(), ""), keys.of(Begun)
+        self._routes, self._rank = RunStore(store.clone(), f"{keys.quorum}program/route/"), str(rank)
+
+    def has_begun(self) -> bool:
+        found = self._begun.find(self._key)
+        return found is not None and decode(Begun, found.decode()).has_begun
+
+    def note_begun(self, has_begun: bool) -> None:
+        if has_begun != self.has_begun():  # each write wakes agents
+            self._begun.set(self._key, encode(Begun(has_begun=has_begun)))
+
+    def route(self) -> object:
+        """Return the route as JSON has it, None if no replica has made a step yet."""
+        return json.loads(self._routes.find(self._rank) or "null")
+
+    def write_route(self, route: object) -> None:
+        self._routes.set(self._rank, json.dumps(route))
+
+
 class HealSender(ReplicatedProgram):
     """An unchanged program as the replicas see it. It meets them between its steps, from its creation on.
 
     Args:
-        engine: Follows the program.
-        replicas: This process among the replicas.
-        records: Get the route of the program.
-        first_results: End with the program's set-up.
         at_boundary: Called with the step at each boundary, before the replicas meet.
         before_giving: Called with the step before a newcomer may get the state.
     """
@@ -61,7 +84,7 @@ class HealSender(ReplicatedProgram):
         self._precopy: PreCopySender | None = None
         self._digested: tuple[LiveSnapshot, dict[str, str]] | None = None
         """The state in the present meeting, with its digests."""
-        engine.follow_with(self)
+        engine.follow_with(self.at_boundary, self.before_change)
         replicas.serve(self)
 
     # -- called by the engine ------------------------------------------------------------------------------------------
@@ -147,18 +170,23 @@ class HealSender(ReplicatedProgram):
             self._digested = snapshot, digests(snapshot.large_tensors())
         return self._digested[1]
 
-    def state(self, digests: Mapping[str, str], *, is_far: bool) -> ForNewcomer:
+    def state(self, digests: Mapping[str, str], *, is_far: bool) -> DonorState:
         assert self._boundary is not None
-        equal = frozenset(name for name, _ in self.digests().items() & digests.items()) if digests else frozenset()
+        equal = {name for name, _ in self.digests().items() & digests.items()} if digests else set()
         snapshot = self._digested[0] if self._digested is not None else self._boundary.snapshot()
-        left_out = snapshot.beside_variables() if is_far else equal
-        parts = tuple(map(JoinedTensors, snapshot.pieces(left_out)))
-        answer = ForNewcomer(self._replicas.step, parts, not is_far, left_out)
-        if not is_far:
-            return answer._replace(orders=buckets.orders(ddp_modules()), groups=groups.call_sites(self._replicas))
-        self._publish(self._boundary.route())
-        return answer._replace(
-            state_bytes=snapshot.nbytes,
-            update_bytes=largest_update(self._engine.optimizers),
-            repeatable_bytes=repeatable_bytes(self._engine.optimizers),
-        )
+        lacking = dict.fromkeys(snapshot.beside_variables() if is_far else equal, torch.empty(0, device="cpu"))
+        answer = DonorState(self._replicas.step, tuple(map(JoinedTensors, snapshot.pieces(lacking))), lacking)
+        if is_far:
+            self._publish(self._boundary.route())
+            return answer._replace(
+                is_complete=False,
+                state_bytes=snapshot.nbytes,
+                update_bytes=largest_update(self._engine.optimizers),
+                repeatable_bytes=repeatable_bytes(self._engine.optimizers),
+            )
+        # A program destroys its own groups, but only drops an earlier DDP module.
+        living = (each for each in distributed_c10d._world.pg_map if isinstance(each, ProgramGroup))
+        needed = {each.units.group for each in living if not isinstance(each, GradientGroup)}
+        needed.update(sorted(ddp_modules())[-1:])
+        groups = tuple((units.call_site, units.group in needed) for units in self._replicas.units)
+        return answer._replace(orders=buckets.orders(ddp_modules()), groups=groups)

@@ -3,22 +3,21 @@
 torch's optimizers change each parameter by itself. So the parameters and their optimizer state can be sent one after
 another over several steps. From then on the newcomer needs only their gradients, and makes the same optimizer step.
 
-The result is a prediction: a program may change its parameters in other ways too. ``digests.py`` checks it.
+The result is a prediction: a program may change its parameters in other ways too. The meeting checks it.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch.optim import Optimizer
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.capture.tensors import quiet
-from lmres.quorum.collectives.reductions import local_part
+from lmres.quorum.collectives.reductions import local_part, sharded_like
 
 EXTRA_SHARE = 0.25
 """How much larger than its gradients an update may be. Adam's state is complete after six steps then."""
@@ -164,21 +163,21 @@ class UpdateTarget:
                 local_part(parameter).copy_(values)
                 group = update.settings[place[0]]
                 counts_on = parameter.device if group.get("fused") or group.get("capturable") else "cpu"
-                self._states[update.optimizer, place] = _put_state(
-                    optimizer.state[parameter], state, parameter, counts_on
-                )
-            for part in _parts(update.gradients):
-                wait(list(part.values()))
-                self._step(optimizer, update, {place: (parameters[place], each) for place, each in part.items()})
+                shards = _put_state(optimizer.state[parameter], state, parameter, counts_on)
+                self._states[update.optimizer, place] = shards
+            part, size = {}, 0
+            for count, (place, gradient) in enumerate(update.gradients.items(), 1):
+                part[place], size = parameters[place], size + gradient.nbytes
+                if size >= PART_BYTES or count == len(update.gradients):
+                    wait([update.gradients[each] for each in part])
+                    self._step(optimizer, update, part)
+                    part, size = {}, 0
 
-    def _step(
-        self, optimizer: Optimizer, update: OptimizerUpdate, part: Mapping[_Place, tuple[torch.Tensor, torch.Tensor]]
-    ) -> None:
-        """Step for some parameters, each of which is given with its gradient."""
+    def _step(self, optimizer: Optimizer, update: OptimizerUpdate, part: Mapping[_Place, torch.Tensor]) -> None:
         groups = [{**settings, "params": []} for settings in update.settings]
         states = {}
-        for place, (parameter, gradient) in part.items():
-            shard = local_part(parameter)
+        for place, parameter in part.items():
+            shard, gradient = local_part(parameter), update.gradients[place]
             shard.grad = _fitted(gradient, shard)
             groups[place[0]]["params"].append(shard)
             states[shard] = self._states[update.optimizer, place]
@@ -193,7 +192,7 @@ class UpdateTarget:
         into their memory."""
         for parameter, gradient in self._last:
             parameter.grad = None  # first, to make room
-            parameter.grad = _like(parameter, _fitted(gradient.detach(), local_part(parameter)))
+            parameter.grad = sharded_like(parameter, _fitted(gradient.detach(), local_part(parameter)))
 
 
 def _fitted(gradient: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
@@ -202,21 +201,9 @@ def _fitted(gradient: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
     return gradient if is_alike else torch.empty_like(shard).copy_(gradient)
 
 
-def _parts(gradients: Mapping[_Place, torch.Tensor]) -> Iterator[dict[_Place, torch.Tensor]]:
-    part, size = {}, 0
-    for place, gradient in gradients.items():
-        part[place], size = gradient, size + gradient.nbytes
-        if size >= PART_BYTES:
-            yield part
-            part, size = {}, 0
-    if part:
-        yield part
-
-
 def _put_state(state: _Values, received: _Values, parameter: torch.Tensor, counts_on: torch.device | str) -> _Values:
     """Write the received optimizer state of a parameter into its ``state``, and return the local shards. Tensors may
-    be missing there, since the optimizer has made no step. ``counts_on``: the device on
-    which this optimizer keeps its scalars."""
+    be missing there, since the optimizer has made no step. ``counts_on``: where this optimizer keeps its scalars."""
     for key, value in received.items():
         if not isinstance(value, torch.Tensor):
             state[key] = value
@@ -229,13 +216,3 @@ def _put_state(state: _Values, received: _Values, parameter: torch.Tensor, count
                 state[key] = torch.empty_like(value, device=parameter.device if value.dim() else counts_on)
         local_part(state[key]).copy_(value)
     return {key: _local(state[key]) for key in received}
-
-
-def _like(parameter: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
-    """Return a local gradient as a DTensor, if its parameter is one."""
-    if not hasattr(parameter, "to_local"):
-        return shard
-    with quiet():
-        return type(parameter).from_local(
-            shard, parameter.device_mesh, parameter.placements, shape=parameter.shape, stride=parameter.stride()
-        )

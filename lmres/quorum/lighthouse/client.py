@@ -9,13 +9,14 @@ import uuid
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
+from urllib.parse import urlsplit
 
 import msgspec
 
 from lmres.errors import ConfigError, StoreDenied, StoreError, StoreUnavailable
+from lmres.policy.messages import shown
 from lmres.quorum.lighthouse import quorums
-from lmres.quorum.lighthouse.address import host_and_port
-from lmres.quorum.lighthouse.quorums import LighthouseSettings, Quorum, QuorumAnswer, QuorumMember
+from lmres.quorum.lighthouse.quorums import DEFAULT_PORT, LighthouseSettings, Quorum, QuorumAnswer, QuorumMember
 from lmres.rendezvous.options import split_conf
 from lmres.store.api import Get, Put, Range, Store, Txn
 from lmres.store.tcp.client import TcpStore
@@ -27,6 +28,24 @@ _REQUEST_MS = 5_000
 _RETRY_S = 0.1
 _BEATS = 4
 """A client that waits for a quorum sends so many heartbeats within their timeout."""
+ADDRESS = "LMRES_QUORUM_LOCAL_ADDR"
+"""As ``--local-addr``."""
+
+
+def host_and_port(address: str, what: str, default_port: int | None = DEFAULT_PORT) -> tuple[str, int]:
+    """Return the parts of ``host:port`` or ``http://host:port``. ``what`` names it in a ConfigError."""
+    text = address.strip()
+    if default_port is None and text.count(":") > 1 and not {"[", "/"} & set(text):  # IPv6, as torchft writes it
+        text = "[{}]:{}".format(*text.rsplit(":", 1))
+    try:
+        parts = urlsplit(text if "://" in text else f"http://{text}")
+        port = default_port if parts.port is None else parts.port
+        is_plain = parts.scheme == "http" and parts.path in ("", "/") and parts.username is None
+        if parts.hostname and port is not None and is_plain:
+            return parts.hostname, port
+    except ValueError:
+        pass  # the same message serves
+    raise ConfigError(f"{what}: found {shown(address)}; expected HOST:PORT, http://HOST:PORT or [IPv6]:PORT")
 
 
 def settings_of(store: Store, address: str) -> LighthouseSettings:
@@ -79,8 +98,9 @@ class LighthouseClient:
         Raises:
             TimeoutError: The lighthouse does not answer.
         """
+        beat = Put(key=quorums.BEATS + replica_id, value="")
         with self._connection() as store:
-            store.transact(Txn(success=(_beat(replica_id),)), timeout_ms=max(1, round(timeout.total_seconds() * 1000)))
+            store.transact(Txn(success=(beat,)), timeout_ms=max(1, round(timeout.total_seconds() * 1000)))
 
     def quorum(
         self,
@@ -103,7 +123,7 @@ class LighthouseClient:
         member = QuorumMember(
             replica_id, address or "", store_address or "", step or 0, world_size or 0, bool(shrink_only), data
         )
-        key, beat = quorums.REQUESTS + replica_id, _beat(replica_id)
+        key, beat = quorums.REQUESTS + replica_id, Put(key=quorums.BEATS + replica_id, value="")
         turn_ms = self._settings.heartbeat_timeout_ms // _BEATS
         with self._connection() as store:
             ask = Txn(success=(beat, Put(key=key, value=msgspec.json.encode(member).decode())))
@@ -117,9 +137,9 @@ class LighthouseClient:
                 )
                 seen = result.revision
                 for answer in (msgspec.json.decode(entry.value, type=QuorumAnswer) for entry in result.reads[0]):
-                    if request in answer.requests and answer.quorum is None:
-                        raise ValueError("the members of the quorum say more than 1 MiB together: give less data")
-                    if request in answer.requests and answer.quorum is not None:
+                    if request in answer.requests:
+                        if answer.quorum is None:
+                            raise ValueError("the members of the quorum say more than 1 MiB together: give less data")
                         return answer.quorum
                 if is_last:
                     least = self._settings.min_replicas
@@ -132,10 +152,6 @@ class LighthouseClient:
                 yield store
         except StoreUnavailable as error:
             raise TimeoutError(f"the lighthouse at {self.addr} does not answer: {error}") from error
-
-
-def _beat(replica_id: str) -> Put:
-    return Put(key=quorums.BEATS + replica_id, value="")
 
 
 def _left_ms(end_s: float) -> int:

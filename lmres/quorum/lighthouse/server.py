@@ -13,8 +13,7 @@ import msgspec
 
 from lmres.errors import ConfigError, StoreError
 from lmres.quorum.lighthouse import quorums
-from lmres.quorum.lighthouse.address import host_and_port
-from lmres.quorum.lighthouse.client import await_change
+from lmres.quorum.lighthouse.client import await_change, host_and_port
 from lmres.quorum.lighthouse.quorums import LighthouseSettings, Quorum, QuorumAnswer, QuorumMember, Timestamp
 from lmres.store.address import joined
 from lmres.store.api import MAX_VALUE_BYTES, Compare, Delete, Put, Range, Store, StoreEntry, Txn
@@ -127,7 +126,13 @@ class _Decider:
         self._revision = result.revision
         for entry in result.reads[0]:
             self._note(entry, now_ms)
-        self._forget_silent(now_ms)
+        for name, (at_ms, revision) in list(self._beats.items()):
+            if now_ms - at_ms >= self._settings.heartbeat_timeout_ms:  # forget a silent replica
+                unchanged = Compare(key=quorums.BEATS + name, mod_revision=revision)
+                gone = Delete(key=quorums.BEATS + name), Delete(key=quorums.REQUESTS + name)
+                if self._store.transact(Txn(compares=(unchanged,), success=gone), timeout_ms=_REQUEST_MS).succeeded:
+                    del self._beats[name]
+                    self._requests.pop(name, None)
         asking = {name: member for name, (_, _, member) in self._requests.items()}
         waited_ms = now_ms - min((at_ms for at_ms, _, _ in self._requests.values()), default=now_ms)
         if members := quorums.next_members(self._settings, asking, self._beats, self._last, waited_ms):
@@ -146,15 +151,6 @@ class _Decider:
                 self._requests[name] = now_ms, entry.mod_revision, msgspec.json.decode(entry.value, type=QuorumMember)
         except msgspec.DecodeError as error:
             log.warning("the lighthouse ignores a request that it cannot read: %s", error)
-
-    def _forget_silent(self, now_ms: float) -> None:
-        for name, (at_ms, revision) in list(self._beats.items()):
-            if now_ms - at_ms >= self._settings.heartbeat_timeout_ms:
-                unchanged = Compare(key=quorums.BEATS + name, mod_revision=revision)
-                gone = Delete(key=quorums.BEATS + name), Delete(key=quorums.REQUESTS + name)
-                if self._store.transact(Txn(compares=(unchanged,), success=gone), timeout_ms=_REQUEST_MS).succeeded:
-                    del self._beats[name]
-                    self._requests.pop(name, None)
 
     def _answer(self, members: list[str]) -> None:
         if members != self._last:
@@ -181,12 +177,10 @@ def _checked(name: str, value: int | None, default: int, *, least: int) -> int:
 def _listen(bind: str) -> socket.socket:
     host, port = host_and_port(bind, "bind")
     try:
-        if host == "::" and socket.has_dualstack_ipv6():
-            return socket.create_server(
-                (host, port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=LISTEN_BACKLOG
-            )
-        family = socket.AF_INET6 if ":" in host and host != "::" else socket.AF_INET
-        return socket.create_server(("" if host == "::" else host, port), family=family, backlog=LISTEN_BACKLOG)
+        is_dual = host == "::" and socket.has_dualstack_ipv6()
+        bound = "" if host == "::" and not is_dual else host
+        family = socket.AF_INET6 if ":" in bound else socket.AF_INET
+        return socket.create_server((bound, port), family=family, dualstack_ipv6=is_dual, backlog=LISTEN_BACKLOG)
     except OSError as error:
         raise ConfigError(
             f"bind: cannot listen on {joined(host, port)}: {error.strerror or error}; choose another address or port"

@@ -1,8 +1,10 @@
 """The epochs in the run's store. The replicas commit them themselves: no process leads.
 
 One key holds the newest epoch, and every change is a compare-and-set. A replica joins by committing an epoch that has
-it. Each member watches the next one in the ring, and commits an epoch without it when it has ended. So only one side of
-a divided network can go on: the one that reaches the store first.
+it. Each member watches the next one in the ring, and commits an epoch without it when it has ended.
+
+Another key for each lane has the *holders*: the heartbeats of the processes that have had the training state, each with
+a step that it has reached. So a replica without the state knows for which ones it must wait.
 """
 
 from __future__ import annotations
@@ -13,17 +15,18 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import NoReturn
+
+import msgspec
 
 from lmres.errors import ConfigError, ExitCode, RecordError, StoreError, StoreLost, StoreUnavailable
 from lmres.quorum.epoch import STOPPED_S, is_outdated, joined, newcomer_patience_s, renewed, watched_by, without
 from lmres.quorum.membership.heartbeat import HeartbeatWatch, exists, is_alive
-from lmres.quorum.membership.holders import StateHolders
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
-from lmres.store.api import Compare, DeletePrefix, Get, Put, Store, Txn, TxnResult
+from lmres.store.api import Compare, DeletePrefix, Get, Put, Store, Txn
 from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
@@ -41,7 +44,6 @@ class Membership:
     Args:
         store: The run's store. ``leave`` and ``close`` close it.
         key: Where the newest epoch is.
-        me: This replica.
         rank: The place of this process within it.
         timeout_s: How long the watched replica may be silent.
         takes_over: A replica that still runs in this slot is replaced.
@@ -66,12 +68,10 @@ class Membership:
     ) -> None:
         self._store, self._key = store, key
         self.me, self.rank = me, rank
-        self._timeout_s = timeout_s
-        self._takes_over = takes_over
-        self._deletes, self._groups = deletes, groups
-        self._lost_after_s = lost_after_s
+        self._timeout_s, self._lost_after_s = timeout_s, lost_after_s
+        self._takes_over, self._deletes, self._groups = takes_over, deletes, groups
         self._is_new = False
-        self.holders = StateHolders(store, f"{groups}holders/{rank}")
+        self._holders_key = f"{groups}holders/{rank}"
         self._watch: HeartbeatWatch | None = None
         self._watched: EpochMember | None = None
         self._changed = threading.Condition()
@@ -116,9 +116,18 @@ class Membership:
         """Note whether this replica has the training state. Without it, it waits longer for a silent member."""
         self._is_new = not takes_part
 
-    def note_holders(self, members: Iterable[EpochMember], step: int) -> None:
-        """Write to the store that these replicas train on from this step."""
-        self.holders.note([each.heartbeat(self.rank) for each in members], step)
+    def note_holders(self, heartbeats: Collection[str], step: int) -> None:
+        """Note that these processes train on from this step, and all others are behind. An entry stays while its
+        process exists. This takes a second for each host that has vanished."""
+        try:
+            while True:
+                holders, revision = self._holders()
+                behind = {each: min(at, step - 1) for each, at in holders.items() if each in heartbeats or exists(each)}
+                text = msgspec.json.encode(behind | dict.fromkeys(heartbeats, step)).decode()
+                if self._change(self._holders_key, revision, Put(key=self._holders_key, value=text)):
+                    return
+        except StoreError as error:  # the next epoch writes them again
+            log.debug("the replicas with a state can not be noted: %s", error)
 
     def is_deserted(self) -> bool:
         """Return whether no replica of another slot lives. False if the store does not answer."""
@@ -134,7 +143,7 @@ class Membership:
         runs again. True if the store does not answer."""
         members = {each.heartbeat(self.rank) for each in epoch.members}
         try:
-            return any(at >= step and each not in members and exists(each) for each, at in self.holders.read().items())
+            return any(at >= step and each not in members and exists(each) for each, at in self._holders()[0].items())
         except StoreError:
             return True
 
@@ -149,9 +158,7 @@ class Membership:
             self._commit(lambda newest: newest and without(newest, self.me.life, has_finished=has_finished))
             epoch, revision = self._read() if self._deletes else (None, 0)
             if epoch is not None and not epoch.members:
-                unchanged = (Compare(key=self._key, mod_revision=revision),)
-                txn = Txn(compares=unchanged, success=(DeletePrefix(prefix=self._deletes),))
-                self._store.transact(txn, timeout_ms=_REQUEST_MS)
+                self._change(self._key, revision, DeletePrefix(prefix=self._deletes))
         self.close()
 
     def close(self) -> None:
@@ -199,8 +206,7 @@ class Membership:
             put = Put(key=self._key, value=encode(wanted))
             begin = epoch.number if epoch is not None and self._groups else wanted.number
             old = [DeletePrefix(prefix=f"{self._groups}{n - KEPT_EPOCHS}/") for n in range(begin, wanted.number)]
-            txn = Txn(compares=(Compare(key=self._key, mod_revision=revision),), success=(put, *old))
-            if self._store.transact(txn, timeout_ms=_REQUEST_MS).succeeded:
+            if self._change(self._key, revision, put, *old):
                 self._note(wanted)
                 return wanted
 
@@ -212,27 +218,38 @@ class Membership:
     def _read(self) -> tuple[Epoch | None, int]:
         """Return the newest epoch, and the revision of its key. If others have written there, or a member has restored
         an older epoch, return the newest one that is known here, so that the next change restores it."""
-        result = self._ask(self._store)
+        text, revision, _ = _get(self._store, self._key)
         known = self._known
         try:
-            found = _epoch_in(result)
+            found = None if text is None else decode(Epoch, text)
         except RecordError as error:
             if known is None:
                 raise StoreUnavailable(f"the members are not known, others have written there: {error}") from error
             found = known
         is_old = found is not None and known is not None and is_outdated(found, known)
-        return known if is_old else found, _revision_in(result)
+        return known if is_old else found, revision
 
-    def _ask(self, store: Store) -> TxnResult:
-        return store.transact(Txn(success=(Get(key=self._key),)), timeout_ms=_REQUEST_MS)
+    def _holders(self) -> tuple[dict[str, int], int]:
+        """Return the steps by heartbeat, and the revision of their key. Raises StoreError."""
+        text, revision, _ = _get(self._store, self._holders_key)
+        try:
+            return msgspec.json.decode(text or "{}", type=dict[str, int]), revision
+        except msgspec.DecodeError as error:
+            log.warning("others have written where the replicas with a state are noted: %s", error)
+            return {}, revision
+
+    def _change(self, key: str, revision: int, *changes: Put | DeletePrefix) -> bool:
+        """Make the changes if the key still has this revision, and return whether it has."""
+        txn = Txn(compares=(Compare(key=key, mod_revision=revision),), success=changes)
+        return self._store.transact(txn, timeout_ms=_REQUEST_MS).succeeded
 
     def _follow(self) -> None:
         store = self._followed
         while not self._over.is_set():
             try:
                 known = self._known  # before the read: a commit of another thread must not make the answer look old
-                result = self._ask(store)
-                epoch = _epoch_in(result)
+                text, _, now = _get(store, self._key)
+                epoch = None if text is None else decode(Epoch, text)
                 if self._over.is_set():
                     return  # the newest epoch may be the one without this replica
                 if epoch is not None and known is not None and is_outdated(epoch, known):
@@ -241,7 +258,7 @@ class Membership:
                 if epoch is not None and (self._newest is None or epoch.number > self._newest.number):
                     self._learn(epoch)
                 # A wait from the revision of the key would end at once when the store has forgotten the changes since.
-                store.wait((self._key,), after_revision=result.revision, timeout_ms=_WAIT_MS)
+                store.wait((self._key,), after_revision=now, timeout_ms=_WAIT_MS)
             except RecordError as error:
                 log.warning("others have written where the members of this run are noted: %s", error)
                 if self._known is not None:
@@ -275,7 +292,7 @@ class Membership:
             return 0.0
         assert self._newest is not None
         try:
-            holders = self.holders.read()
+            holders, _ = self._holders()
         except StoreError:  # nor could the members change
             return STOPPED_S
         members = (each.heartbeat(self.rank) for each in self._newest.members if each.life != self.me.life)
@@ -315,12 +332,8 @@ class Membership:
         return None
 
 
-def _epoch_in(result: TxnResult) -> Epoch | None:
-    """Return the epoch that was read. Raises RecordError if others have written there."""
+def _get(store: Store, key: str) -> tuple[str | None, int, int]:
+    """Return the value of a key, its revision, and that of the store."""
+    result = store.transact(Txn(success=(Get(key=key),)), timeout_ms=_REQUEST_MS)
     (found,) = result.reads
-    return decode(Epoch, found[0].value) if found else None
-
-
-def _revision_in(result: TxnResult) -> int:
-    (found,) = result.reads
-    return found[0].mod_revision if found else 0
+    return (found[0].value, found[0].mod_revision, result.revision) if found else (None, 0, result.revision)

@@ -6,7 +6,7 @@ without its part, and the parameters would silently be wrong.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import functools
 from datetime import timedelta
 
 import msgspec
@@ -45,7 +45,8 @@ class EqualityCheck:
             everyone = [msgspec.msgpack.decode(found, type=list[float]) for found in store.multi_get(keys)]
         except RuntimeError:  # a replica was lost
             return
-        if any(not _are_close(mine, other) for other in everyone):
+        is_close = functools.partial(torch.allclose, torch.tensor(mine), rtol=MAX_DIFFERENCE, equal_nan=True)
+        if not all(len(other) == len(mine) and is_close(torch.tensor(other)) for other in everyone):
             raise ConfigError(
                 "the replicas hold different parts of the training state, so none could continue without the others."
                 " ZeRO and FSDP over all ranks do that. Use mode: restart, or divide the state only within a replica"
@@ -53,19 +54,12 @@ class EqualityCheck:
 
     def _samples(self) -> list[float]:
         """Return the size and the middle element of some of the optimizers' tensors."""
-        found = [each for each in self._tensors() if each.numel()]
-        some = found[:: -(-len(found) // MAX_SAMPLES) or 1]
-        middle = [each[tuple(size // 2 for size in each.shape)].float() for each in some]
-        return [float(each.numel()) for each in some] + [value.item() for value in middle]
-
-    def _tensors(self) -> Iterator[torch.Tensor]:
+        found = []
         for optimizer in self._engine.optimizers:
             for parameter in (each for group in optimizer.param_groups for each in group["params"]):
                 values = parameter, *optimizer.state.get(parameter, {}).values()
-                yield from (local_part(each) for each in values if isinstance(each, torch.Tensor))
-
-
-def _are_close(some: list[float], others: list[float]) -> bool:
-    return len(some) == len(others) and torch.allclose(
-        torch.tensor(some), torch.tensor(others), rtol=MAX_DIFFERENCE, equal_nan=True
-    )
+                found += [local_part(each) for each in values if isinstance(each, torch.Tensor)]
+        found = [each for each in found if each.numel()]
+        some = found[:: -(-len(found) // MAX_SAMPLES) or 1]
+        middle = [each[tuple(size // 2 for size in each.shape)].float() for each in some]
+        return [float(each.numel()) for each in some] + [value.item() for value in middle]

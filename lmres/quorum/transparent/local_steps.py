@@ -10,9 +10,7 @@ Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105.
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Literal, TypeAlias
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 import torch.distributed as dist
@@ -21,14 +19,12 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from lmres.adapters.capture.tensors import bits
 from lmres.adapters.replica.engine import ReplicaEngine
-from lmres.quorum.collectives.copies import equalize_copies
 from lmres.quorum.collectives.device import restorer
 from lmres.quorum.collectives.gloo import reducing
+from lmres.quorum.collectives.gradients import equalize_copies
 from lmres.quorum.collectives.reductions import Reduction, Reductions, local_part
 from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.outer_step import outer_step
 
-Algorithm: TypeAlias = Literal["ddp", "local_sgd", "diloco"]
 OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.9
 MAX_MODELS = 32
 """Older ones are not averaged any more."""
@@ -39,10 +35,10 @@ STATE = "lmres.outer"
 class LocalSteps:
     """Averages the models of a program. DiLoCo's own state is the last common parameters and the outer momentum."""
 
-    def __init__(self, engine: ReplicaEngine, replicas: Replicas, algorithm: Algorithm) -> None:
+    def __init__(self, engine: ReplicaEngine, replicas: Replicas, *, is_diloco: bool) -> None:
         self._engine, self._replicas = engine, replicas
         self._reductions = Reductions(replicas, replicas.new_group())
-        self._is_diloco, self._every = algorithm == "diloco", replicas.rules.enters_every
+        self._is_diloco = is_diloco
         self._outer = WeakTensorKeyDictionary()
         """For each parameter its last common value, and its momentum. They are on the host: a GPU may have no room."""
         self._ages: tuple[int, ...] = ()
@@ -62,18 +58,20 @@ class LocalSteps:
 
     def at_boundary(self, step: int) -> None:
         """Average if it is time to. ``step`` steps are over."""
-        if step and not step % self._every:
-            with torch.no_grad():
-                self._average()
-
-    def _average(self) -> None:
+        if not step or step % self._replicas.rules.enters_every:
+            return
         models = self._trained()
         self._ages = tuple(models)
         parameters = list(_tensors("parameters", models).values())
         buffers = [each for each in _tensors("buffers", models).values() if each.is_floating_point()]
         tensors = [local_part(each) for each in (*parameters, *buffers)]
         self._reduce(tensors, dist.AllreduceOptions(), scale=lambda living: 1 / living)
-        self._join_ranks(models.values())
+        if self._replicas.ranks.size > 1:  # a replica that has died may be in the mean of one rank, and not of another
+            modules = (part for model in models.values() for part in model.modules())
+            copies = dict(enumerate(part for part in modules if isinstance(part, DistributedDataParallel)))
+            calls = (([local_part(each)], dist.BroadcastOptions()) for each in _tensors("parameters", copies).values())
+            self._replicas.ranks.run("broadcast", *calls)  # from rank 0
+            equalize_copies(each for model in models.values() for each in model.parameters())
         if self._is_diloco:
             self._move(parameters)
 
@@ -112,16 +110,6 @@ class LocalSteps:
             self._reductions.start(Reduction(tensor=tensor, restore=restorer(tensor), options=options, scale=scale))
         self._reductions.finish()
 
-    def _join_ranks(self, models: Collection[torch.nn.Module]) -> None:
-        """Give the ranks of this replica the same parameters, if they had the same before. A replica that has died
-        meanwhile may be in the mean of one rank and not in that of another."""
-        if self._replicas.ranks.size > 1:
-            copies = [part for model in models for part in model.modules() if isinstance(part, DistributedDataParallel)]
-            parameters = _tensors("parameters", dict(enumerate(copies))).values()
-            options = dist.BroadcastOptions()  # from rank 0
-            self._replicas.ranks.run("broadcast", *(([local_part(each)], options) for each in parameters))
-            equalize_copies(each for model in models for each in model.parameters())
-
     def _move(self, parameters: Iterable[torch.Tensor]) -> None:
         """Step with Nesterov's momentum from the last common parameters towards the mean, which the parameters have. A
         model begins with its first mean: what it had before may not have been the same on all ranks."""
@@ -132,15 +120,12 @@ class LocalSteps:
                 continue
             kept = self._outer[parameter]
             common, momentum = (each.to(mean.device) for each in kept)
-            outer_step([mean].copy, [common], functools.partial(_nesterov, mean, common - mean, momentum))
+            gradient = common - mean
+            momentum.mul_(OUTER_MOMENTUM).add_(gradient)
+            common.sub_(gradient.add_(momentum, alpha=OUTER_MOMENTUM), alpha=OUTER_RATE)
+            mean.copy_(common)
             for place, moved in zip(kept, (common, momentum), strict=True):
                 place.copy_(moved)  # nothing to do on the CPU
-
-
-def _nesterov(parameter: torch.Tensor, gradient: torch.Tensor, momentum: torch.Tensor) -> bool:
-    momentum.mul_(OUTER_MOMENTUM).add_(gradient)
-    parameter.sub_(gradient.add_(momentum, alpha=OUTER_MOMENTUM), alpha=OUTER_RATE)
-    return True
 
 
 def _tensors(kind: str, models: Mapping[int, torch.nn.Module]) -> dict[str, torch.Tensor]:

@@ -14,23 +14,22 @@ from lmres.adapters.bootstrap.crash import end_worker
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.steps import StepCounter
+from lmres.policy.schema import Policy
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.desync import DesyncWatch
-from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.nccl import NcclUse
-from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.program_group import FirstResults, ProgramGroup
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.states import ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.corruption.search import CorruptionSearch, SearchSettings
+from lmres.quorum.corruption.search import CorruptionSearch
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.healing.receiver import HealReceiver
-from lmres.quorum.healing.records import TrainingRecords
-from lmres.quorum.healing.sender import HealSender
+from lmres.quorum.healing.sender import HealSender, TrainingRecords
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import EqualityCheck
-from lmres.quorum.transparent.local_steps import STATE, Algorithm, LocalSteps
+from lmres.quorum.transparent.local_steps import STATE, LocalSteps
 from lmres.rendezvous.protocol.records import Keys
 from lmres.scout.evidence import DESYNC_TYPE
 from lmres.store.address import StoreAddress
@@ -39,77 +38,53 @@ from lmres.store.open import open_store
 from lmres.system.log_output import say, tell_agent
 
 
-class ReplicaSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """What the agent passes to its workers.
-
-    Attributes:
-        run: The id of the run, as a key.
-        nodes: The number of nodes in a replica.
-        store: Where the run's store is.
-        address: This host's, for the other replicas.
-        ports: The range for a port there.
-        least: Training waits while there are fewer replicas.
-        algorithm: How the replicas stay equal.
-        sync_every: The steps between two averages, unless the algorithm is ddp.
-        backend: What reduces the tensors of GPUs.
-        timeout_s: How long a replica may be silent.
-        adapter: The user's own one for a framework.
-        log_level: That of the logger ``lmres``.
-        search: None if corruption is not looked for.
-    """
+class ReplicaSettings(msgspec.Struct, frozen=True):
+    """What the agent passes to its workers. ``run``: its id, as a key. ``address``: this host's, for the other
+    replicas. ``ports``: the range for a port there."""
 
     run: str
-    nodes: int
     store: StoreAddress
     address: str
     ports: tuple[int, int]
-    least: int
-    algorithm: Algorithm
-    sync_every: int
-    backend: str
-    timeout_s: float
-    adapter: str | None
-    log_level: str
-    search: SearchSettings | None
-
-    def encode(self) -> str:
-        """Return the value of ``REPLICA_VARIABLE``, which also names the function that attaches the worker."""
-        return f"{attach.__module__}:{attach.__name__} {msgspec.json.encode(self).decode()}"
+    policy: Policy
 
 
 def attach(text: str, state: str | None, session: WorkerSession, counter: StepCounter) -> None:
-    """Take part in the training with the rank that torchrun has given.
-
-    Args:
-        text: The ``ReplicaSettings`` as JSON.
-        state: The encoded ``ResumeSettings``, None if no snapshots are kept.
-        session: The worker's link to its agent.
-        counter: Shows the steps to the agent.
-    """
+    """Take part in the training with the rank that torchrun has given. ``text``: the ``ReplicaSettings`` as JSON.
+    ``state``: the encoded ``ResumeSettings``, None if no snapshots are kept."""
     settings = msgspec.json.decode(text, type=ReplicaSettings)
-    set_up_log(settings.log_level)
+    policy = settings.policy
+    set_up_log(policy.observe.log_level)
     rank, size, local_ranks = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"))
-    ranks, keys = local_ranks * settings.nodes, Keys(run=settings.run)
+    ranks, keys = local_ranks * policy.quorum.replica_nodes, Keys(run=settings.run)
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
     replicas = _join(settings, store, keys, rank, ranks, size // ranks)
     program, records = RunStore(store.clone(), f"{keys.quorum}program/"), TrainingRecords(store, keys, replicas.rank)
     if records.has_begun() and records.route() is None and replicas.membership.is_deserted():
         records.note_begun(False)  # all have failed before their first step
     is_new = records.has_begun()
-    desync = _watch_waits(replicas, RunStore(store.clone(), f"{keys.quorum}groups/"), session)
-    engine = ReplicaEngine.attach(state, replicas.rank, settings.adapter, session, counter)
+    groups = RunStore(store.clone(), f"{keys.quorum}groups/")
+    desync = DesyncWatch(replicas, groups, functools.partial(end_worker, session, DESYNC_TYPE))
+
+    def on_wait() -> None:
+        session.mark_progress()
+        desync.look()
+
+    gloo.on_wait = on_wait
+    engine = ReplicaEngine(state, replicas.rank, policy.adapter, session, counter)
     at_boundary, before_giving, averaged = [], [], None
-    if settings.algorithm != "ddp":
-        steps = LocalSteps(engine, replicas, settings.algorithm)
+    if replicas.rules.trains_alone:
+        is_diloco = policy.quorum.algorithm == "diloco"
+        steps = LocalSteps(engine, replicas, is_diloco=is_diloco)
         at_boundary.append(steps.at_boundary)
         averaged = steps.averaged
-        if settings.algorithm == "diloco":
+        if is_diloco:
             engine.add_state(STATE, steps)
     elif not is_new:
         at_boundary.append(EqualityCheck(engine, replicas, program).at_boundary)
-    if settings.search is not None and replicas.rules.size > 1:
+    if policy.detection.enabled and replicas.rules.size > 1:
         end = functools.partial(_end_as_wrong, session, replicas)
-        search = CorruptionSearch(engine, replicas, program, settings.search, leave=end, averaged=averaged)
+        search = CorruptionSearch(engine, replicas, program, policy, leave=end, averaged=averaged)
         at_boundary.append(search.at_boundary)
         before_giving.append(search.before_giving)
     if replicas.rules.size > 1:
@@ -130,13 +105,13 @@ def _join(settings: ReplicaSettings, store: Store, keys: Keys, rank: int, ranks:
     """Return the place of the program's ``rank`` among ``slots`` replicas, each of which has so many ``ranks``."""
     start = f"{keys.starts(int(os.environ['LMRES_GENERATION']))}{rank // ranks}/"
     local_store = RunStore(store.clone(), start) if ranks > 1 else None
-    trains_alone = settings.algorithm != "ddp"
+    quorum, trains_alone = settings.policy.quorum, settings.policy.quorum.algorithm != "ddp"
     rules = ReplicaRules(
         size=slots,
-        least=settings.least,
-        enters_every=settings.sync_every if trains_alone else 1,
+        least=quorum.min_replicas,
+        enters_every=quorum.sync_every if trains_alone else 1,
         trains_alone=trains_alone,
-        nccl=NcclUse() if settings.backend == "nccl" else None,
+        nccl=NcclUse() if quorum.backend == "nccl" else None,
     )
     return join_replicas(
         RankPlace(slot=rank // ranks, rank=rank % ranks, ranks=ranks, local_store=local_store),
@@ -144,7 +119,7 @@ def _join(settings: ReplicaSettings, store: Store, keys: Keys, rank: int, ranks:
         keys,
         settings.address,
         rules,
-        timeout_s=settings.timeout_s,
+        timeout_s=settings.policy.heartbeat.timeout_s,
         takes_over=True,
         ports=settings.ports,
         secret_file=settings.store.secret_file,
@@ -157,17 +132,6 @@ def _end_as_wrong(session: WorkerSession, replicas: Replicas) -> None:
     replicas.membership.leave(has_finished=False)
     session.hold()
     os._exit(NOT_FIT)
-
-
-def _watch_waits(replicas: Replicas, store: RunStore, session: WorkerSession) -> DesyncWatch:
-    desync = DesyncWatch(replicas, store, lambda why: end_worker(session, DESYNC_TYPE, why))
-
-    def on_wait() -> None:
-        session.mark_progress()
-        desync.look()
-
-    gloo.on_wait = on_wait
-    return desync
 
 
 class _SayingHandler(logging.Handler):

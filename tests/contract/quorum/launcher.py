@@ -27,18 +27,15 @@ import torch._dynamo  # optimizers import it, and then each replica would need s
 from torch.distributed import distributed_c10d
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from lmres.adapters.replica.engine import WITHOUT_VAULT, ReplicaEngine
+from lmres.adapters.replica import engine as replica_engine
 from lmres.drill.cluster import free_port
-from lmres.gemini.client.worker import NoVault
 from lmres.quorum.collectives import nccl, transport
-from lmres.quorum.collectives.first_results import FirstResults
-from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.program_group import FirstResults, ProgramGroup
 from lmres.quorum.collectives.states import ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.endpoint import ENDPOINT, RankPlace, join_replicas, leave
 from lmres.quorum.healing import receiver
-from lmres.quorum.healing.records import TrainingRecords
-from lmres.quorum.healing.sender import HealSender
+from lmres.quorum.healing.sender import HealSender, TrainingRecords
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.worker import set_up_log
 from lmres.rendezvous.protocol.records import Keys
@@ -65,7 +62,9 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     replicas = join_replicas(place, store, Keys(run="test"), "127.0.0.1", rules, timeout_s=30.0)
     report: Any = SimpleNamespace(off=print, restored=print, returned=print, unsought=print, pause_at=lambda: 0)
     report.alive = report.saves = report.loads = report.began = lambda *_, **__: None
-    engine = ReplicaEngine(WITHOUT_VAULT, NoVault(), None, report, on_step=lambda step: None, fail=fail)
+    replica_engine.Reporter, replica_engine.end_worker = lambda session: report, fail
+    session: Any = SimpleNamespace(follow=int, reached=int, protect_with=id)  # also the counter
+    engine = replica_engine.ReplicaEngine(None, 0, None, session, session)
     set_up_log(os.environ.get("LOG_LEVEL", "debug"))
     trouble.install(out, slot)
     shared = RunStore(store.clone(), "/lmres/test/program/")
@@ -91,7 +90,7 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
     assert all(state.expired() for state in received), "the state of another replica must not stay in memory"
 
 
-def fail(error: Exception) -> None:
+def fail(session: object, kind: str, error: str) -> None:
     print(error, flush=True)
     os._exit(3)
 

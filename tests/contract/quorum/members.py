@@ -14,8 +14,7 @@ from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.hand_over import ReplicatedProgram
-from lmres.quorum.collectives.own_ranks import OwnRanks
-from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.replicas import OwnRanks, Replicas
 from lmres.quorum.collectives.states import ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.units import Contributors, ProgramPresence, Units

@@ -65,6 +65,7 @@ def test_what_would_change_the_results_is_refused() -> None:
 
 def test_the_first_optimizer_drives_a_mock_of_the_manager() -> None:
     manager = create_autospec(quorum.Manager)
+    manager.claim_steps.side_effect = True, False
     for _ in range(2):
         optimizer = quorum.Optimizer(manager, torch.optim.SGD([torch.zeros(1, requires_grad=True)]))
         optimizer.zero_grad()
@@ -280,7 +281,8 @@ def test_the_state_of_a_sampler_and_of_diloco_can_be_stored(monkeypatch: pytest.
 @pytest.mark.parametrize("rate", [0.25, numpy.float64(0.25)], ids=["float", "numpy"])
 def test_learning_rates_are_stored_beside_the_state(rate) -> None:
     optimizer = torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), lr=0.5)
-    first, state = optimizer.state_dict(), ManagerState(lambda: optimizer)
+    first, state = optimizer.state_dict(), ManagerState(print, None)
+    state.optimizer = optimizer
     state.parts["stale"] = optimizer.load_state_dict, lambda: first
     optimizer.param_groups[0]["lr"] = rate
     stored = state.save()

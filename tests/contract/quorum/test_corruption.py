@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from lmres.link.messages import Difference
-from lmres.policy.schema import Corruption
+from lmres.policy.schema import Checkpoint, Corruption, Detection, HeartbeatPolicy, Policy
 from lmres.quorum.collectives.states import Entering
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption import search
@@ -57,8 +57,11 @@ class Training:
         engine.withdraw_snapshots = lambda after: withdrawn.extend(range(after + 1, engine.steps + 1))
         report: Any = SimpleNamespace(compared=lambda reason, armed: None, differs=self.found.append)
         engine.report = report
-        policy = Corruption(interval_steps=self._every, replay=False)
-        settings = search.SearchSettings(policy=policy, budget=0.01, capture_steps=self._every, timeout_s=60.0)
+        settings = Policy(
+            checkpoint=Checkpoint(interval_steps=self._every),
+            detection=Detection(corruption=Corruption(interval_steps=self._every, replay=False)),
+            heartbeat=HeartbeatPolicy(timeout_s=60.0),
+        )
         program = RunStore(self._members.store.clone(), "/program/")
         looking = search.CorruptionSearch(engine, replicas, program, settings, leave=leave)
         giving.before_giving = looking.before_giving  # type: ignore[method-assign]

@@ -27,9 +27,9 @@ from lmres.adapters.program.engine import ProgramEngine
 from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import connector, gloo, transport
-from lmres.quorum.collectives.entry import EntryAgreement
-from lmres.quorum.collectives.first_results import FirstResults
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
+from lmres.quorum.collectives.program_group import FirstResults
+from lmres.quorum.collectives.reconfigure import EntryAgreement
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.states import Entering, ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
@@ -37,7 +37,6 @@ from lmres.quorum.collectives.unpickling import NotLoadable
 from lmres.quorum.epoch import HeldState
 from lmres.quorum.healing.sender import HealSender
 from lmres.quorum.membership.heartbeat import Heartbeat
-from lmres.quorum.membership.holders import StateHolders
 from lmres.quorum.membership.membership import KEPT_EPOCHS, Membership
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -338,7 +337,6 @@ class Epochs:
         other = EpochMember(slot=1, life="other", pulses=("127.0.0.1 1",))
         self.me, self.rank = me, 0
         self.epochs = [Epoch(number=1, members=(me,)), Epoch(number=2, members=(me, other))]
-        self.holders = StateHolders(MemoryStore(), "/holders")
 
     def join(self, may_begin_anew: bool) -> Epoch:
         return self.epochs[0]

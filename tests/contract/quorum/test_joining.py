@@ -19,9 +19,9 @@ import torch.distributed as dist
 from lmres.drill.cluster import wait_until
 from lmres.quorum.collectives import connector, transport
 from lmres.quorum.collectives import replicas as replicas_module
-from lmres.quorum.collectives.entry import EntryAgreement
 from lmres.quorum.collectives.gloo import GlooGroup, stop_connecting
 from lmres.quorum.collectives.program_group import ProgramGroup
+from lmres.quorum.collectives.reconfigure import EntryAgreement
 from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.states import Entering
 from lmres.quorum.collectives.torch_store import RunStore
@@ -140,7 +140,7 @@ def test_a_newcomer_says_why_it_gets_no_state(
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
         here.enter(Entering(holds=HeldState.ALIKE))
-        unprotected: Any = SimpleNamespace(is_protected=False, follow_with=id, end=int, steps=0)
+        unprotected: Any = SimpleNamespace(is_protected=False, follow_with=print, end=int, steps=0)
         sender, steps = HealSender(unprotected, here, unprotected, unprotected), itertools.count(1)
         sender.at_boundary(next(steps), unprotected)
         assert not caplog.messages, "no newcomer is there"
@@ -364,7 +364,7 @@ def test_a_newcomer_does_not_stay_away_from_an_epoch_that_its_program_has_entere
         newcomer = both.create(0)
         old, newcomer.state = newcomer.connector.met, Entering()
         stayed_away: list[bool] = []
-        monkeypatch.setattr(newcomer, "_stay_away", lambda: stayed_away.append(True))
+        monkeypatch.setattr(newcomer.connector, "pass_newest", lambda: stayed_away.append(True))
 
         def enter(seconds: float) -> bool:
             newcomer.connector.met = replace(old)

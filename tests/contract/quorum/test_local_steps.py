@@ -41,7 +41,7 @@ def test_replicas_are_equal_if_the_program_calls_several_models() -> None:
     def work(group: GlooGroup) -> list[float]:
         encoder, decoder = linear(), linear()
         engine: Any = engine_with(models_of(encoder))
-        steps = LocalSteps(engine, replicas_in(group, enters_every=2), "diloco")
+        steps = LocalSteps(engine, replicas_in(group, enters_every=2), is_diloco=True)
         steps.at_boundary(0)
         engine.roots.use(decoder, 0)
         for step in range(1, 5):
@@ -71,7 +71,7 @@ def test_a_program_may_train_one_model_after_the_other() -> None:
         runs = []
         for _ in range(2):
             engine: Any = engine_with(WeakRegistry())
-            runs.append((engine, LocalSteps(engine, replicas_in(group, enters_every=2), "diloco")))
+            runs.append((engine, LocalSteps(engine, replicas_in(group, enters_every=2), is_diloco=True)))
         kept, dropped = linear(), [linear()]
         complete = train(*runs[0], kept, 0)
         train(*runs[0], dropped[0], 4)
@@ -91,7 +91,7 @@ def test_one_rank_may_have_called_another_model_first() -> None:
 
     def work(group: GlooGroup) -> float:
         engine: Any = engine_with(WeakRegistry())
-        steps, bare = LocalSteps(engine, replicas_in(group, enters_every=2), "diloco"), linear()
+        steps, bare = LocalSteps(engine, replicas_in(group, enters_every=2), is_diloco=True), linear()
         if group.rank == 0:
             engine.roots.use(bare, 0)
             with torch.no_grad():
@@ -120,7 +120,7 @@ def test_all_ranks_of_a_replica_have_the_same_parameters_after_an_average() -> N
             engine: Any = engine_with(models_of(model))
             living = 3 - local.rank
             lane = Lane(living, sum(range(1, living + 1)))
-            LocalSteps(engine, replicas_in(lane, local), "local_sgd").at_boundary(1)
+            LocalSteps(engine, replicas_in(lane, local), is_diloco=False).at_boundary(1)
             return model.module.weight.item()
 
         results = on_all(2, work)

@@ -137,7 +137,7 @@ def test_a_newcomer_removes_a_stopped_member_unless_only_that_has_the_state(hold
         here = Membership(
             store.clone(), "/epoch", EpochMember(slot=0, life="here", pulses=("",)), rank=0, timeout_s=0.1
         )
-        here.holders.note({"none": [], "only the silent one": [address]}.get(holders, [address, other.address]), 7)
+        here.note_holders({"none": [], "only the silent one": [address]}.get(holders, [address, other.address]), 7)
         here.note_taking_part(False)
         number = here.join().number
         if holders == "only the silent one":

@@ -1,6 +1,5 @@
 """A large state is sent beside the training. Whatever happens to that, all replicas stay equal bit for bit."""
 
-import functools
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -12,10 +11,12 @@ import torch
 from torch import nn
 from torch.utils import _pytree as pytree
 
+from lmres.adapters.capture import checksum
 from lmres.adapters.program.registry import WeakRegistry
+from lmres.adapters.replica.checks import digests
 from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.gloo import GlooGroup
-from lmres.quorum.healing import digests, precopy, updates
+from lmres.quorum.healing import precopy, updates
 from lmres.quorum.healing.updates import UpdateSource, UpdateTarget, is_repeatable, largest_update
 from tests.contract.quorum.kit import on_all, train, unequal_steps
 from tests.contract.quorum.members import Members
@@ -238,12 +239,10 @@ def changed(tensor: torch.Tensor) -> list[torch.Tensor]:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
-def test_any_change_of_a_tensor_changes_its_digest(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(digests, "BLOCK", 64)
+def test_any_change_of_a_tensor_changes_its_digest(dtype: torch.dtype) -> None:
     tensor = torch.linspace(1, 9, 151, dtype=dtype)[1:]
     others = [*changed(tensor), tensor.view(10, 15), tensor.view(torch.int16)]
-    first, same, *rest = digests.digests(dict(enumerate([tensor, tensor.clone(), *others]))).values()
+    first, same, *rest = digests(dict(enumerate([tensor, tensor.clone(), *others]))).values()
     assert first == same and first not in rest
-    as_on_gpu = functools.partial(digests.folded, random=digests.factors())
-    assert torch.equal(as_on_gpu(tensor), as_on_gpu(tensor.view(10, 15).t().contiguous().t()))
-    assert not any(torch.equal(as_on_gpu(tensor), as_on_gpu(each)) for each in changed(tensor))
+    as_on_gpu = checksum.on_device([tensor, *changed(tensor)]).tolist()
+    assert as_on_gpu[0] not in as_on_gpu[1:]

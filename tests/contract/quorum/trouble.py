@@ -40,7 +40,7 @@ def install(out: Path, slot: int) -> None:
             if action == "kills":
                 os.kill(json.loads((out / "2.jsonl").read_text().splitlines()[0])["pid"], signal.SIGKILL)
             if action == "stops":
-                sys.modules["lmres.quorum.healing.precopy"].repeatable_parts = lambda *given: {}  # type: ignore[attr-defined]
+                sys.modules["lmres.quorum.healing.updates"].repeatable_parts = lambda *given: {}  # type: ignore[attr-defined]
             if action == "fails":
                 raise MemoryError("planted")
             if action == "sleeps":

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lmres.quorum.lighthouse.address import host_and_port
+from lmres.quorum.lighthouse.client import host_and_port
 
 
 @pytest.mark.parametrize("address", ["fe80::1:29500", "[fe80::1]:29500", "http://[fe80::1]:29500"])

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from lmres.quorum.sampling.assignment import SamplePool, after_step, assigned
+from lmres.quorum.assignment import SamplePool, after_step, assigned
 
 
 def test_members_take_turns() -> None:

@@ -2,7 +2,12 @@
 
 from dataclasses import replace
 
-from lmres.quorum.launch import conf_of_replicas
+import msgspec
+
+from lmres.link.environment import REPLICA_VARIABLE
+from lmres.policy import parse_policy
+from lmres.quorum.launch import conf_of_replicas, replica_env
+from lmres.quorum.transparent.worker import ReplicaSettings
 from lmres.rendezvous.options import AgentOptions, split_conf
 from tests.unit.options_kit import options
 
@@ -15,3 +20,10 @@ def test_the_replicas_of_a_program_use_the_store_and_the_ports_of_the_agent() ->
     agent = parsed("store_type=etcd, secret_file=/secret, etcd_prefix=/x, ports=4000-4010, node_id=a")
     assert parsed(conf_of_replicas(agent)) == replace(agent, node_id=None, is_host=False)
     assert "ports" not in conf_of_replicas(parsed("store_type=etcd"))
+
+
+def test_unchanged_workers_get_the_policy_without_its_secret() -> None:
+    text = "schema_version: 1\nmode: quorum\ncheckpoint: {interval_steps: 4}\nquorum: {algorithm: diloco}\n"
+    policy = parse_policy(text + "observe: {webhook: 'https://chat.example/token'}", source="test")
+    _, _, encoded = replica_env(parsed("store_type=etcd"), policy, "host", 0)[REPLICA_VARIABLE].partition(" ")
+    assert msgspec.json.decode(encoded, type=ReplicaSettings).policy == parse_policy(text, source="test")

@@ -1,16 +1,29 @@
 """The outer step of DiLoCo."""
 
+from unittest.mock import create_autospec
+
+import pytest
 import torch
 
-from lmres.quorum.outer_step import outer_step
+from lmres.quorum import DiLoCo, Manager
+from lmres.quorum.collectives.works import done
 
 
-def test_an_optimizer_may_give_its_parameters_new_memory():
-    parameter, common = torch.nn.Parameter(torch.tensor([5.0])), torch.tensor([1.0])
+class Moving(torch.optim.SGD):
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            parameter.data = parameter.data + parameter.grad
 
-    def step():
-        parameter.data = parameter.data + 2
-        return True
 
-    outer_step(lambda: [parameter.detach()], [common], step, alpha=0.5)
-    assert (common.item(), parameter.item()) == (3.0, 4.0)
+@pytest.mark.parametrize("in_buckets", [False, True])
+def test_an_optimizer_may_give_its_parameters_new_memory(in_buckets):
+    manager = create_autospec(Manager, _use_async_quorum=False)
+    manager.current_step.return_value = 0
+    manager.allreduce.side_effect = lambda tensor, should_quantize: done(tensor.mul_(-0.5), [])
+    model = torch.nn.ParameterList([torch.ones(1), torch.ones(2, 3).t(), torch.ones(2, dtype=torch.float64)])
+    inner, outer = torch.optim.SGD(model.parameters(), lr=4), Moving(model.parameters())
+    with DiLoCo(manager, [model], inner, outer, 1, use_bucketization=in_buckets, fragment_update_alpha=0.5) as diloco:
+        sum(-each.sum() for each in model).backward()
+        inner.step()
+    for parameter, common in diloco._fragments[0].pairs():
+        assert (common.unique().item(), parameter.unique().item()) == (3.0, 4.0)

@@ -7,7 +7,6 @@ import pytest
 
 from lmres.link.messages import Difference
 from lmres.policy.load import parse_policy
-from lmres.quorum.corruption.search import SearchSettings
 from lmres.quorum.corruption.vote import Ballot, RankRemoval, interval_for, leaving, tally
 from lmres.rendezvous.protocol.planner.corruption import charge_of_replica, why_not_compared
 
@@ -75,6 +74,5 @@ def test_the_policy_says_whether_replicas_are_compared() -> None:
     def policy(more: str) -> Any:
         return parse_policy(f"schema_version: 1\nmode: quorum\n{more}", source="test")
 
-    assert SearchSettings.of(policy("detection: {enabled: false}")) is None
     assert not why_not_compared(policy("checkpoint: {enabled: false}"))
     assert "dynamic" in why_not_compared(policy("quorum: {world: dynamic}"))

@@ -37,7 +37,7 @@ SHARDS = 2 if KIND == "hsdp" else 1
 
 with_gloo = []
 if KIND == "pairs":  # note the gradients that gloo gets
-    from lmres.quorum.collectives.device_group import DeviceGroup
+    from lmres.quorum.collectives.device import DeviceGroup
 
     def noting(self, collective, *args, start=DeviceGroup.start):
         if collective == "allreduce" and args[0][0].is_cuda and args[0][0].is_floating_point() and self.size > 1:

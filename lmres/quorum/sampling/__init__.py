@@ -1,1 +1,0 @@
-"""Assign samples to replicas, so that each is trained once."""
