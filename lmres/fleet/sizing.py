@@ -88,41 +88,19 @@ def young_s(cost_s: float, between_s: float) -> float:
     return math.sqrt(2 * cost_s * between_s)
 
 
-def automatic_steps(step_s: float, capture_s: float, budget: float) -> int:
-    """Return the interval that ``checkpoint.interval_steps: auto`` comes to."""
-    pace = CapturePace(0, budget)
-    pace.passed(CostSpan(steps=1, wall_s=step_s + capture_s, capture_s=capture_s))
-    return pace.wanted
-
-
 def _steps(interval_s: float, step_s: float) -> int:
     """Return the interval in steps, with two digits: more would look exact."""
     return max(1, int(float(f"{interval_s / step_s:.2g}")))
 
 
-def capture_steps(step_s: float, capture_s: float, budget: float, between_s: float) -> int | None:
-    """Return the best interval between two captures, None if ``auto`` is as good."""
-
-    def loss(steps: int) -> float:
-        return capture_s / (steps * step_s) + steps * step_s / (2 * between_s)
-
-    best = _steps(young_s(capture_s, between_s), step_s)
-    return best if loss(automatic_steps(step_s, capture_s, budget)) - loss(best) > WORTH_IT else None
-
-
-def standbys_to_try(runs: Sequence[Sequence[Fault]], end_s: float) -> list[int]:
-    """Return numbers of standbys from too few to too many: the average number of hosts in repair, and more."""
-    away_s = math.fsum(min(fault.repair_s, end_s) for run in runs for fault in run if fault.kind in OF_HOSTS)
-    away = away_s / end_s / len(runs)
-    return sorted({0, *(math.ceil(away + k * math.sqrt(away)) for k in (1, 2, 4, 7, 12))})
-
-
 def advise(run: PlannedRun, draw: Callable[[int], Sequence[Sequence[Fault]]], standbys: Sequence[int] = ()) -> Advice:
-    """Play the run with several numbers of standbys. ``draw`` returns the faults of this many hosts, for each random
-    run."""
+    """Play the run with several numbers of standbys. ``draw`` returns the faults of so many hosts in each run."""
     end_s, first = run.days * DAY_S, draw(run.nodes)
     times, steps = _times(run, first)
-    numbers = sorted(set(standbys)) or standbys_to_try(first, end_s)
+    away_s = math.fsum(min(fault.repair_s, end_s) for faults in first for fault in faults if fault.kind in OF_HOSTS)
+    away = away_s / end_s / len(first)
+    # From too few standbys to too many: the average number of hosts in repair, and more.
+    numbers = sorted(set(standbys) or {0, *(math.ceil(away + k * math.sqrt(away)) for k in (1, 2, 4, 7, 12))})
     runs = draw(run.nodes + numbers[-1])
     rows = {number: play(run, runs, times, standbys=number) for number in numbers}
     if not standbys:  # look closer around the best
@@ -144,8 +122,15 @@ def _times(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[Times, int
     end_s, budget = run.days * DAY_S, run.policy.checkpoint.overhead_budget
     capture_s = CAPTURE_S + max(0.0, COPY_S_PER_GIB * run.state_gib - run.step_s)
     undoing = sum(fault.kind not in ("node_unhealthy", "run_lost") for faults in runs for fault in faults)
-    steps = capture_steps(run.step_s, capture_s, budget, end_s * len(runs) / max(1, undoing))
-    interval_s = run.step_s * (steps or automatic_steps(run.step_s, capture_s, budget))
+    step_s, between_s, pace = run.step_s, end_s * len(runs) / max(1, undoing), CapturePace(0, budget)
+    pace.passed(CostSpan(steps=1, wall_s=step_s + capture_s, capture_s=capture_s))  # as ``interval_steps: auto`` does
+
+    def loss(steps: int) -> float:
+        return capture_s / (steps * step_s) + steps * step_s / (2 * between_s)
+
+    best = _steps(young_s(capture_s, between_s), step_s)
+    steps = best if loss(pace.wanted) - loss(best) > WORTH_IT else None
+    interval_s = step_s * (steps or pace.wanted)
     times = Times(
         detect_s=DETECT_S,
         restart_s=run.restart_s,

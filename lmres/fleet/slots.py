@@ -1,7 +1,8 @@
 """Let a run of any size meet its faults, and find out when a slot is empty.
 
-The shipped decision says who keeps a slot (``reactions``). Here is only what it can not know: when a repaired host
-comes back. Such a host takes an empty slot, else that of an unhealthy node, else it is a standby.
+The shipped decision says who keeps a slot (``reaction``). A healthy node takes no part in a decision about another
+one. So the question is asked in a run of two nodes, and most answers are remembered. The decision can not know when a
+repaired host comes back. Such a host takes an empty slot, else that of an unhealthy node, else it is a standby.
 """
 
 from __future__ import annotations
@@ -9,18 +10,113 @@ from __future__ import annotations
 import heapq
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Literal
 
 from lmres.fleet.faults import OF_HOSTS, Fault
-from lmres.fleet.reactions import reaction
 from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
+from lmres.rendezvous.protocol.planner.decide import decide
+from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Wait
+from lmres.rendezvous.protocol.records import Evidence, Gone, HostHealth, Keys, Member, RunConfig
+from lmres.rendezvous.protocol.view import View
+from lmres.scout.failures import FailureClass
+from lmres.store.api import StoreEntry
 
 JOIN_TIMEOUT_S = 600.0
 """The default of ``join_timeout``."""
+_NOW_MS = 10**12
+_VICTIM, _OTHER, _STANDBY = "victim", "other", "standby"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Reaction:
+    """``slot``: the same node restarts, a standby takes over, it stays empty, the run ends, or training goes on.
+
+    ``strikes_s``: the age of each strike that the node has from now on.
+    """
+
+    slot: Literal["restarts", "taken", "empty", "ends", "trains"]
+    strikes_s: tuple[int, ...] = ()
+
+
+@lru_cache(maxsize=100_000)
+def reaction(
+    policy: Recovery, kind: str, *, has_standby: bool, strikes_s: tuple[int, ...] = (), wait_over: bool = False
+) -> Reaction:
+    """Return what the agents decide.
+
+    ``strikes_s``: the age of each strike of the node. ``wait_over``: no standby has come within ``join_timeout``.
+    """
+    names = (_OTHER, _VICTIM, _STANDBY) if has_standby else (_OTHER, _VICTIM)
+    records = [*_records(names, strikes_s), _fault(kind)]
+    view = View(keys=Keys(run="simulated"))
+    for number, record in enumerate(records, 1):
+        key, value = view.keys.of_record(record), encode(record)
+        view.apply([StoreEntry(key=key, value=value, create_revision=number, mod_revision=number)], number)
+    decision = decide(view, policy, ClockFacts(wait_over=wait_over))
+    if isinstance(decision, Wait):
+        return Reaction(slot="empty" if decision.for_standby else "trains")
+    assert isinstance(decision, Commit), decision
+    plan = decision.plan
+    if plan.action in ("stop", "shrink"):  # smaller groups are not simulated
+        return Reaction(slot="ends" if plan.action == "stop" else "empty")
+    ages = tuple((_NOW_MS - s.at_run_ms) // 1000 for s in plan.strikes if s.node_id == _VICTIM)
+    return Reaction(slot="taken" if plan.action == "replace" else "restarts", strikes_s=ages)
+
+
+def _records(names: Sequence[str], strikes_s: tuple[int, ...]) -> Iterator[object]:
+    """Yield the records of a run in its first generation."""
+    yield RunConfig(
+        min_nodes=2,
+        max_nodes=3,
+        local_world_size=1,
+        heartbeat_interval_ms=500,
+        heartbeat_timeout_ms=5000,
+        role="",
+        policy=None,
+        written_by=_OTHER,
+        version="",
+    )
+    for name in names:
+        yield Member(
+            node_id=name,
+            incarnation=name,
+            address=name,
+            host=name,
+            boot_id=name,
+            failure_domain=name,
+            pid=1,
+            pid_start=1,
+        )
+    yield Plan(
+        generation=1,
+        from_generation=0,
+        action="start",
+        active=tuple(ActiveNode(slot=i, node_id=name, incarnation=name) for i, name in enumerate(names[:2])),
+        reason="",
+        strikes=tuple(Strike(node_id=_VICTIM, at_run_ms=_NOW_MS - 1000 * age) for age in strikes_s),
+        run_ms=_NOW_MS,
+    )
+
+
+def _fault(kind: str) -> Gone | HostHealth | Evidence:
+    """Return the record that reports this fault of the victim."""
+    if kind == "node_lost":
+        return Gone(node_id=_VICTIM, incarnation=_VICTIM, how="lost", reason=kind, by=_OTHER)
+    if kind == "node_unhealthy":
+        return HostHealth(node_id=_VICTIM, incarnation=_VICTIM, fit=False, reason=kind)
+    known: FailureClass = "hang" if kind == "hang" else "process_crash"
+    cause = Cause(failure_class=known, node_id=_VICTIM, incarnation=_VICTIM, host=_VICTIM, detail=kind, rank=1)
+    return Evidence(
+        generation=1, reporter=_VICTIM, incarnation=_VICTIM, weight="primary", cause=cause, boot_id="", at_ms=0
+    )
+
+
+@dataclass(frozen=True, slots=True)
 class Interruption:
     """A fault that stops the workers. ``filled_s``: when the slot has a node again, ``at_s`` if it never was empty.
 
@@ -52,7 +148,7 @@ class _Hosts:
     def fails(self, fault: Fault) -> None:
         node, until_s = fault.node, fault.at_s + fault.repair_s
         if fault.kind == "run_lost":
-            self._stopped(fault, until_s, ends=True)
+            self.found.append(Interruption(fault.at_s, fault.kind, until_s, ends=True))
         elif node in self.back_s or node in self.spare:  # no worker runs there
             if fault.kind in OF_HOSTS:
                 self._leaves(node, until_s)
@@ -67,16 +163,15 @@ class _Hosts:
         self.strikes_s.pop(node, None)
         if answer.slot == "trains":
             self.ailing[node] = fault
-            return
-        if answer.slot == "restarts":
+        elif answer.slot == "restarts":
             self.strikes_s[node] = tuple(at_s - age for age in answer.strikes_s)
-            self._stopped(fault, at_s)
-            return
-        self._leaves(node, at_s + fault.repair_s)
-        if answer.slot == "taken":
+            self.found.append(Interruption(at_s, fault.kind, filled_s=at_s))
+        elif answer.slot == "taken":
+            self._leaves(node, at_s + fault.repair_s)
             del self.spare[next(iter(self.spare))]
-            self._stopped(fault, at_s)
+            self.found.append(Interruption(at_s, fault.kind, filled_s=at_s))
         else:
+            self._leaves(node, at_s + fault.repair_s)
             self.empty.append(fault)
 
     def _leaves(self, node: int, until_s: float) -> None:
@@ -92,21 +187,16 @@ class _Hosts:
                 continue
             del self.back_s[node]
             if self.empty:
-                self._filled(self.empty.popleft(), at_s)
+                fault = self.empty.popleft()
+                is_late = at_s - fault.at_s > JOIN_TIMEOUT_S
+                answer = reaction(self.policy, fault.kind, has_standby=False, wait_over=is_late)
+                self.found.append(Interruption(fault.at_s, fault.kind, filled_s=at_s, ends=answer.slot == "ends"))
             elif self.ailing:
                 worse = self.ailing[next(iter(self.ailing))]
                 self._leaves(worse.node, at_s + worse.repair_s)
                 self.found.append(Interruption(at_s=at_s, kind=worse.kind, filled_s=at_s))
             else:
                 self.spare[node] = None
-
-    def _filled(self, fault: Fault, at_s: float) -> None:
-        is_late = at_s - fault.at_s > JOIN_TIMEOUT_S
-        answer = reaction(self.policy, fault.kind, has_standby=False, wait_over=is_late)
-        self._stopped(fault, at_s, ends=answer.slot == "ends")
-
-    def _stopped(self, fault: Fault, filled_s: float, *, ends: bool = False) -> None:
-        self.found.append(Interruption(at_s=fault.at_s, kind=fault.kind, filled_s=filled_s, ends=ends))
 
 
 def interruptions(faults: Iterable[Fault], *, nodes: int, standbys: int, policy: Recovery) -> list[Interruption]:

@@ -19,9 +19,8 @@ from lmres.observer.vaults import RunVaults
 from lmres.policy.messages import shown
 from lmres.rendezvous.protocol.levels import RESTORED, lowest
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner import rollback
 from lmres.rendezvous.protocol.planner.fallback import is_unproved
-from lmres.rendezvous.protocol.planner.restarts import Request, obstacle_to_pause, why_declined
+from lmres.rendezvous.protocol.planner.restarts import Request, obstacle_to_pause, obstacle_to_rollback, why_declined
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Recovered, Rehearsal, Rollback
 from lmres.rendezvous.protocol.view import View
@@ -212,7 +211,7 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float) -> R
     A request that no plan has followed is withdrawn after ``timeout_s``, and if the command is interrupted.
     """
     run_id, view = observer.run.run_id, observer.read().view
-    if obstacle := _obstacle(view, run_id, rollback.obstacle):
+    if obstacle := _obstacle(view, run_id, obstacle_to_rollback):
         return _no_rollback(run_id, step, obstacle)
     with ExitStack() as held:
         # A host that can not reach the vaults may still ask: if the step goes before they freeze, the run declines.

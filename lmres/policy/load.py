@@ -65,8 +65,7 @@ def on_this_host(policy: Policy, *, source: str) -> Policy:
 
 
 def read_text(path: str | Path, *, what: str, most_bytes: int = MAX_BYTES, else_encoding: str | None = None) -> str:
-    """Return the text of a file in Unicode, or in ``else_encoding``. ``what`` it is, for messages. Raises
-    ConfigError."""
+    """Return the text of a file in Unicode, or in ``else_encoding``. ``what`` names it. Raises ConfigError."""
     try:
         with Path(local_path(path, what=what, to_read=True)).open("rb") as file:
             # Limited, because the path may be a device or a checkpoint by mistake.
@@ -120,7 +119,7 @@ def webhook_of(policy: Policy) -> str | None:
     if policy.observe.webhook is None:
         return None
     url = os.path.expandvars(policy.observe.webhook).strip()
-    if not webhook_url.is_url(url) or webhook_url.has_variable(url):
+    if not webhook_url.is_url(url) or webhook_url.VARIABLE.search(url):
         raise ConfigError(
             f"observe.webhook: {webhook_url.hidden(policy.observe.webhook)} does not give an http or https URL on this "
             "host (the value is not shown, since it may be secret); set its variable, or write %24 for a $"

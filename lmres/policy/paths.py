@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -34,12 +33,12 @@ def local_path(given: str | os.PathLike[str], *, what: str, to_read: bool = Fals
     text = os.fspath(given)
     if to_read and os.path.lexists(text):
         return text
-    return _read(text, what, _local)
+    return _read(text, what, allows_url=False)
 
 
 def path_or_url(given: str | os.PathLike[str], *, what: str) -> str:
     """Like ``local_path``, but a URL is returned in its one spelling."""
-    return _read(os.fspath(given), what, _anywhere)
+    return _read(os.fspath(given), what, allows_url=True)
 
 
 def directory(given: str | os.PathLike[str], *, what: str, to_read: bool = False) -> str:
@@ -54,10 +53,19 @@ def directory(given: str | os.PathLike[str], *, what: str, to_read: bool = False
     return place
 
 
-def _read(text: str, what: str, meaning: Callable[[str], str]) -> str:
+def _read(text: str, what: str, *, allows_url: bool) -> str:
     found = "a URL that is not shown, since it may hold a secret" if storage_url.may_be_secret(text) else shown(text)
     try:
-        path = meaning(_home(_DOLLAR.sub(_variable, text)))
+        path = os.path.expanduser(_DOLLAR.sub(_variable, text))  # noqa: PTH111 - pathlib would change a URL
+        if path.startswith("~"):
+            raise ValueError(f"the home folder {path.partition('/')[0]} is not known here: write the path out")
+        if file := _FILE_URL.fullmatch(path):
+            path = unquote(file[1])
+        elif allows_url:
+            path = storage_url.cleaned(path) or path
+        elif url := _URL.match(path):
+            allowed = "a path on this host, such as the folder where the storage is mounted"
+            raise ValueError(f"a URL ({url[1]}://) is not supported; allowed: {allowed}")
     except ValueError as error:
         raise ConfigError(f"{what}: found {found}; {error}{left_behind(text)}") from None
     if (path != text or storage_url.is_url(path)) and (left := left_behind(text)):
@@ -82,28 +90,6 @@ def _variable(found: re.Match[str]) -> str:
             "this setting outside the job, or write $$ for a $"
         )
     return os.environ[name]
-
-
-def _home(text: str) -> str:
-    path = os.path.expanduser(text)  # noqa: PTH111 - pathlib would change a URL
-    if path.startswith("~"):
-        raise ValueError(f"the home folder {path.partition('/')[0]} is not known here: write the path out")
-    return path
-
-
-def _local(text: str) -> str:
-    if file := _FILE_URL.fullmatch(text):
-        return unquote(file[1])
-    if url := _URL.match(text):
-        raise ValueError(
-            f"a URL ({url[1]}://) is not supported; allowed: a path on this host, such as the folder where the "
-            "storage is mounted"
-        )
-    return text
-
-
-def _anywhere(text: str) -> str:
-    return _local(text) if _FILE_URL.fullmatch(text) else storage_url.cleaned(text) or text
 
 
 def left_behind(text: str) -> str:

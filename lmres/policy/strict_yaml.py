@@ -29,7 +29,6 @@ import yaml
 from lmres.errors import ConfigError
 from lmres.policy.messages import allowed, nearest_name, shown
 from lmres.policy.values import JsonSchema, is_nothing, meant
-from lmres.policy.webhook_url import without_urls
 from lmres.system.words import counted
 
 MAX_CHARS = 256 * 1024
@@ -41,6 +40,7 @@ _CURLY_QUOTES = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
 _ODD_SPACE = "[\u00a0\u2002-\u200a\u202f\u3000]"
 _ODD_LAYOUT = re.compile(rf"(?:^[ -]*|[:,] *){_ODD_SPACE}|{_ODD_SPACE} *(?:#|\r?$)", re.MULTILINE)
 """Such a space where it can not be part of a value."""
+_URL = re.compile(r"\b(https?://)\S+", re.IGNORECASE)
 _TAG = "tag:yaml.org,2002:"
 _FLOAT = re.compile(
     r"^(?:[-+]?(?:(?:0|[1-9][0-9]*)(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN))$"
@@ -132,7 +132,11 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
         # PyYAML raises these itself, for example for "\UFFFFFFFF".
         reader.add(None, f"not YAML: {error}")
     if built is None or reader.problems:
-        raise ConfigError(reader.message(source))
+        found = sorted(reader.problems, key=lambda problem: problem[0])
+        lines = [f"line {line}: {text}" for line, text in found[:MAX_REPORTED]]
+        if len(found) > MAX_REPORTED:
+            lines.append(f"and {len(found) - MAX_REPORTED} more; correct these first")
+        raise ConfigError("\n  ".join([f"{source}: {counted(len(found), 'problem')}", *lines]))
     return built
 
 
@@ -150,15 +154,8 @@ class _Reader:
     marks: dict[str, yaml.Mark] = field(default_factory=dict)
 
     def add(self, mark: _Place | None, text: str) -> None:
-        self.problems.append((mark.line + 1 if mark is not None else 1, without_urls(text)))
-
-    def message(self, source: str) -> str:
-        found = sorted(self.problems, key=lambda problem: problem[0])
-        head = f"{source}: {counted(len(found), 'problem')}"
-        lines = [f"  line {line}: {text}" for line, text in found[:MAX_REPORTED]]
-        if len(found) > MAX_REPORTED:
-            lines.append(f"  and {len(found) - MAX_REPORTED} more; correct these first")
-        return "\n".join([head, *lines])
+        text = _URL.sub(r"\1...", text)  # the secret URL of the webhook may stand under a mistyped name
+        self.problems.append((mark.line + 1 if mark is not None else 1, text))
 
     def compose(self, text: str) -> yaml.MappingNode | None:
         """Return the root node of the only document, or None after adding a problem."""
@@ -257,9 +254,8 @@ class _Reader:
                 inner = yaml.ScalarNode(key.tag, rest, key.start_mark)
                 yield key, name, yaml.MappingNode(node.tag, [(inner, value)], key.start_mark)
             else:
-                self.add(
-                    key.start_mark, f"{path}: unknown field with value {_node_shown(value)}; {_hint(text, section)}"
-                )
+                found = f"unknown field with value {_node_shown(value)}"
+                self.add(key.start_mark, f"{path}: {found}; {_hint(text, section)}")
             seen.setdefault(text, key.start_mark)
 
     def _twice(self, path: str, first: yaml.Mark, second: yaml.Mark) -> None:
@@ -272,14 +268,12 @@ class _Reader:
             if isinstance(node, yaml.SequenceNode):
                 return tuple(self._field(each, item, f"{path}[{n}]") for n, each in enumerate(node.value, 1))
             wanted = f"a list of mappings of {', '.join(get_type_hints(item))}"
-            self.add(node.start_mark, f"{path}: found {_node_shown(node)}; allowed: {wanted}")
-            return None
-        if not _is_section(kind):
+        elif not _is_section(kind):
             return self._value(node, kind, path)
-        if isinstance(node, yaml.MappingNode):
+        elif isinstance(node, yaml.MappingNode):
             return self.section([node], kind, f"{path}.")
-        names = ", ".join(get_type_hints(kind))
-        wanted = f"a mapping of {names}; remove the line for the defaults"
+        else:
+            wanted = f"a mapping of {', '.join(get_type_hints(kind))}; remove the line for the defaults"
         self.add(node.start_mark, f"{path}: found {_node_shown(node)}; allowed: {wanted}")
         return None
 

@@ -7,7 +7,6 @@ a note. A field that LM Resiliency does not have is an error, as it is there.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
 from typing import Any, Final, get_type_hints
 
 import msgspec
@@ -74,9 +73,13 @@ def is_worker_config(text: str, name: str) -> bool:
 def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
     """Return the policy, and notes on what has another effect here or none. Raises ConfigError with the problems."""
     try:
-        given = dict(_fields(msgspec.toml.decode(re.sub(r"\r\n?", "\n", text))))
+        document = msgspec.toml.decode(re.sub(r"\r\n?", "\n", text))
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         raise ConfigError(f"policy {source}: not TOML: {error}; correct that place") from error
+    given: dict[str, Any] = {}
+    for name, value in document.items():
+        is_table = name in _TABLES and isinstance(value, dict)
+        given |= {f"{name}.{inner}": each for inner, each in value.items()} if is_table else {name: value}
     problems = [problem for name, value in given.items() if (problem := _problem(name, value))]
     if "schema_version" not in given:
         problems.insert(0, "schema_version: missing; add 'schema_version = 1' above the first table")
@@ -99,14 +102,6 @@ def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
     if _FLUSH in given:
         tree["checkpoint"]["durable"]["interval_s"] = None
     return msgspec.convert(tree, Policy), notes
-
-
-def _fields(document: Mapping[str, object]) -> Iterator[tuple[str, object]]:
-    for name, value in document.items():
-        if name in _TABLES and isinstance(value, dict):
-            yield from ((f"{name}.{inner}", each) for inner, each in value.items())
-        else:
-            yield name, value
 
 
 def _problem(name: str, value: object) -> str | None:

@@ -2,7 +2,7 @@
 
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.leases import LeaseTable
-from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
+from lmres.rendezvous.protocol.peer_loss import PeerLossTracker, loss_reason
 from lmres.rendezvous.protocol.records import Gone, Keys, Lease, Member, PeerLoss
 from lmres.rendezvous.protocol.view import View
 from lmres.store.api import StoreEntry
@@ -110,7 +110,8 @@ class Watch:
 
     def _found(self) -> str:
         found = [(m, self.peer_losses.find(self.view, self.leases, m, self.now_ms)) for m in self._others()]
-        return "; ".join(f"{m.incarnation} is lost: {f.reason}" for m, f in found if f is not None)
+        reasons = [(m, loss_reason(self.leases.quiet_ms(m.node_id, self.now_ms), by)) for m, by in found if by]
+        return "; ".join(f"{m.incarnation} is lost: {reason}" for m, reason in reasons)
 
 
 def test_parting_of_a_killed_node(golden: Golden) -> None:

@@ -177,8 +177,6 @@ class Holdings:
     ``group``: in ``mode: quorum``, the replica whose states the vault keeps.
     """
 
-    OPTIONAL = ("group",)
-
     node_id: str
     incarnation: str
     generation: int

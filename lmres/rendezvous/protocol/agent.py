@@ -4,8 +4,7 @@ A round is a generator that yields one store request at a time and receives the 
 store, or the simulator) may stop it between any two requests. The agent remembers only what an answer has confirmed,
 and every write is a compare-and-set or harmless when repeated. So an interrupted round is simply run again.
 
-The round itself changes nothing on the host. Its ``Outcome`` says which plan this agent follows, whether the group has
-formed, and which orders the host must carry out (``rounds``). ``README.md`` has a diagram of an agent's states.
+The round itself changes nothing on the host: its ``Outcome`` has the orders (``rounds``).
 
 ``view`` has the records of the whole run, ``own`` those of this agent's group. In ``mode: restart`` they are the same.
 """
@@ -18,6 +17,7 @@ from operator import attrgetter
 
 from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol import records, rounds
 from lmres.rendezvous.protocol.decider import Decider, must_inspect
 from lmres.rendezvous.protocol.events import EventDeriver
 from lmres.rendezvous.protocol.groups import all_start_again, cleared, group_of, group_view
@@ -28,44 +28,9 @@ from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.planner.replicas import Decisions
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
-from lmres.rendezvous.protocol.records import (
-    FEW_AGENTS,
-    PLACES,
-    Banned,
-    Begun,
-    Call,
-    Done,
-    Epoch,
-    Formed,
-    GroupBanned,
-    GroupFormed,
-    Keys,
-    Member,
-    Paused,
-    PeerLoss,
-    Ready,
-    Removed,
-    VaultAddress,
-)
+from lmres.rendezvous.protocol.records import FEW_AGENTS, PLACES, Call, Formed, Keys, Member
 from lmres.rendezvous.protocol.removal import RecordRemoval
-from lmres.rendezvous.protocol.rounds import (
-    AgentSettings,
-    Asked,
-    End,
-    EventNote,
-    Freeze,
-    Inputs,
-    InspectWorkers,
-    Leave,
-    Order,
-    Outcome,
-    Pause,
-    Requests,
-    ShowSuccess,
-    Standing,
-    StopWorkers,
-    Thaw,
-)
+from lmres.rendezvous.protocol.rounds import AgentSettings, Asked, End, Inputs, Order, Outcome, Requests
 from lmres.rendezvous.protocol.store_cache import Displaced, StoreCache, StoreReset
 from lmres.rendezvous.protocol.view import View
 from lmres.scout.failures import traits_of
@@ -103,9 +68,7 @@ class Agent:
         leases = LeaseTable(interval_ms=config.heartbeat_interval_ms, timeout_ms=config.heartbeat_timeout_ms)
         self.settings = settings
         self.cache = StoreCache(keys=settings.keys, me=settings.me, leases=leases)
-        self.joining = Joining(
-            cache=self.cache, config=config, new_incarnation=new_incarnation, process_is_dead=process_is_dead
-        )
+        self.joining = Joining(self.cache, config, new_incarnation, process_is_dead)
         self.decider = Decider(settings, self.cache)
         self.peer_losses = PeerLossTracker()
         self.preemption = PreemptionState(cache=self.cache, ends_store=settings.ends_store)
@@ -207,11 +170,10 @@ class Agent:
 
     def _join(self, inputs: Inputs) -> Requests:
         yield from self.joining.attempt(inputs)
-        self.reason = self.joining.reason
-        self.end = self.end or self.joining.end
+        self.reason, self.end = self.joining.reason, self.joining.end
         if self.cache.registered:
             fields = {"address": self.me.address, "reason": "registered"}
-            self.event_deriver.add(EventNote(event="agent_joined", fields=fields))
+            self.event_deriver.add(rounds.EventNote(event="agent_joined", fields=fields))
             yield from self.cache.catch_up()
 
     def _displaced(self) -> None:
@@ -219,7 +181,7 @@ class Agent:
         member = self.view.member(self.me.node_id)
         if member is None or member.incarnation == self.me.incarnation:
             # An agent that was declared lost long ago has no registration any more. It joins again.
-            if self.view.revision_of(Removed) <= self.view.revision_of(Member, self.me.node_id):
+            if self.view.revision_of(records.Removed) <= self.view.revision_of(Member, self.me.node_id):
                 self._finish(ExitCode.INFRASTRUCTURE_LOST, "the store has lost this agent's registration")
             return
         where = f"the agent with pid {member.pid} on host {member.host}"
@@ -237,10 +199,10 @@ class Agent:
                 is_void = generation <= self.view.removed_generation and (
                     not generation or generation not in self.view.in_force
                 )
-            if isinstance(fact, Banned) and self.group is not None:
-                fact = GroupBanned(step=fact.step, origin=fact.origin, reason=fact.reason, group=self.group)  # noqa: PLW2901
-            if isinstance(fact, PeerLoss):
-                has_report = self.view.get(PeerLoss, fact.node_id, self.me.node_id) is not None
+            if isinstance(fact, records.Banned) and self.group is not None:
+                fact = records.GroupBanned(step=fact.step, origin=fact.origin, reason=fact.reason, group=self.group)  # noqa: PLW2901
+            if isinstance(fact, records.PeerLoss):
+                has_report = self.view.get(records.PeerLoss, fact.node_id, self.me.node_id) is not None
                 is_void = not self.view.is_live(fact.node_id, fact.incarnation) or (fact.back and not has_report)
             if not is_void and not (yield from self.cache.publish(self.cache.signed(fact))):
                 return
@@ -250,10 +212,10 @@ class Agent:
 
         A report that they can not pause stays, because that holds for the whole generation.
         """
-        known = self.view.get(Paused, self.own.generation, self.me.node_id)
+        known = self.view.get(records.Paused, self.own.generation, self.me.node_id)
         if known is None or known.problem or known.incarnation != self.me.incarnation:
             return
-        if not any(isinstance(fact, Paused) for fact in inputs.facts):
+        if not any(isinstance(fact, records.Paused) for fact in inputs.facts):
             yield from self.cache.publish(replace(known, reach=0, step=None))
 
     def _report_holdings(self, inputs: Inputs) -> Requests:
@@ -274,7 +236,9 @@ class Agent:
             return
         record = self.cache.signed(held)
         if held.port:
-            at = VaultAddress(node_id="", incarnation="", address=held.address, port=held.port, group=held.group)
+            at = records.VaultAddress(
+                node_id="", incarnation="", address=held.address, port=held.port, group=held.group
+            )
             yield from self.cache.publish(self.cache.signed(at))
         if held.generation != generation:
             known = self.view.get(Holdings, self.me.node_id)
@@ -295,10 +259,8 @@ class Agent:
         for member in self.cache.watched():
             if leases.is_over(member.node_id, now_ms):
                 yield from self.cache.give_up_silent(member, now_ms)
-                continue
-            found = self.peer_losses.find(self.view, leases, member, now_ms)
-            if found is not None:
-                yield from self.cache.give_up(member, found.reason, quiet_ms=found.quiet_ms, witnesses=found.witnesses)
+            elif witnesses := self.peer_losses.find(self.view, leases, member, now_ms):
+                yield from self.cache.give_up_silent(member, now_ms, witnesses)
 
     # -- moving on ----------------------------------------------------------------------------------------------------
 
@@ -321,7 +283,7 @@ class Agent:
         if inputs.waiting and not is_held and not inputs.workers_alive and inputs.workers_generation < generation:
             if plan.group is not None and not (yield from self._clear_epoch(plan)):
                 return
-            ready = Ready(
+            ready = records.Ready(
                 generation=generation,
                 node_id=me.node_id,
                 incarnation=me.incarnation,
@@ -333,7 +295,9 @@ class Agent:
         if slot == 0 and group_view(self.view, plan.group).formed(generation) is None:
             yield from self._say_formed(plan)
         if inputs.succeeded == generation:
-            done = Done(generation=generation, node_id=me.node_id, incarnation=me.incarnation, step=inputs.lease.step)
+            done = records.Done(
+                generation=generation, node_id=me.node_id, incarnation=me.incarnation, step=inputs.lease.step
+            )
             yield from self.cache.publish(replace(done, has_stopped_itself=inputs.has_stopped_itself or None))
 
     def _clear_epoch(self, newest: Plan) -> Asked:
@@ -342,19 +306,21 @@ class Agent:
         parts = plan.parts if plan is not None else ()
         views = [group_view(view, part.group) for part in parts]
         groups = [own.group for own in views if own.generation == newest.generation and not own.formed(own.generation)]
-        epoch, changes = view.get(Epoch), list[object]()
+        epoch, changes = view.get(records.Epoch), list[object]()
         if epoch is not None and (without := cleared(epoch, groups)) is not None:
             changes.append(without)
         is_together = newest.group in groups and (len(parts) > 1 or all_start_again(view))
-        if is_together and view.get(Begun) == Begun(has_begun=True):
-            changes.append(Begun(has_begun=False))  # all wait for each other, so the newest stored state counts
+        if is_together and view.get(records.Begun) == records.Begun(has_begun=True):
+            changes.append(records.Begun(has_begun=False))  # all wait for each other, so the newest stored state counts
         return not changes or (yield from self.cache.compare_and_set(*changes))
 
     def _say_formed(self, plan: Plan) -> Requests:
         if not self.cache.reads_reports:  # slot 0 of a replica need not be a decider
-            yield from self.cache.fetch([self.keys.of(Ready, plan.generation, n.node_id) for n in plan.active[1:]])
+            yield from self.cache.fetch(
+                [self.keys.of(records.Ready, plan.generation, n.node_id) for n in plan.active[1:]]
+            )
             self._round.due_ms = READY_POLL_MS
-        ready = self.view.by_node(Ready, plan.generation)
+        ready = self.view.by_node(records.Ready, plan.generation)
         if any(n.node_id not in ready or ready[n.node_id].incarnation != n.incarnation for n in plan.active):
             return
         first = ready[plan.active[0].node_id]
@@ -415,13 +381,13 @@ class Agent:
             first = (*own.takes, *self.own.deciding_order(), "")[0]
             lists_all = quorum.replica_nodes <= FEW_AGENTS or first == self.me.node_id
         self._asked_freeze = generation if own.freeze else None
-        orders.append(Freeze(generation=generation, lists_all=lists_all) if own.freeze else Thaw())
+        orders.append(rounds.Freeze(generation=generation, lists_all=lists_all) if own.freeze else rounds.Thaw())
         if inspect:
-            orders.append(InspectWorkers(generation=generation))
+            orders.append(rounds.InspectWorkers(generation=generation))
         if generation:
             step = call.target if call.pause else call.pause_at
             is_ahead = not call.pause and step is not None
-            orders.append(Pause(generation=generation, step=step, ahead=is_ahead, beyond=call.beyond or 0))
+            orders.append(rounds.Pause(generation=generation, step=step, ahead=is_ahead, beyond=call.beyond or 0))
 
     # -- following ----------------------------------------------------------------------------------------------------
 
@@ -455,7 +421,7 @@ class Agent:
     def _quarantine(self) -> str | None:
         return self.view.quarantine_reason(self.me.node_id) if self._slot() is None else None
 
-    def _leave(self, inputs: Inputs, leave: Leave) -> Requests:
+    def _leave(self, inputs: Inputs, leave: rounds.Leave) -> Requests:
         """Leave the run. The last agent deletes the records of the run."""
         if not self._left:
             yield from self.joining.settle(inputs)
@@ -477,7 +443,7 @@ class Agent:
         self._charged_in = max([self._charged_in, *charges])
         orders = [*self._round.orders, *([self.preemption.save] if self.preemption.save is not None else [])]
         if self.end is not None:  # an agent that ends only lets paused workers continue
-            orders = [replace(order, step=None) for order in orders if isinstance(order, Pause)]
+            orders = [replace(order, step=None) for order in orders if isinstance(order, rounds.Pause)]
         return Outcome(
             standing=self._standing(),
             waiting_for=self.end.reason if self.end is not None else self.reason,
@@ -496,17 +462,21 @@ class Agent:
     def _orders_for_workers(self, inputs: Inputs) -> tuple[Order, ...]:
         if self.end is not None and self.end.run_over and self.end.exit_code == 0:
             has_missed_it = inputs.succeeded != inputs.workers_generation and not inputs.waiting  # a broken replica
-            return (StopWorkers(generation=inputs.workers_generation),) if has_missed_it else (ShowSuccess(),)
+            return (
+                (rounds.StopWorkers(generation=inputs.workers_generation),)
+                if has_missed_it
+                else (rounds.ShowSuccess(),)
+            )
         is_behind = inputs.workers_generation < (self.view if self._slot() is None else self.own).generation
         is_replaced = not self.cache.registered and not self._left
         if is_behind or self.end is not None or is_replaced:
             part = self.own.newest_plan()  # other replicas wait as long as a hung one lives
             holds_up = part is not None and part.group is not None and traits_of(part.failure_class).workers == "stuck"
             at_once = is_replaced or (holds_up and not self.end)
-            return (StopWorkers(generation=inputs.workers_generation, at_once=at_once),)
+            return (rounds.StopWorkers(generation=inputs.workers_generation, at_once=at_once),)
         return ()
 
-    def _standing(self) -> Standing:
+    def _standing(self) -> rounds.Standing:
         if self.end is not None or self.view.is_over:
             return "ended"
         if not self.cache.registered or not self.joining.is_admitted:
@@ -531,4 +501,4 @@ class Agent:
 def _formed(group: int | None, generation: int, address: str = "", port: int = 0) -> Formed:
     if group is None:
         return Formed(generation=generation, master_address=address, master_port=port)
-    return GroupFormed(generation=generation, group=group, master_address=address, master_port=port)
+    return records.GroupFormed(generation=generation, group=group, master_address=address, master_port=port)

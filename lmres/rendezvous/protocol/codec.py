@@ -13,6 +13,7 @@ import base64
 import json
 import math
 import zlib
+from dataclasses import fields, is_dataclass
 from typing import Any, TypeVar
 
 import msgspec
@@ -32,8 +33,12 @@ def tag_of(cls: type) -> str:
 
 
 def encode(record: object) -> str:
-    """Return one line of JSON with sorted keys, so that equal records give equal text."""
+    """Return one line of JSON with sorted keys, so that equal records give equal text. Unset fields are left out."""
+    assert is_dataclass(record)
     body = to_plain(record)
+    for each in fields(record):
+        if each.default in (None, ()) and body[each.name] == each.default:
+            del body[each.name]
     assert TYPE_KEY not in body
     body[TYPE_KEY] = tag_of(type(record))
     return json.dumps(body, sort_keys=True, separators=(",", ":"), allow_nan=False)
@@ -70,21 +75,9 @@ def decode(cls: type[T], text: str) -> T:
 
 
 def to_plain(record: object) -> dict[str, Any]:
-    """Return the record as plain JSON values. Fields that its class calls ``OPTIONAL`` are left out unless set.
-
-    So are those of ``OPTIONAL_IN_PARTS`` in its ``parts``.
-    """
+    """Return the record as plain JSON values."""
     plain: dict[str, Any] = msgspec.to_builtins(record)
-    for part in plain["parts"] if hasattr(record, "OPTIONAL_IN_PARTS") else ():
-        _drop_unset(part, getattr(record, "OPTIONAL_IN_PARTS", ()))
-    _drop_unset(plain, getattr(record, "OPTIONAL", ()))
     return plain
-
-
-def _drop_unset(plain: dict[str, Any], names: tuple[str, ...]) -> None:
-    for name in names:
-        if plain[name] is None or plain[name] == ():
-            del plain[name]
 
 
 def _finite(text: str) -> float:

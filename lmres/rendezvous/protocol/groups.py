@@ -13,34 +13,13 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import (
-    PLACES,
-    Banned,
-    Done,
-    Epoch,
-    Evidence,
-    Finished,
-    Formed,
-    Gone,
-    GroupBanned,
-    GroupFormed,
-    Hold,
-    HostHealth,
-    LeaveRequest,
-    Member,
-    OwnCheckpoint,
-    PreemptionNotice,
-    Removed,
-    RunConfig,
-    Stepped,
-    StopRequest,
-    VaultAddress,
-)
+from lmres.rendezvous.protocol.records import PLACES, Done, Epoch, Evidence, GroupBanned, GroupFormed, Stepped
 from lmres.rendezvous.protocol.view import Stored, View
 
-_OF_ALL = (RunConfig, Finished, Removed, StopRequest, OwnCheckpoint)
-_OF_NODE = (Member, Gone, Hold, PreemptionNotice, HostHealth)
+_OF_ALL = (records.RunConfig, records.Finished, records.Removed, records.StopRequest, records.OwnCheckpoint)
+_OF_NODE = (records.Member, records.Gone, records.Hold, records.PreemptionNotice, records.HostHealth)
 _Entries = list[tuple[str, Stored]]
 
 
@@ -79,9 +58,9 @@ def _group_view(view: View, group: int) -> View:
     for key, stored in entries:
         record = stored.record
         if isinstance(record, GroupFormed):
-            own.keep(Formed, view.keys.of(Formed, record.generation), stored)
+            own.keep(records.Formed, view.keys.of(records.Formed, record.generation), stored)
         elif isinstance(record, GroupBanned):
-            own.keep(Banned, key, stored)
+            own.keep(records.Banned, key, stored)
         elif not isinstance(record, Plan):
             own.keep(type(record), key, stored)
         elif view.get(Plan, newest) is not None:  # else an older part would seem to be in force
@@ -114,9 +93,9 @@ def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | Non
         return _groups_of(view, view.get(Holdings, record.node_id), owners)
     if isinstance(record, _OF_NODE):
         return (group_of(view, record.node_id),)
-    if isinstance(record, Holdings | VaultAddress):
+    if isinstance(record, Holdings | records.VaultAddress):
         return (record.group,) if record.group is not None else ()
-    if isinstance(record, GroupFormed | GroupBanned | LeaveRequest):
+    if isinstance(record, GroupFormed | GroupBanned | records.LeaveRequest):
         return (record.group,)
     if isinstance(record, Plan):
         return [part.group for part in record.parts]

@@ -105,7 +105,8 @@ class Attempt:
         self.made = steps_made(plans)
         self.stepped: set[int] = set()
         """The ranks that have completed a step."""
-        self._is_replica = is_replica
+        self._begins_again = self.plan.fallback.begins_again and not is_replica
+        self._why = "no replica has the training state" if is_replica else self.plan.fallback.reason or self.plan.reason
         self._said: Continuation | None = None
         self._verified = "none"
         self._proved_by: str | None = None
@@ -144,13 +145,3 @@ class Attempt:
             reason = f"{self._why}; {NOT_REPORTED}, so all steps count as lost"
             return Continuation(level="start", reason=reason, steps_lost=self.made)
         return Continuation(level="", reason=NOT_REPORTED if self.made else "no step was reported before the failure")
-
-    @property
-    def _begins_again(self) -> bool:
-        return self.plan.fallback.begins_again and not self._is_replica
-
-    @property
-    def _why(self) -> str:
-        if self._is_replica:
-            return "no replica has the training state"
-        return self.plan.fallback.reason or self.plan.reason

@@ -74,17 +74,9 @@ def neighbours(members: Sequence[Member], me: Member) -> tuple[Member, ...]:
     return tuple((after + before)[:NEIGHBOURS])
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LostMember:
-    """A member that is lost, as witnesses and its lease show."""
-
-    witnesses: tuple[str, ...]
-    quiet_ms: int
-
-    @property
-    def reason(self) -> str:
-        seen_by = ", ".join(self.witnesses)
-        return f"connections to it closed (seen by {seen_by}) and no heartbeat for {self.quiet_ms / 1000:.1f} s"
+def loss_reason(quiet_ms: int, witnesses: Sequence[str]) -> str:
+    closed = f"connections to it closed (seen by {', '.join(witnesses)}) and " if witnesses else ""
+    return f"{closed}no heartbeat for {quiet_ms / 1000:.1f} s"
 
 
 @dataclass(slots=True)
@@ -99,13 +91,11 @@ class PeerLossTracker:
         standing = [revision for subject in view.peer_losses() for revision in _standing(view, leases, subject)]
         self._since = {revision: self._since.get(revision, attended_ms) for revision in standing}
 
-    def find(self, view: View, leases: LeaseTable, member: Member, now_ms: int) -> LostMember | None:
-        """Return the evidence that this member is lost, or None."""
-        left = self._left_ms(view, leases, member, now_ms)
-        if left is None or left > 0:
-            return None
-        witnesses = tuple(report.by for report in _standing(view, leases, member.node_id).values())
-        return LostMember(witnesses=witnesses, quiet_ms=leases.quiet_ms(member.node_id, now_ms))
+    def find(self, view: View, leases: LeaseTable, member: Member, now_ms: int) -> tuple[str, ...]:
+        """Return the witnesses if this member is lost, else none."""
+        if self._left_ms(view, leases, member, now_ms) != 0:
+            return ()
+        return tuple(report.by for report in _standing(view, leases, member.node_id).values())
 
     def next_ms(self, view: View, leases: LeaseTable, members: Sequence[Member], now_ms: int) -> int | None:
         """Return the time until one of these members may be found lost, None if there is no report on any."""

@@ -157,12 +157,10 @@ class Fallback:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outage:
     """The failures of the network since the last progress (``planner/network.py``). ``lasted_ms``: the attempts and
-    pauses since the first. ``pause_ms``: how long the nodes of this plan wait before they start workers, also after a
-    failure of the program. ``is_outside``: the last one was of a server or a file system that the program uses."""
+    pauses since the first. ``is_outside``: the last one was of a server or a file system that the program uses."""
 
     failures: int
     lasted_ms: int = 0
-    pause_ms: int = 0
     is_outside: bool = False
 
 
@@ -186,7 +184,7 @@ class Plan:
     - ``is_new_job``: the state to restore is from an earlier job, and this one has not made a step yet.
     - ``rehearsal``: nothing has failed; the workers restart to test the resume.
     - ``newcomers``: nothing has failed; the workers restart because the group grows by these nodes.
-    - ``checks_hosts``: the nodes check each other before they start workers.
+    - ``pause_ms``: how long the nodes wait before they start workers. ``checks_hosts``: they check each other first.
     - ``crawls``: the failures in a row that each came only a step or two after the one before.
     - ``rollback``: nothing has failed; the operator has asked for ``recovery_step``.
     - ``time``: what the clock of the committing agent showed (Unix seconds). It is only for display.
@@ -203,12 +201,6 @@ class Plan:
       ``starts`` so far, and as ``from_generation`` the last plan that concerned it.
     - ``generations``: for each group of the run, the newest plan that concerns it.
     """
-
-    OPTIONAL_IN_PARTS = (
-        *("recovery_topology", "reshard_refused", "growth_refused"),
-        *("newcomers", "rollback", "shared_by", "is_finished", "outage", "checks_hosts", "crawls", "time"),
-    )
-    OPTIONAL = ("parts", "generations", "group", "starts", *OPTIONAL_IN_PARTS)
 
     generation: int
     from_generation: int
@@ -253,6 +245,7 @@ class Plan:
     growth_refused: bool | None = None
     newcomers: tuple[str, ...] = ()
     outage: Outage | None = None
+    pause_ms: int = 0
     checks_hosts: bool | None = None
     crawls: int | None = None
     time: float | None = None

@@ -77,7 +77,11 @@ class PreemptionState:
             return _end(f"{notice.reason}; no time is left to wait for the others")
         if self.cache.me.node_id not in call.going:
             return None
-        self.save, saved = self._own_snapshots(plan, slot, call.target), inputs.saved
+        paused, saved = view.current(Paused, plan.generation, self.cache.me.node_id), inputs.saved
+        if paused is not None and paused.step == call.target and view.config is not None:
+            size = view.config.local_world_size
+            ranks = tuple(range(slot * size, (slot + 1) * size))
+            self.save = SaveStep(step=call.target, origin=plan.origin, ranks=ranks)
         if self.save is None or (saved is not None and (saved.step, saved.origin) == (call.target, plan.origin)):
             return _end(f"{notice.reason}; the others wait for a standby")
         self.reason = f"{notice.reason}; waiting until the state of step {call.target} is in files or on another node"
@@ -108,15 +112,6 @@ class PreemptionState:
             )
         self.reason = f"{(view.finished or plan).reason}; still writing: {some_names(left)}"
         return None
-
-    def _own_snapshots(self, plan: Plan, slot: int, step: int) -> SaveStep | None:
-        """Return the order to save the step at which the local workers are paused, None if they are not."""
-        view, me = self.cache.view, self.cache.me
-        paused, config = view.get(Paused, plan.generation, me.node_id), view.config
-        if paused is None or config is None or paused.incarnation != me.incarnation or paused.step != step:
-            return None
-        size = config.local_world_size
-        return SaveStep(step=step, origin=plan.origin, ranks=tuple(range(slot * size, (slot + 1) * size)))
 
 
 def _end(reason: str) -> End:

@@ -55,11 +55,6 @@ class KeyPattern:
     def is_of_generation(self) -> bool:
         return self.parts[:1] == ("generation",)
 
-    @property
-    def is_shared(self) -> bool:
-        """Whether any agent may write the record, because its key names no writer."""
-        return not {"node_id", "reporter", "by"} & set(self.parts)
-
 
 PLACES: dict[type, KeyPattern] = {}
 KINDS: dict[str, type] = {}
@@ -221,8 +216,6 @@ class Call:
       slot that it ``takes``: their vaults must turn to that group.
     """
 
-    OPTIONAL = ("parts", "group", "takes", "beyond")
-
     generation: int
     node_id: str = ""
     incarnation: str = ""
@@ -244,8 +237,6 @@ class Finished:
 
     ``files``: a last plan, of which only the orders to write the final state count. Agents end when that is done.
     """
-
-    OPTIONAL = ("files",)
 
     outcome: Literal["succeeded", "failed"]
     exit_code: int
@@ -270,8 +261,6 @@ class StopRequest:
 
     ``discard``: without a durable directory, the state is dropped instead of set aside.
     """
-
-    OPTIONAL = ("discard",)
 
     reason: str
     store_host: str = ""
@@ -446,8 +435,6 @@ class Lease:
     steps over time, while the node has held the first slot. No decision uses it.
     """
 
-    OPTIONAL = ("participation", "round_trips_us", "trail", "facts")
-
     incarnation: str
     counter: int
     step: int | None = None
@@ -561,8 +548,6 @@ class Done(OfWorkers):
     """All workers of the node ended with exit code 0, and no signal has made them. ``step``: their last, if known.
     ``has_stopped_itself``: the program has left its loop by a clock, so its training is not over."""
 
-    OPTIONAL = ("step", "has_stopped_itself")
-
     step: int | None = None
     has_stopped_itself: bool | None = None
 
@@ -576,8 +561,6 @@ class Recovered:
     replica that gave its state. ``verified``: what the workers have compared with the earlier run.
     ``start_parts``: the seconds of each of ``phases.START_PARTS``. ``proved_by``: as in ``Continuation``.
     """
-
-    OPTIONAL = ("healed_from", "start_parts", "proved_by")
 
     generation: int
     node_id: str
@@ -617,8 +600,6 @@ class ProgramImports(OfAgent):
     ``names``: as packed by ``lmres.link.modules``; empty without warm workers. ``packages``: the installed
     packages that these modules belong to.
     """
-
-    OPTIONAL = ("packages",)
 
     names: str
     packages: tuple[str, ...] = ()
@@ -739,8 +720,6 @@ declare("rep/holdings/{node_id}", Holdings)
 @stored("reg/vault/{node_id}")
 class VaultAddress(OfAgent):
     """Where the vault of a node listens, for the agents that do not read all ``Holdings``."""
-
-    OPTIONAL = ("group",)
 
     address: str
     port: int

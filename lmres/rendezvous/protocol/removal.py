@@ -13,22 +13,14 @@ only if ``Removed`` is unchanged, because the key of a removed plan is free agai
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.groups import group_views
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import (
-    DETAILS,
-    PLACES,
-    Formed,
-    Gone,
-    GroupFormed,
-    Hold,
-    Member,
-    RegistrationFence,
-    Removed,
-)
+from lmres.rendezvous.protocol.records import DETAILS, PLACES, Formed, Gone, GroupFormed, Hold, Member, Removed
 from lmres.rendezvous.protocol.rounds import Requests
 from lmres.rendezvous.protocol.store_cache import Displaced, StoreCache
 from lmres.rendezvous.protocol.view import View
@@ -95,14 +87,17 @@ class RecordRemoval:
         if not is_formed or cache.decider_index() != 0:
             return
         yield from self.follow()
-        generation = _newest_old(view)
-        paths = self._old_paths(generation) if generation and self._unanswered < MAX_UNANSWERED else []
-        if paths:
+        generation, paths = _newest_old(view), list[str]()
+        if generation and self._unanswered < MAX_UNANSWERED:
+            for together in (*_old_generations(view, generation), *_old_nodes(cache, generation)):
+                if len(paths) + len(together) <= MAX_PATHS:
+                    paths += together
+        if paths := sorted(set(paths)):
             named = tuple(path.removeprefix(cache.keys.base) for path in paths)
             record = Removed(number=self._number + 1, generation=generation, paths=named)
             deletions = (DeletePrefix(prefix=p) if p.endswith("/") else Delete(key=p) for p in paths)
             # A node that was gone may just have registered again.
-            compares = tuple(cache.view.unchanged(cache.keys.of(kind)) for kind in (Removed, RegistrationFence))
+            compares = tuple(cache.view.unchanged(cache.keys.of(kind)) for kind in (Removed, records.RegistrationFence))
             self._unanswered += 1
             is_done = yield from cache.write(cache.put(record), *deletions, compares=compares)
             self._unanswered = 0
@@ -111,20 +106,15 @@ class RecordRemoval:
             yield from self.follow()
         self._tidied, self._unanswered = newest, 0
 
-    def _old_paths(self, generation: int) -> list[str]:
-        """Return the old keys and folders that fit into one transaction. ``generation``: the newest old one."""
-        paths: list[str] = []
-        for group in (*_old_generations(self.cache.view, generation), *_old_nodes(self.cache, generation)):
-            if len(paths) + len(group) <= MAX_PATHS:
-                paths += group
-        return sorted(set(paths))
-
 
 def _newest_old(view: View) -> int:
     """Return the newest generation whose details are not kept."""
-    newest, length = view.generation, 0
+    newest, length, lengths = view.generation, 0, Counter[int]()
     old = max(view.removed_generation, newest - KEPT_GENERATIONS)
-    for generation, of_this in sorted(view.details().items(), reverse=True):
+    for stored in view.stored.values():
+        if type(stored.record) in DETAILS:
+            lengths[stored.record.generation] += stored.length
+    for generation, of_this in sorted(lengths.items(), reverse=True):
         length += of_this
         if length > KEPT_LENGTH and generation < newest:
             return max(old, generation)

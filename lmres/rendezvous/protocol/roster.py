@@ -21,18 +21,14 @@ def roster_of(view: View, plan: Plan) -> Roster:
     """Return the roster for the first plan. ``view``: the complete one that the plan was made from."""
     members = {m.node_id: m for _, m in view.under(Member)}
     active = [members.pop(node.node_id) for node in plan.active if node.node_id]
-    return Roster(
-        revision=view.revision,
-        others=tuple((m.node_id, m.incarnation) for m in members.values()),
-        rows=tuple(_row(view, m) for m in (*active, *members.values())),
-    )
-
-
-def _row(view: View, member: Member) -> RosterRow:
-    at = view.current(VaultAddress, member.node_id)
-    vault = None if at is None else ("" if at.address == member.address else at.address, at.port, at.group)
-    domain = "" if member.failure_domain == member.node_id else member.failure_domain
-    return RosterRow(view.revision_of(Member, member.node_id), member.address, member.pulse_port, domain, vault)
+    rows = []
+    for m in (*active, *members.values()):
+        at = view.current(VaultAddress, m.node_id)
+        vault = None if at is None else ("" if at.address == m.address else at.address, at.port, at.group)
+        domain = "" if m.failure_domain == m.node_id else m.failure_domain
+        rows.append(RosterRow(view.revision_of(Member, m.node_id), m.address, m.pulse_port, domain, vault))
+    others = tuple((m.node_id, m.incarnation) for m in members.values())
+    return Roster(revision=view.revision, others=others, rows=tuple(rows))
 
 
 def usable_roster(view: View) -> Roster | None:

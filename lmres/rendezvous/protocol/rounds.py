@@ -72,9 +72,8 @@ class Checked:
     wanted: tuple[tuple[str, str], ...] = ()
 
     def allows(self, plan: Plan) -> bool:
-        return self.generation == plan.generation or not (
-            plan.checks_hosts or (plan.from_generation and not self.is_trusted)
-        )
+        needs_check = plan.checks_hosts or (plan.from_generation and not self.is_trusted)
+        return self.generation == plan.generation or not needs_check
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -24,27 +24,12 @@ from dataclasses import dataclass, field, is_dataclass, replace
 from typing import Literal, TypeVar
 
 from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import encode, packed
 from lmres.rendezvous.protocol.leases import LeaseTable
+from lmres.rendezvous.protocol.peer_loss import loss_reason
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import (
-    FEW_AGENTS,
-    PLACES,
-    Banned,
-    Finished,
-    FirstDeciders,
-    Formed,
-    Gone,
-    Hold,
-    HostHealth,
-    Keys,
-    Member,
-    PeerLoss,
-    RegistrationFence,
-    Removed,
-    RunConfig,
-    VaultAddress,
-)
+from lmres.rendezvous.protocol.records import FEW_AGENTS, PLACES, Gone, Keys, Member, PeerLoss, RunConfig
 from lmres.rendezvous.protocol.roster import OTHER_KINDS, add_members, usable_roster
 from lmres.rendezvous.protocol.rounds import Asked, Inputs, Requests
 from lmres.rendezvous.protocol.vault_orders import nodes_needed
@@ -55,7 +40,8 @@ DECIDERS = 8
 PAGE = 256
 _MAX_GETS = 64
 Record = TypeVar("Record")
-_LASTING = (RunConfig, Plan, Formed, Finished, Banned)
+_OWN = (Member, Gone, records.Hold, records.HostHealth, records.VaultAddress)
+_LASTING = (RunConfig, Plan, records.Formed, records.Finished, records.Banned)
 
 
 @dataclass(slots=True)
@@ -132,17 +118,18 @@ class StoreCache:
         return self.view.newest_plan() is not None or (self.registered and self._looked_up != self._decider_marks())
 
     def _first_deciders(self) -> tuple[str, ...]:
-        named = self.view.get(FirstDeciders)
+        named = self.view.get(records.FirstDeciders)
         return named.node_ids[:DECIDERS] if named is not None else ()
 
     def _decider_marks(self) -> tuple[int, ...]:
         """Return revisions of which one changes if a first decider has another registration."""
-        return self.view.revision_of(FirstDeciders), *(self.view.revision_of(Gone, n) for n in self._first_deciders())
+        gone = (self.view.revision_of(Gone, node_id) for node_id in self._first_deciders())
+        return self.view.revision_of(records.FirstDeciders), *gone
 
     def _single_keys(self, touched: Iterable[str]) -> list[str]:
         """Return what an agent that does not know all members reads of ``reg``. ``touched``: by the same request."""
         keys, named = self.keys, self._first_deciders()
-        found = [keys.of(kind, self.me.node_id) for kind in (Member, Gone, Hold, HostHealth, VaultAddress)]
+        found = [keys.of(kind, self.me.node_id) for kind in _OWN]
         kinds = (Gone,) if self._looked_up == self._decider_marks() else (Gone, Member)
         found += [keys.of(kind, node_id) for node_id in named for kind in kinds]
         return list(dict.fromkeys((*found, *(key for key in touched if key.startswith(keys.reg)))))
@@ -239,22 +226,18 @@ class StoreCache:
         return replace(record, **{node_id: self.me.node_id, incarnation: self.me.incarnation})
 
     def publish(self, record: object) -> Asked:
-        """Write a record unless the store already has it. Return False if this agent may not write any more.
-
-        A record that any agent may write is never replaced.
-        """
-        if self.view.holds(record):
-            return True
-        if PLACES[type(record)].is_shared and self.view.mod_revision(self.keys.of_record(record)):
-            return True
+        """Write a record unless the store already has it. Return False if this agent may not write any more."""
+        is_shared = not {"node_id", "reporter", "by"} & set(PLACES[type(record)].parts)  # its key names no writer
+        if self.view.holds(record) or (is_shared and self.view.mod_revision(self.keys.of_record(record))):
+            return True  # a record that any agent may write is never replaced
         return (yield from self.write(self.put(record)))
 
-    def compare_and_set(self, *records: object, unless_changed: tuple[str, ...] = ()) -> Asked:
+    def compare_and_set(self, *changes: object, unless_changed: tuple[str, ...] = ()) -> Asked:
         """Write these records together, unless one of their keys or of ``unless_changed`` was written since this agent
         read it. Return whether that was done."""
-        removed = (self.keys.of(Removed),) if unless_changed else ()  # or they were written and removed
-        keys = (*map(self.keys.of_record, records), *unless_changed, *removed)
-        return (yield from self.write(*map(self.put, records), compares=tuple(map(self.view.unchanged, keys))))
+        removed = (self.keys.of(records.Removed),) if unless_changed else ()  # or they were written and removed
+        keys = (*map(self.keys.of_record, changes), *unless_changed, *removed)
+        return (yield from self.write(*map(self.put, changes), compares=tuple(map(self.view.unchanged, keys))))
 
     def _registration(self) -> Compare:
         return self.view.unchanged(self.keys.of(Member, self.me.node_id))
@@ -311,7 +294,7 @@ class StoreCache:
     def _deletion_marks(self) -> tuple[Stored, Stored | None] | None:
         """Return the records of which one changes with each deletion. None before the run has begun."""
         config = self.view.stored.get(self.keys.of(RunConfig))
-        return None if config is None else (config, self.view.stored.get(self.keys.of(Removed)))
+        return None if config is None else (config, self.view.stored.get(self.keys.of(records.Removed)))
 
     def _forget(self) -> None:
         self.view, self._reports_read, self._fetched, self._basis = View(keys=self.keys), 0, 0, None
@@ -347,7 +330,7 @@ class StoreCache:
         self.leases.expect((m.node_id for m in self.watched()), now_ms)
 
     def give_up(
-        self, member: Member, reason: str, *, quiet_ms: int | None = None, witnesses: tuple[str, ...] = ()
+        self, member: Member, reason: str, quiet_ms: int | None = None, witnesses: tuple[str, ...] = ()
     ) -> Asked:
         """Declare an incarnation lost, which is final. Return whether that was done.
 
@@ -382,7 +365,7 @@ class StoreCache:
 
     def clear(self) -> Requests:
         """Delete the run's records, unless an agent has registered since they were read."""
-        compares = (self.view.unchanged(self.keys.of(RegistrationFence)),)
+        compares = (self.view.unchanged(self.keys.of(records.RegistrationFence)),)
         yield Txn(compares=compares, success=(DeletePrefix(prefix=self.keys.base),))
         self._forget()
 
@@ -403,7 +386,7 @@ class StoreCache:
         """Keep ``FirstDeciders`` up to date. If none of them lives, this agent names itself. One such write wins, and
         only the winner reads all registrations to find the true deciders."""
         while not self.view.generation and self.registered and (self.knows_members or not self.deciders()):
-            named = FirstDeciders(node_ids=self.deciders() or (self.me.node_id,))
+            named = records.FirstDeciders(node_ids=self.deciders() or (self.me.node_id,))
             if self.view.holds(named) or not (yield from self.compare_and_set(named)):
                 return
 
@@ -426,10 +409,10 @@ class StoreCache:
         others = (m for m in self.view.live_members() if m.node_id != me)
         return tuple(m for m in others if me in deciders or m.node_id in deciders)
 
-    def give_up_silent(self, member: Member, now_ms: int) -> Asked:
-        """Declare a member lost because its lease has expired."""
+    def give_up_silent(self, member: Member, now_ms: int, witnesses: tuple[str, ...] = ()) -> Asked:
+        """Declare a member lost because its lease has expired, or is late after its connections have closed."""
         quiet_ms = self.leases.quiet_ms(member.node_id, now_ms)
-        return (yield from self.give_up(member, f"no heartbeat for {quiet_ms / 1000:.1f} s", quiet_ms=quiet_ms))
+        return (yield from self.give_up(member, loss_reason(quiet_ms, witnesses), quiet_ms, witnesses))
 
 
 class StoreReset(Exception):

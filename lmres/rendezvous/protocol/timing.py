@@ -115,10 +115,10 @@ class Timing:
 
     def is_pausing(self, plan: Plan, now_ms: int) -> bool:
         """Return whether the pause still lasts that the newest plan wants before its workers start."""
-        if plan.outage is None:
+        if not plan.pause_ms:
             return False
         self.mark_plan(now_ms)
-        return self.cache.leases.attended_ms(now_ms) - self._seen.plan_ms < plan.outage.pause_ms
+        return self.cache.leases.attended_ms(now_ms) - self._seen.plan_ms < plan.pause_ms
 
     # -- before a decision --------------------------------------------------------------------------------------------
 
@@ -195,7 +195,8 @@ class Timing:
         plan = view.newest_plan()
         if plan is None or plan.action == "stop" or view.formed(plan.generation) is not None:
             return frozenset()
-        if attended_ms - self._seen.plan_ms < self.settings.form_timeout_ms + network.delay_ms(plan):
+        delay_ms = network.CHECK_MS if plan.checks_hosts else plan.pause_ms
+        if attended_ms - self._seen.plan_ms < self.settings.form_timeout_ms + delay_ms:
             return frozenset()
         ready = view.by_node(Ready, plan.generation)
         return frozenset(n.node_id for n in plan.active if n.node_id not in ready)

@@ -6,41 +6,21 @@ Its revision is kept, so that a compare-and-set can replace it.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from lmres.errors import RecordError
 from lmres.gemini.protocol.inventory import Holdings
+from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import decode, tag_of
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
-from lmres.rendezvous.protocol.records import (
-    DETAILS,
-    KINDS,
-    PLACES,
-    Banned,
-    Evidence,
-    Finished,
-    Formed,
-    Gone,
-    Hold,
-    HostHealth,
-    Keys,
-    Member,
-    OfAgent,
-    PeerLoss,
-    PreemptionNotice,
-    Refused,
-    Removed,
-    RunConfig,
-    StopRequest,
-)
+from lmres.rendezvous.protocol.records import KINDS, PLACES, Evidence, Gone, Keys, Member, PeerLoss
 from lmres.scout.failures import FailureClass
 from lmres.store.api import Compare, StoreEntry
 
 T = TypeVar("T")
-RecordOfAgent = TypeVar("RecordOfAgent", bound=OfAgent)
+RecordOfAgent = TypeVar("RecordOfAgent", bound=records.OfAgent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,24 +160,15 @@ class View:
         assert PLACES[kind].parts == ("generation", "node_id")
         return {getattr(record, "node_id"): record for _, record in self.under(kind, generation)}  # noqa: B009
 
-    def details(self) -> dict[int, int]:
-        """Return the length of each generation's records together, without its plan and formation."""
-        found: Counter[int] = Counter()
-        for kind in DETAILS:
-            for stored in self._sections.get(kind, {}).values():
-                if stored.record is not None:
-                    found[stored.record.generation] += stored.length
-        return dict(found)
-
     # -- what the protocol asks ---------------------------------------------------------------------------------------
 
     @property
-    def config(self) -> RunConfig | None:
-        return self.get(RunConfig)
+    def config(self) -> records.RunConfig | None:
+        return self.get(records.RunConfig)
 
     @property
-    def finished(self) -> Finished | None:
-        return self.get(Finished)
+    def finished(self) -> records.Finished | None:
+        return self.get(records.Finished)
 
     def newest_plan(self) -> Plan | None:
         return self._newest_plan
@@ -216,7 +187,7 @@ class View:
     @property
     def removed_generation(self) -> int:
         """Return the newest generation whose details were removed, 0 for none. Few plans before it are left."""
-        removed = self.get(Removed)
+        removed = self.get(records.Removed)
         return max(0, min(removed.generation, self.generation - 1)) if removed is not None else 0
 
     def plans_after(self, generation: int) -> tuple[Plan, ...]:
@@ -224,8 +195,8 @@ class View:
         newer = (plan for _, plan in self.under(Plan) if plan.generation > generation)
         return self.derived(("plans", generation), lambda: tuple(newer))
 
-    def formed(self, generation: int) -> Formed | None:
-        return self.get(Formed, generation)
+    def formed(self, generation: int) -> records.Formed | None:
+        return self.get(records.Formed, generation)
 
     def member(self, node_id: str) -> Member | None:
         return self.get(Member, node_id)
@@ -295,10 +266,10 @@ class View:
                 found.setdefault(p.node_id, {})[stored.revision] = p
         return found
 
-    def refused(self) -> tuple[Refused, ...]:
+    def refused(self) -> tuple[records.Refused, ...]:
         """Return the agents that could not join since the newest plan, and have not joined later."""
         plan = self.revision_of(Plan, self.generation)
-        found = self.under(Refused)
+        found = self.under(records.Refused)
         return tuple(r for stored, r in found if stored.revision > max(plan, self.revision_of(Member, r.node_id)))
 
     def unreadable_members(self) -> tuple[str, ...]:
@@ -318,27 +289,27 @@ class View:
     def has_failed(self) -> bool:
         return bool(self.failures(self.generation))
 
-    def leaving(self, node_id: str) -> PreemptionNotice | None:
-        return self.current(PreemptionNotice, node_id)
+    def leaving(self, node_id: str) -> records.PreemptionNotice | None:
+        return self.current(records.PreemptionNotice, node_id)
 
     def unfit_reason(self, node_id: str) -> str | None:
         """Return why the host of the node's newest incarnation is unhealthy, or None. Its own agent reports this."""
-        health = self.current(HostHealth, node_id)
+        health = self.current(records.HostHealth, node_id)
         return None if health is None or health.fit else health.reason or "unfit"
 
-    def banned(self) -> tuple[Banned, ...]:
-        return tuple(b for _, b in self.under(Banned))
+    def banned(self) -> tuple[records.Banned, ...]:
+        return tuple(b for _, b in self.under(records.Banned))
 
     @property
     def is_over(self) -> bool:
         """Whether the run has finished, or its newest plan stops it."""
         return self.finished is not None or (self._newest_plan is not None and self._newest_plan.action == "stop")
 
-    def stop_request(self) -> StopRequest | None:
-        return self.get(StopRequest)
+    def stop_request(self) -> records.StopRequest | None:
+        return self.get(records.StopRequest)
 
-    def hold(self, node_id: str) -> Hold | None:
-        return self.get(Hold, node_id)
+    def hold(self, node_id: str) -> records.Hold | None:
+        return self.get(records.Hold, node_id)
 
     def quarantine_reason(self, node_id: str) -> str | None:
         """Return why this node may not be used now, or None."""

@@ -10,8 +10,7 @@ from lmres.drill.outages import DAYS, SERVERS
 from lmres.drill.trace import read_trace
 from lmres.fleet.faults import DAY_S, RATES, Fault, drawn, replayed
 from lmres.fleet.losses import Times, in_quorum, restarting
-from lmres.fleet.reactions import reaction
-from lmres.fleet.slots import Interruption, interruptions
+from lmres.fleet.slots import Interruption, interruptions, reaction
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.planner.decisions import Commit
 from tests.golden.story import started

@@ -11,8 +11,8 @@ from lmres.observer.incidents import incidents_of_run, removed_incidents
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import removal
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.rehearsal import appointment
-from lmres.rendezvous.protocol.records import Gone, Hold, Member
+from lmres.rendezvous.protocol.planner.restarts import appointment
+from lmres.rendezvous.protocol.records import DETAILS, Gone, Hold, Member
 from lmres.rendezvous.protocol.rounds import Inputs, Leave, Outcome
 from lmres.store.api import Delete, Put, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
@@ -178,7 +178,8 @@ def test_long_details_are_removed_sooner(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(removal, "KEPT_LENGTH", 1)
     a, b = running(StoreEngine(), "a", "b", **CONFIG)
     restart(a, b, times=2)
-    assert set(a.agent.view.details()) == {3} and [i.id for i in incidents_of_run(a.agent.view)] == [3]
+    kept = {each.record.generation for each in a.agent.view.stored.values() if type(each.record) in DETAILS}
+    assert kept == {3} and [i.id for i in incidents_of_run(a.agent.view)] == [3]
 
 
 def test_a_removal_that_the_store_does_not_answer_waits_for_the_next_generation() -> None:

@@ -20,7 +20,7 @@ are only events.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import msgspec
@@ -103,7 +103,7 @@ def charges(
             if place.active[rank // local_world_size] in plan.active  # a node that has left can not be replaced
         )
     if check == "once":
-        return (Charge(cause=_nobody(me, _once(found.ranks, what), step), reaction="report"),)
+        return (Charge(cause=_cause(me, _once(found.ranks, what), step), reaction="report"),)
     before = view.get(Plan, plan.from_generation)
     replaced = _replaced(plan, before)
     if check == "cleared":
@@ -115,13 +115,16 @@ def charges(
     is_spoilt = check == "state" and found.ranks and right  # values that are not finite need no majority
     opinion = Opinion(wrong=found.ranks, right=right) if is_spoilt else judge(found.groups)
     if check == "replay" and not opinion.attributed and replaced is not None:
-        opinion = _third(found.groups, replaced.slot, local_world_size) or opinion
+        new = [side for side in found.groups if any(rank // local_world_size == replaced.slot for rank in side)]
+        stayed = [side for side in found.groups if side not in new]
+        if len(new) == len(stayed) == 1:  # the same two differ again after one was replaced
+            opinion = Opinion(wrong=stayed[0], right=new[0])
     doubt = _DOUBT if check == "replay" and trusted is None else ""
     if not opinion.attributed:
         two, nodes = check == "replay" and replace, {n.slot: n.node_id for n in plan.active}
         differing = (rank for group in found.groups for rank in group if two and rank // local_world_size in nodes)
         suspects = tuple(Suspect(node_id=nodes[rank // local_world_size], rank=rank) for rank in differing)
-        cause = _nobody(me, _undecided(found.groups, what, step) + doubt, step, suspects)
+        cause = _cause(me, _undecided(found.groups, what, step) + doubt, step, suspects)
         return (Charge(cause=cause, reaction=reaction, evict=two, trusted=trusted),)
     detail = f"differs from {ranks(opinion.right)} in {what}{doubt}"
     causes = (accuse(rank, plan, detail) for rank in _one_per_node(opinion.wrong, plan, local_world_size))
@@ -133,21 +136,12 @@ def charge_of_replica(found: Difference, me: Member, *, rank: int, local_rank: i
     what = _what(found.check, found.what)
     reaction: Literal["recover", "report"] = "recover" if found.leaves else "report"
     if found.check == "once":
-        return Charge(cause=_nobody(me, _once((found.rank,), what), found.step), reaction="report")
+        return Charge(cause=_cause(me, _once((found.rank,), what), found.step), reaction="report")
     opinion = judge(found.groups)
     if not opinion.attributed:
-        return Charge(cause=_nobody(me, _undecided(found.groups, what, found.step), found.step), reaction=reaction)
-    cause = Cause(
-        failure_class="silent_corruption",
-        node_id=me.node_id,
-        incarnation=me.incarnation,
-        host=me.host,
-        detail=f"differs from {ranks(opinion.right)} in {what}",
-        rank=rank,
-        local_rank=local_rank,
-        pid=pid,
-        step=found.step,
-    )
+        return Charge(cause=_cause(me, _undecided(found.groups, what, found.step), found.step), reaction=reaction)
+    cause = _cause(me, f"differs from {ranks(opinion.right)} in {what}", found.step)
+    cause = replace(cause, node_id=me.node_id, incarnation=me.incarnation, rank=rank, local_rank=local_rank, pid=pid)
     return Charge(cause=cause, reaction=reaction, evict=found.leaves, attributed=True)
 
 
@@ -167,14 +161,6 @@ def _replaced(plan: Plan, before: Plan | None) -> ActiveNode | None:
     return changed[0] if len(changed) == 1 else None
 
 
-def _third(groups: Sequence[Sequence[int]], slot: int, local_world_size: int) -> Opinion | None:
-    """Return the verdict if the same two ranks differ again after one was replaced: the node that stayed is wrong."""
-    sides = [tuple(group) for group in groups]
-    new = [side for side in sides if any(rank // local_world_size == slot for rank in side)]
-    stayed = [side for side in sides if side not in new]
-    return Opinion(wrong=stayed[0], right=new[0]) if len(new) == 1 and len(stayed) == 1 else None
-
-
 def _what(check: str, part: str, not_finite: Sequence[int] = ()) -> str:
     if check in ("state", "again"):
         return "parameters that are not finite" if not_finite else "parameters or optimizer state"
@@ -191,7 +177,7 @@ def _one_per_node(wrong: tuple[int, ...], plan: Plan, local_world_size: int) -> 
     return list(first.values())
 
 
-def _nobody(me: Member, detail: str, step: int, suspects: tuple[Suspect, ...] = ()) -> Cause:
+def _cause(me: Member, detail: str, step: int, suspects: tuple[Suspect, ...] = ()) -> Cause:
     """Return a cause without a guilty node. ``suspects``: the ranks that differ, where a third opinion is wanted."""
     return Cause(
         failure_class="silent_corruption",

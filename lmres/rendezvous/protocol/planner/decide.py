@@ -35,22 +35,13 @@ from lmres.rendezvous.protocol.planner import (
     ordering,
     planning,
     preemption,
-    rehearsal,
     restarts,
-    rollback,
     signals,
     vacancies,
 )
 from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Facts, Wait
 from lmres.rendezvous.protocol.planner.planning import Case, Settle, named, resumed
-from lmres.rendezvous.protocol.planner.resume import (
-    Checkpointing,
-    Resume,
-    is_inherited,
-    newest_in_part,
-    unknown,
-    unreported,
-)
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume, is_inherited, unknown, unreported
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy
 from lmres.rendezvous.protocol.records import Done, Finished, Member, OwnCheckpoint, Rehearsal, Rollback
 from lmres.rendezvous.protocol.view import View
@@ -58,8 +49,7 @@ from lmres.system.words import counted
 
 _OFF = Checkpointing()
 SHORT_MS = 10_000
-"""A generation that starts from nothing counts as a loss if it ran at least this long. Used where its steps are not
-known."""
+"""Where its steps are not known, a generation without a state counts as a loss if it ran at least this long."""
 _MAX_NAMED = 3
 
 
@@ -295,7 +285,7 @@ def _keeping(
     """
     if state is None:
         return plan
-    newest_state = state.newest or (newest_in_part(rules.known) if state.silence else None)
+    newest_state = state.newest or (rules.known.newest_in_part() if state.silence else None)
     has_directory = rules.checkpointing.directory is not None
     if has_directory and (is_asked or (state.step and not is_inherited(rules.view, newest, made))):
         plan = _with_files(rules, newest, plan, state, made)
@@ -325,9 +315,9 @@ def _with_files(rules: RecoveryRules, newest: Plan, plan: Plan, state: Resume, m
 def _run_on(rules: RecoveryRules, newest: Plan) -> Decision:
     """Decide for a generation in which nothing is wrong."""
     view, seen, policy, kept = rules.view, rules.observed, rules.policy, rules.checkpointing
-    at_step = rehearsal.appointment(view, newest, policy.rehearse_at_step)
-    if (request := rehearsal.due(view, newest, at_step, seen.step)) is not None:
-        return rehearsal.rehearse(rules, newest, request)
+    at_step = restarts.appointment(view, newest, policy.rehearse_at_step)
+    if (request := restarts.due_rehearsal(view, newest, at_step, seen.step)) is not None:
+        return restarts.rehearse(rules, newest, request)
     is_small, is_formed = growth.lacking(view, newest) > 0, view.formed(newest.generation) is not None
     if is_small and (attempt := growth.requested(view, newest)) is not None:
         return growth.grow(rules, newest, attempt)
@@ -350,7 +340,7 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
     has_alarm = rules.watched and hang_reports.alarmed(view, newest) is not None
     request = restarts.requested(view, Rollback) if view.formed(newest.generation) is not None else None
     if request is not None and not found and not has_alarm and not any(v.hard for v in needed):
-        return rollback.roll_back(rules, newest, request)
+        return restarts.roll_back(rules, newest, request)
     if not found and not needed and not has_alarm:
         return _run_on(rules, newest)
     first = blame.first_cause(found)
@@ -401,8 +391,10 @@ def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
     else:
         limit, exact = policy.no_progress_limit, rules.checkpointing.exact
         choice = fallback.next_fallback(newest, cause, streak, (step, state.from_origin), limit=limit, exact=exact)
-    if cause is not None and choice.is_counted and not fallback.is_from_outside(cause):
-        outage = network.paced(outage, cause, streak, lasted_ms)
+    pause_ms = network.pause_ms(outage) if is_network and outage is not None else 0
+    if cause is not None and choice.is_counted and streak.count > 1 and not fallback.is_from_outside(cause):
+        # Its cause may pass by itself, so this warm attempt and the next must not end sooner than cold ones would.
+        pause_ms = max(0, min(2 * (cause.cold_start_ms - lasted_ms), network.LONGEST_PAUSE_MS))
     counts = (streak if choice.is_counted else None, outage if is_network else None, crawls)
     if cause is not None and (end := _no_progress(rules, cause, *counts)):
         plan = planning.stop_plan(newest, lasted_ms, *end, replace(case, streak=streak))
@@ -416,8 +408,8 @@ def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
     vacant = vacancies.merged([*vacant, *vacancies.struck(view, newest, charged, strikes, policy)])
     checks_hosts = rules.watched and network.needs_check(newest, first, clear=case.clear)
     case = replace(case, charged=charged, strikes=strikes, vacancies=vacant, undone=undone, checks_hosts=checks_hosts)
-    case = replace(case, streak=choice.streak, fallback=choice.fallback, outage=outage, crawls=crawls)
-    return rules.fill(newest, case)
+    case = replace(case, streak=choice.streak, fallback=choice.fallback, crawls=crawls)
+    return rules.fill(newest, replace(case, outage=outage, pause_ms=pause_ms))
 
 
 def _no_progress(
@@ -446,8 +438,10 @@ def _look(rules: RecoveryRules, newest: Plan, *, is_vague: bool) -> Wait | list[
         what = "workers lost the connection to a peer" if is_vague else "a worker makes no progress"
         reason = f"{what}; waiting for reports on the workers of {some_names(names)}"
         return Wait(reason=reason, freeze=is_vague, uninspected=names)
-    found = hang_reports.behind_failures(view, newest) if is_vague else hang_reports.localized(view, newest)
-    return [] if found is None or found.excused else [hang_reports.witness(view, newest, found)]
+    found = hang_reports.localized(view, newest)
+    is_desync = found.failure_class == "collective_desync" and not found.excused
+    behind = hang_reports.timed_out(view, newest) if is_vague and not is_desync else found
+    return [] if behind is None or behind.excused else [hang_reports.witness(view, newest, behind)]
 
 
 def _put_off(rules: RecoveryRules, slots: SlotChanges, made: int) -> Wait | None:

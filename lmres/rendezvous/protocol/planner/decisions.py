@@ -7,30 +7,12 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.protocol import pausing
+from lmres.rendezvous.protocol import pausing, records
 from lmres.rendezvous.protocol.plan import ActiveNode, Outage, Plan, some_names
 from lmres.rendezvous.protocol.planner import blame, preemption
 from lmres.rendezvous.protocol.planner.planning import Settle
-from lmres.rendezvous.protocol.planner.resume import (
-    Checkpointing,
-    Known,
-    Resume,
-    newer_in_files,
-    newest_trusted,
-    resume,
-    unreported,
-)
-from lmres.rendezvous.protocol.records import (
-    Declined,
-    Delivery,
-    Finished,
-    Growth,
-    GrowthDeclined,
-    LeaveRequest,
-    RestartRequest,
-    RollbackDeclined,
-    RunConfig,
-)
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, Known, Resume, newest_trusted, resume, unreported
+from lmres.rendezvous.protocol.records import Finished, RunConfig
 from lmres.rendezvous.protocol.view import View
 
 
@@ -104,11 +86,13 @@ class Wait:
     pause: bool = False
     pause_at: int | None = None
     beyond: int = 0
-    record: Declined | GrowthDeclined | RollbackDeclined | Growth | Delivery | None = None
+    record: (
+        records.Declined | records.GrowthDeclined | records.RollbackDeclined | records.Growth | records.Delivery | None
+    ) = None
     abandoned: str = ""
     going: tuple[str, ...] = ()
     takes: tuple[str, ...] = ()
-    leave: LeaveRequest | None = None
+    leave: records.LeaveRequest | None = None
     is_steady: bool = field(default=False, compare=False)
 
 
@@ -122,7 +106,7 @@ class Commit:
     plan: Plan
     settle: Settle
     pause: bool = False
-    request: RestartRequest | None = None
+    request: records.RestartRequest | None = None
 
 
 Decision: TypeAlias = Wait | Commit | Finished
@@ -164,7 +148,7 @@ class Facts:
         """Return a ``Wait`` if files that no vault has read may complete a state that is newer than this one."""
         if state is None or self.observed.files_overdue or self.donors:
             return None
-        newer = newer_in_files(self.view, newest, self.known, state)
+        newer = self.known.newer_in_files(self.view, newest, state)
         if newer is None:
             return None
         reason = f"waiting to learn whether the files in {self.checkpointing.directory} complete step {newer.step}"

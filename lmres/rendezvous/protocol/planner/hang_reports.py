@@ -51,12 +51,6 @@ def localized(view: View, newest: Plan) -> Localized:
     return localize(reports.values(), unheard=_unheard(view, newest, reports), is_replica=view.group is not None)
 
 
-def behind_failures(view: View, newest: Plan) -> Localized | None:
-    """Return the desync or the hang of which vague failures are a consequence, if the reports show one."""
-    found = localized(view, newest)
-    return found if found.failure_class == "collective_desync" and not found.excused else timed_out(view, newest)
-
-
 def timed_out(view: View, newest: Plan) -> Localized | None:
     """Return the hang for which the backend has ended workers, unless a failure explains itself.
 

@@ -10,8 +10,6 @@ in pairs (``lmres.scout.health.pairs``). A host that fails reports that as evide
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from lmres.rendezvous.protocol.plan import Cause, Outage, Plan, Streak
 from lmres.rendezvous.protocol.planner import blame, hang_reports
 from lmres.rendezvous.protocol.records import Done
@@ -55,21 +53,17 @@ def next_outage(
         has_progress = restored > newest.recovery_step + blame.FEW_STEPS
     else:  # the program may have checkpoints of its own
         has_progress = generation_ms > blame.SOON_MS and step not in (0, newest.cause and newest.cause.step)
-    before = newest.outage if newest.outage is not None and newest.outage.failures and not has_progress else None
+    before = None if has_progress else newest.outage
     if not is_network:
-        return before and replace(before, pause_ms=0)
+        return before
     if before is None:
         return Outage(failures=1, is_outside=is_outside(cause))
-    pause_ms = min(FIRST_PAUSE_MS << min(before.failures - 1, 16), LONGEST_PAUSE_MS)
-    lasted_ms = before.lasted_ms + before.pause_ms + generation_ms
-    return Outage(failures=before.failures + 1, lasted_ms=lasted_ms, pause_ms=pause_ms, is_outside=is_outside(cause))
+    lasted_ms = before.lasted_ms + newest.pause_ms + generation_ms
+    return Outage(failures=before.failures + 1, lasted_ms=lasted_ms, is_outside=is_outside(cause))
 
 
-def paced(outage: Outage | None, cause: Cause, streak: Streak, generation_ms: int) -> Outage | None:
-    """Return the pause after a failure of the program that has come again. Its cause may pass by itself, so a warm
-    attempt must not end sooner than a cold one would have. The pause makes up for this attempt and for the next."""
-    pause_ms = min(2 * (cause.cold_start_ms - generation_ms), LONGEST_PAUSE_MS)
-    return replace(outage or Outage(failures=0), pause_ms=pause_ms) if streak.count > 1 and pause_ms > 0 else outage
+def pause_ms(outage: Outage) -> int:
+    return min(FIRST_PAUSE_MS << min(outage.failures - 2, 16), LONGEST_PAUSE_MS) if outage.failures > 1 else 0
 
 
 def hopeless(view: View, outage: Outage, *, least: int) -> str:
@@ -88,10 +82,4 @@ def needs_check(newest: Plan, first: blame.FaultWitness | None, *, clear: bool) 
     """Return whether this failure and the one before it have named no host."""
     if first is None or first.cause.failure_class in ("collective_desync", "silent_corruption"):
         return False  # the ranks have reached each other
-    had_outage = newest.outage is not None and newest.outage.failures > 0
-    return not clear and not is_outside(first.cause) and (newest.verdict == "inconclusive" or had_outage)
-
-
-def delay_ms(plan: Plan) -> int:
-    """Return how much longer than usual the nodes of this plan may take to become ready."""
-    return CHECK_MS if plan.checks_hosts else plan.outage.pause_ms if plan.outage is not None else 0
+    return not clear and not is_outside(first.cause) and (newest.verdict == "inconclusive" or newest.outage is not None)

@@ -41,7 +41,7 @@ class Case:
 
     ``final``: the evidence requires a plan, whatever arrives later. ``state``: what the nodes of the newest plan could
     restore. ``fallback``: what the next generation gives up. ``undone``: as in ``SlotChanges``.
-    ``outage``, ``checks_hosts``, ``crawls``: as in ``Plan``.
+    ``outage``, ``pause_ms``, ``checks_hosts``, ``crawls``: as in ``Plan``.
     """
 
     strikes: tuple[Strike, ...]
@@ -56,6 +56,7 @@ class Case:
     charged: ActiveNode | None = None
     undone: tuple[Vacancy, ...] = ()
     outage: Outage | None = None
+    pause_ms: int = 0
     checks_hosts: bool = False
     crawls: int = 0
 
@@ -112,6 +113,7 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
         reshard_refused=newest.reshard_refused or (is_refused and not slots.undone) or None,
         growth_refused=newest.growth_refused or (is_refused and bool(slots.undone)) or None,
         outage=case.outage,
+        pause_ms=case.pause_ms,
         checks_hosts=case.checks_hosts or None,
         crawls=case.crawls or None,
     )
@@ -133,9 +135,10 @@ def _reason(case: Case, slots: SlotChanges, first_slot: int) -> str:
         parts += [v.reason for v in slots.undone if v.reason]
     if case.checks_hosts:
         parts.append("no host is named, so the hosts check each other first")
-    if (outage := case.outage) is not None and outage.pause_ms:
-        why = "the failure has come again" if case.fallback.hands_off or not outage.failures else network.failed(outage)
-        parts.append(f"{why}, so the start waits {round(outage.pause_ms / 1000, 1):g} s")
+    if case.pause_ms:
+        outage = None if case.fallback.hands_off else case.outage
+        why = network.failed(outage) if outage is not None else "the failure has come again"
+        parts.append(f"{why}, so the start waits {round(case.pause_ms / 1000, 1):g} s")
     return "; ".join(dict.fromkeys(parts))
 
 

@@ -27,7 +27,7 @@ from lmres.errors import ExitCode
 from lmres.gemini.protocol.inventory import PART_NAMES, Holdings, Key, StatePart, named_writers, sharing_ranks
 from lmres.rendezvous.protocol.plan import Plan, some_names
 from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
-from lmres.rendezvous.protocol.records import Saved, StopRequest
+from lmres.rendezvous.protocol.records import Saved
 from lmres.rendezvous.protocol.view import View
 from lmres.system.words import counted
 
@@ -81,11 +81,9 @@ def heard(before: Notice | None, signal: str, now_ms: int, grace_ms: int) -> Not
     notice = Notice(reason=f"{signal} received", at_ms=now_ms, within_ms=within_ms, is_warning=warning)
     if before is None:
         return notice
-    if warning:
-        return before
-    if before.is_warning:
+    if before.is_warning and not warning:
         return notice  # the final signal after the warning
-    return before if now_ms - before.at_ms < SAME_SIGNAL_MS else None
+    return before if warning or now_ms - before.at_ms < SAME_SIGNAL_MS else None
 
 
 # -- time -------------------------------------------------------------------------------------------------------------
@@ -127,11 +125,7 @@ class Notices:
 
 def told_to_leave(view: View, newest: Plan) -> tuple[str, ...]:
     """Return the live active nodes that were told to end."""
-    return tuple(
-        n.node_id
-        for n in newest.active
-        if view.is_live(n.node_id, n.incarnation) and view.leaving(n.node_id) is not None
-    )
+    return tuple(n.node_id for n in newest.active if view.is_live(n.node_id, n.incarnation) and view.leaving(n.node_id))
 
 
 def was_told_to_end(view: View) -> bool:
@@ -148,7 +142,7 @@ def was_stopped(view: View, exit_code: int | None) -> bool:
     return is_asked and exit_code == ExitCode.TRAINING_FAILED and (newest is None or newest.cause is None)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Shutdown:
     """Nodes leave and no standby can take over. ``whole``: the run ends with them. ``gathering``: this is not known
     yet. ``sets_aside``: the state goes to files even without a durable directory."""
@@ -165,16 +159,20 @@ class Shutdown:
 
 
 def shutdown(view: View, newest: Plan, *, spare: int, phase: Phase, others_wait: bool) -> Shutdown | None:
-    """Return which nodes leave, or None if none does or standbys take over.
+    """Return which nodes leave, or None if none does or the ``spare`` standbys take over.
 
-    ``spare``: the number of available standbys. ``others_wait``: nodes that were not told to end wait for a new
-    standby.
+    ``others_wait``: nodes that were not told to end wait for a new standby.
     """
     stop = view.stop_request()
     if stop is not None and stop.store_host:
-        return _without_store(view, stop, phase)
+        if all(view.leaving(m.node_id) for m in view.live_members()):
+            return Shutdown(f"the job was told to end, and {stop.reason}", whole=True)
+        if phase == "gather" and view.leaving(stop.store_host) is not None:
+            return Shutdown(f"{stop.reason}; waiting to see whether the whole job was told to end", gathering=True)
+        reason = f"{stop.reason}, so the job must be started again"
+        return Shutdown(reason, whole=True, exit_code=ExitCode.INFRASTRUCTURE_LOST)
     if stop is not None:
-        return Shutdown(reason=f"stopped by the operator: {stop.reason}", whole=True, sets_aside=not stop.discard)
+        return Shutdown(f"stopped by the operator: {stop.reason}", whole=True, sets_aside=not stop.discard)
     nodes = told_to_leave(view, newest)
     if not nodes:
         return None
@@ -182,26 +180,14 @@ def shutdown(view: View, newest: Plan, *, spare: int, phase: Phase, others_wait:
     what = f"{some_names(nodes)}: {', '.join(sorted(reasons))}"
     told = set(nodes)
     if phase == "gather" and any(m.node_id not in told for m in view.live_members()):
-        return Shutdown(reason=f"{what}; waiting to see whether the whole job was told to end", gathering=True)
+        return Shutdown(f"{what}; waiting to see whether the whole job was told to end", gathering=True)
     if len(nodes) <= spare:
         return None
     if all(n.node_id in told for n in newest.active if view.is_live(n.node_id, n.incarnation)):
-        return Shutdown(reason=f"the job was told to end ({what})", nodes=nodes, whole=True)
+        return Shutdown(f"the job was told to end ({what})", nodes=nodes, whole=True)
     if not others_wait:
-        reason = f"{what}; no standby is there and recovery.on_no_standby is fail"
-        return Shutdown(reason=reason, nodes=nodes, whole=True)
-    return Shutdown(reason=what, nodes=nodes)
-
-
-def _without_store(view: View, stop: StopRequest, phase: Phase) -> Shutdown:
-    """End the run before its store ends. Unless all nodes were told to end, the exit code asks for a new job."""
-    unreported = [m.node_id for m in view.live_members() if view.leaving(m.node_id) is None]
-    if not unreported:
-        return Shutdown(reason=f"the job was told to end, and {stop.reason}", whole=True)
-    if phase == "gather" and view.leaving(stop.store_host) is not None:
-        return Shutdown(reason=f"{stop.reason}; waiting to see whether the whole job was told to end", gathering=True)
-    reason = f"{stop.reason}, so the job must be started again"
-    return Shutdown(reason=reason, whole=True, exit_code=ExitCode.INFRASTRUCTURE_LOST)
+        return Shutdown(f"{what}; no standby is there and recovery.on_no_standby is fail", nodes=nodes, whole=True)
+    return Shutdown(what, nodes=nodes)
 
 
 # -- the last plan ----------------------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from lmres.errors import ExitCode
 from lmres.policy.schema import Quorum, Recovery
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, have_all, is_complete, training
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
-from lmres.rendezvous.protocol.planner import blame, fallback, network, preemption, rehearsal, restarts, signals
+from lmres.rendezvous.protocol.planner import blame, fallback, network, preemption, restarts, signals
 from lmres.rendezvous.protocol.planner.decide import (
     RecoveryRules,
     decide,
@@ -109,12 +109,6 @@ class _Run(RecoveryRules):
         view = self.view
         return view.derived("staying", lambda: tuple(n for n in training(view) if stays(group_view(view, n))))
 
-    def needs_all_slots(self) -> bool:
-        """Return whether no training is possible until empty slots are filled."""
-        complete = self.view.derived("complete", lambda: sum(map(is_complete, group_views(self.view))))
-        begins_together = self.quorum.world == "fixed" and self.view.get(Begun) != Begun(has_begun=True)
-        return begins_together or complete < self.quorum.min_replicas
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _GroupRules(RecoveryRules):
@@ -157,7 +151,9 @@ class _GroupRules(RecoveryRules):
         may_stop = self.policy.on_no_standby != "fail"
         may_go = may_stop and (case.first is None or not is_whole)
         may_go = may_go and not (has_ended and not self.donors)  # an empty slot would hold up the start of all
-        going = tuple(v for v in slots.kept if may_go and (v.wanted or self._holds_up(v)))
+        is_dispensable = self.group != 0 or self.run.quorum.world == "dynamic"
+        leaves_for = ("drain", "straggler") if is_dispensable else ("drain",)
+        going = tuple(v for v in slots.kept if may_go and v.failure_class in leaves_for)
         if may_stop and self.view.formed(newest.generation):  # the others would wait for the workers of an unfit node
             unfit = (v for v in slots.empty if v.quarantine)
             going += tuple(v for v in unfit if self.view.is_live(v.node.node_id, v.node.incarnation))
@@ -172,10 +168,6 @@ class _GroupRules(RecoveryRules):
             waits = rules.wait_for_holdings(self.observed.silent - used)
             decision = waits or restart(rules, newest, case, slots, self.made(newest, case.first), pause=False)
         return replace(decision, takes=takes) if isinstance(decision, Wait) and decision.freeze else decision
-
-    def _holds_up(self, vacancy: Vacancy) -> bool:
-        """Return whether the others do better without this group than with it."""
-        return vacancy.failure_class == "straggler" and (self.group != 0 or self.run.quorum.world == "dynamic")
 
     def _let_leave(self, newest: Plan, slots: SlotChanges, going: tuple[Vacancy, ...]) -> Wait | None:
         """Return a ``Wait`` while the workers train. Nothing has failed, so they leave between two steps."""
@@ -195,7 +187,11 @@ class _GroupRules(RecoveryRules):
         """Wait for a standby. A slot that a plan has left empty is no failure."""
         policy = self.policy if any(v.node.node_id for v in slots.empty) else replace(self.policy, on_no_standby="wait")
         decision = no_standby(newest, replace(self, policy=policy), case, slots.empty, self.made(newest, case.first))
-        if isinstance(decision, Wait) and decision.for_standby and not self.run.needs_all_slots():
+        whole, quorum = self.run.view, self.run.quorum
+        complete = whole.derived("complete", lambda: sum(map(is_complete, group_views(whole))))
+        begins_together = quorum.world == "fixed" and whole.get(Begun) != Begun(has_begun=True)
+        others_train = complete >= quorum.min_replicas and not begins_together
+        if isinstance(decision, Wait) and decision.for_standby and others_train:
             return replace(decision, reason=f"{decision.reason}, while the other replicas go on", for_standby=False)
         return decision
 
@@ -384,8 +380,8 @@ def _taken_by(run: _Run, decision: Decision) -> set[str]:
 def _with_rehearsal(run: _Run, newest: Plan, wait: Wait) -> Wait:
     """Ask the last replica to leave and come back, if a rehearsal is due and no other is on its way."""
     view, staying, least = run.view, run.staying(), run.quorum.min_replicas
-    at_step = rehearsal.appointment(view, newest, run.policy.rehearse_at_step)
-    request = rehearsal.due(view, newest, at_step, run.observed.step)
+    at_step = restarts.appointment(view, newest, run.policy.rehearse_at_step)
+    request = restarts.due_rehearsal(view, newest, at_step, run.observed.step)
     if request is None or len(staying) < sum(map(is_complete, group_views(view))):
         is_open = at_step is not None or restarts.requested(view, Rehearsal) is not None
         return replace(wait, is_steady=wait.is_steady and not is_open)

@@ -1,8 +1,16 @@
-"""What the restarts without a failure have in common: a rehearsal, a rollback and a growth.
+"""Restart the workers although nothing has failed: for a rehearsal, a rollback or a growth (``growth.py``).
 
 Each begins with a request in the store (``RestartRequest``). It ends with a plan, or with the record that declines the
-request. Each of these two writes compares the key of the other, so only one of them happens. ``rehearsal.py``,
-``rollback.py`` and ``growth.py`` say when a restart is due, and what its plan is.
+request, and then the workers continue. Each of these two writes compares the key of the other, so only one happens.
+
+A *rehearsal* tests the resume before it is needed. The operator asks for one, or ``recovery.rehearse_at_step``. All
+workers save one step (``pausing``) and make a few more. The plan restores that step, so the others are repeated and
+compared. In ``mode: quorum`` one replica leaves and comes back instead (``replicas.py``).
+
+A *rollback* takes the run back to an older state, as after a spike of the loss. The workers are not paused first: the
+steps that they make meanwhile are given up anyway, and NaN can not be captured. The plan sets the newest state aside,
+and has a ``Doubt`` about all states after the step. Later plans inherit it. A new job has no plans, so the vault of
+slot 0 marks the files of these states as banned (``gemini.vault.abandon``).
 """
 
 from __future__ import annotations
@@ -10,16 +18,21 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TypeVar
 
+from lmres.gemini.protocol.inventory import Key, newest_first
 from lmres.rendezvous.protocol import pausing
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
-from lmres.rendezvous.protocol.planner.decisions import Commit, Facts, Wait
+from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Facts, Wait
 from lmres.rendezvous.protocol.planner.planning import calm_case, named, recovery_plan, resumed
-from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, Known, Resume, resume
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges
-from lmres.rendezvous.protocol.records import Done, Rehearsal, RestartRequest, Rollback
+from lmres.rendezvous.protocol.records import Declined, Done, Rehearsal, RestartRequest, Rollback
 from lmres.rendezvous.protocol.view import View
+from lmres.system.words import counted
 
 Request = TypeVar("Request", Rehearsal, Rollback)
+BY_POLICY = 0
+"""The number of the rehearsal that the policy asks for. Those of the operator count from 1."""
+_MAX_LISTED = 20
 
 
 def requested(view: View, kind: type[Request]) -> Request | None:
@@ -76,3 +89,122 @@ def decline(facts: Facts, newest: Plan, request: RestartRequest, reason: str) ->
     """Decline the request. Paused workers go on only after that is written, because the plan may still come first."""
     is_paused = not isinstance(request, Rollback) and pausing.reach(facts.view, newest) > 0
     return Wait(reason=f"generation {newest.generation} is running", pause=is_paused, record=request.declined(reason))
+
+
+# -- rehearsals --------------------------------------------------------------------------------------------------------
+
+
+def appointment(view: View, newest: Plan, at_step: int | None) -> int | None:
+    """Return the step at which the policy's rehearsal is still to come, or None.
+
+    It comes once in a run, and not at all if a plan has followed or restored that step.
+    """
+    if at_step is None or newest.recovery_step >= at_step or view.get(Declined, BY_POLICY) is not None:
+        return None
+    is_past = any(max(plan.steps_made, plan.recovery_step) >= at_step for plan in view.plans_after(0))
+    return None if is_past else at_step
+
+
+def due_rehearsal(view: View, newest: Plan, at_step: int | None, step: int) -> Rehearsal | None:
+    """Return the rehearsal that begins now, or None. ``at_step``: the appointment. ``step``: the newest one made."""
+    if view.formed(newest.generation) is None and not newest.parts:
+        return None
+    request = requested(view, Rehearsal)
+    if request is not None and step > newest.recovery_step:
+        return request
+    if at_step is not None and max(step, pausing.reach(view, newest)) >= at_step:
+        reason = f"recovery.rehearse_at_step is {at_step}"
+        return Rehearsal(number=BY_POLICY, generation=newest.generation, reason=reason)
+    return None
+
+
+def rehearse(facts: Facts, newest: Plan, request: Rehearsal) -> Decision:
+    """Restart the workers at the step that all of them have saved, a few steps after it, or decline."""
+    why = f"a rehearsal ({request.reason})"
+    obstacle = obstacle_to_pause(facts.view, newest, facts.checkpointing)
+    found = obstacle or paused_state(facts, newest, newest.active, why)
+    if isinstance(found, str):
+        return decline(facts, newest, request, found)
+    if isinstance(found, Wait):
+        return replace(found, beyond=pausing.REHEARSED_STEPS)
+    plan = calm_plan(facts, newest, newest.active, found, why)
+    plan = replace(plan, rehearsal=True, steps_made=found.step + pausing.REHEARSED_STEPS)
+    return commit(request, plan, found)
+
+
+# -- rollbacks ---------------------------------------------------------------------------------------------------------
+
+
+def roll_back(facts: Facts, newest: Plan, request: Rollback) -> Decision:
+    """Restart the workers at the step that the operator asks for, or decline."""
+    view, observed, why = facts.view, facts.observed, f"a rollback to step {request.step} ({request.reason})"
+    if problem := obstacle_to_rollback(view, newest, facts.checkpointing):
+        return decline(facts, newest, request, problem)
+    if waits := facts.wait_for_holdings(observed.silent - {n.node_id for n in newest.active}):
+        return waits
+    known, now, reshards = facts.known, facts.resume(newest, newest.active), facts.reshards(newest)
+    found = _states(newest, known)
+    # Of a step that was made twice, the later one counts.
+    key = max((k for k, problem in found.items() if k.step == request.step and not problem), default=None)
+    state = key and resume(
+        view, facts.config, newest, newest.active, known, trusted=key, reshards=reshards, is_wanted=True
+    )
+    if key is None or now is None or not state or (state.step, state.from_origin) != key:
+        if (known.is_partial or known.stock.unlisted) and not observed.files_overdue:
+            return Wait(reason=f"{why}; waiting to learn which steps are in files", for_state=True, freeze=True)
+        return decline(facts, newest, request, _refusal(found, request.step, known))
+    plan = calm_plan(facts, newest, newest.active, state, why)
+    made, aside = max(facts.made(newest, None), now.step, key.step), now.newest
+    if aside in (None, key):
+        aside = (now.step, now.from_origin) if now.from_origin > key.origin else None
+    plan = replace(plan, rollback=True, steps_made=made, set_aside=aside)
+    state = replace(state, words=f"resumes at step {key.step}, and abandons all later states{state.silence}")
+    return commit(request, plan, state)
+
+
+def obstacle_to_rollback(view: View, newest: Plan, kept: Checkpointing) -> str:
+    """Return why this run can not go back to any step, or ""."""
+    if newest.generations:
+        return (
+            "in mode: quorum each replica keeps states of its own, and they can not go back together;"
+            " stop the job, move the folders of the newer steps away, and start it again"
+        )
+    if not kept.enabled:
+        return "no state is kept: no policy is given, or it switches checkpoint or workers.resume off"
+    if view.by_node(Done, newest.generation):
+        return "the program has already ended on some nodes"
+    return ""
+
+
+def _obstacle_of(key: Key, newest: Plan, known: Known, history: int) -> str:
+    copies = known.stock.copies[key]
+    if any(doubt.covers(key) for doubt in newest.doubts) or any(copy.is_banned for copy in copies):
+        return "the run has abandoned it before"
+    if all(copy.root != history for copy in copies):
+        return "it is from another start of the training"
+    if not all(copy.finite for copy in copies):
+        return "it has values that are not finite"
+    ranks = {copy.rank for copy in copies}
+    return "" if any(copy.for_all or len(ranks) >= copy.world_size for copy in copies) else "not all ranks have it"
+
+
+def _states(newest: Plan, known: Known) -> dict[Key, str]:
+    """Return the reported keys, newest first, each with the reason why the run can not go back to it, or ""."""
+    stock = known.stock
+    keys = newest_first(stock.samples)
+    own = (key for key in keys if key.origin == newest.origin or key == (newest.recovery_step, newest.recovery_origin))
+    current = next(own, None)
+    # Without a state of this generation, only a restored one shows that the files are of this history.
+    current = current or next(iter(keys if newest.recovery_step else ()), None)
+    history = stock.copies[current][0].root if current is not None else newest.origin
+    return {key: _obstacle_of(key, newest, known, history) for key in keys}
+
+
+def _refusal(found: dict[Key, str], step: int, known: Known) -> str:
+    """Return why the run does not go back to this step, with the steps to which it can."""
+    why = next((why or "not all ranks have it" for key, why in found.items() if key.step == step), "")
+    steps = sorted({key.step for key, problem in found.items() if not problem and key.step != step}, reverse=True)
+    more = f" and {counted(len(steps) - _MAX_LISTED, 'older one')}" if len(steps) > _MAX_LISTED else ""
+    kept = f"kept are the steps {', '.join(map(str, steps[:_MAX_LISTED]))}{more}" if steps else "no other step is kept"
+    unread = next((f"; {node} has not read the files ({text})" for node, text in known.stock.unlisted.items()), "")
+    return f"step {step} {f'can not be used, because {why}' if why else 'is not kept'}{unread}; {kept}"

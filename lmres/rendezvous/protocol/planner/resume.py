@@ -111,7 +111,7 @@ def unreported(view: View, but: frozenset[str] = frozenset()) -> tuple[str, ...]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Known:
-    """The reports received so far and their summary, computed again only after a change."""
+    """The reports received so far and their summary."""
 
     held: tuple[Holdings, ...]
     stock: Stock
@@ -120,6 +120,27 @@ class Known:
     def is_partial(self) -> bool:
         """Whether there is a directory of which no vault has read all."""
         return bool(self.held) and all(h.is_partial for h in self.held)
+
+    def newer_in_files(self, view: View, newest: Plan, state: Resume) -> Key | None:
+        """Return a state newer than ``state`` that files may complete which no vault of a large run has read.
+
+        A lost host usually leaves an incomplete step in memory, and the whole directory is slow to read. So a step
+        counts only if other ranks have it in files, or if a node was told to end, because it writes its own ranks.
+        """
+        is_read = any(not h.is_partial and not h.unlisted for h in self.held)
+        if not state.incomplete or is_read or not any(h.is_partial for h in self.held):
+            return None
+        told = {(notice.node_id, notice.incarnation) for _, notice in view.under(PreemptionNotice)}
+        if any((n.node_id, n.incarnation) in told for n in newest.active):
+            return state.incomplete[0]
+        in_files = (key for key in state.incomplete if any(c.place == "durable" for c in self.stock.copies[key]))
+        return next(in_files, None)
+
+    def newest_in_part(self) -> tuple[int, int] | None:
+        """Return the newest state of which each vault with any state has a part. A silent one may have the rest."""
+        held = [found for h in self.held if (found := [c for c in h.copies if c.place == "memory" and c.finite])]
+        keys = [{copy.key for copy in copies} for copies in held]
+        return next((key for key in newest_first(held[0] if held else ()) if all(key in each for each in keys)), None)
 
     @staticmethod
     def of(view: View) -> Known:
@@ -134,28 +155,6 @@ def unknown(view: View, known: Known) -> dict[str, str]:
     if not found and known.is_partial:
         return {view.deciding_order()[0]: "has not read the files of all ranks"}
     return found
-
-
-def newer_in_files(view: View, newest: Plan, known: Known, state: Resume) -> Key | None:
-    """Return a state newer than ``state`` that files may complete which no vault of a large run has read.
-
-    A lost host usually leaves an incomplete step in memory, and the whole directory is slow to read. So a step counts
-    only if other ranks have it in files, or if a node was told to end, because that node writes its own ranks.
-    """
-    is_read = any(not h.is_partial and not h.unlisted for h in known.held)
-    if not state.incomplete or is_read or not any(h.is_partial for h in known.held):
-        return None
-    told = {(notice.node_id, notice.incarnation) for _, notice in view.under(PreemptionNotice)}
-    if any((n.node_id, n.incarnation) in told for n in newest.active):
-        return state.incomplete[0]
-    return next((key for key in state.incomplete if any(c.place == "durable" for c in known.stock.copies[key])), None)
-
-
-def newest_in_part(known: Known) -> tuple[int, int] | None:
-    """Return the newest state of which each vault that has reported any has a part. A silent one may have the rest."""
-    held = [found for h in known.held if (found := [c for c in h.copies if c.place == "memory" and c.finite])]
-    keys = [{copy.key for copy in copies} for copies in held]
-    return next((key for key in newest_first(held[0] if held else ()) if all(key in each for each in keys)), None)
 
 
 def is_inherited(view: View, newest: Plan, made: int) -> bool:

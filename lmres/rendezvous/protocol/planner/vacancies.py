@@ -29,11 +29,6 @@ class Vacancy:
     failure_class: Recorded = "drain"
     cause: Cause | None = None
 
-    @property
-    def wanted(self) -> bool:
-        """Return whether a person or a scheduler asked for this replacement."""
-        return self.failure_class == "drain"
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlotChanges:
@@ -52,7 +47,7 @@ class SlotChanges:
     @property
     def is_wanted(self) -> bool:
         """Return whether a person or a scheduler asked for one of the replacements."""
-        return any(v.wanted for v in self.filled)
+        return any(v.failure_class == "drain" for v in self.filled)
 
     @property
     def wish(self) -> str:
@@ -98,7 +93,11 @@ def merged(found: Iterable[Vacancy]) -> list[Vacancy]:
 def missing(view: View, newest: Plan, witnesses: list[blame.FaultWitness]) -> list[Vacancy]:
     """Return the slots whose node has gone, is unfit, or is to be drained or replaced."""
     unfit = {w.cause.node_id: w.cause for w in witnesses if not w.fit}
-    replaced, swapped, found = to_be_replaced(view, newest), _to_be_swapped(view, newest), []
+    replaced, slots, found = to_be_replaced(view, newest), {n.node_id: n.slot for n in newest.active}, []
+    # If it is not known which of two is wrong, a standby takes the higher slot. Its node is not quarantined.
+    undecided = (e.cause for e in view.evidence(newest.generation) if e.evict and not e.attributed)
+    suspects = ({s.node_id for s in cause.suspects} & slots.keys() for cause in undecided)
+    swapped = {max(nodes, key=slots.__getitem__) for nodes in suspects if len(nodes) > 1}
     for node in newest.active:
         name, hold = node.node_id, view.hold(node.node_id)
         if not name:
@@ -121,17 +120,6 @@ def missing(view: View, newest: Plan, witnesses: list[blame.FaultWitness]) -> li
         elif name in swapped:
             found.append(Vacancy(node, "to find out which of two replicas is wrong", failure_class="silent_corruption"))
     return found
-
-
-def _to_be_swapped(view: View, newest: Plan) -> set[str]:
-    """Return the nodes whose slot a standby takes as a third opinion, if it is not known which of two is wrong.
-
-    That is the node with the higher slot. It is not quarantined, because it may be right.
-    """
-    slots = {n.node_id: n.slot for n in newest.active}
-    undecided = (e.cause for e in view.evidence(newest.generation) if e.evict and not e.attributed)
-    suspects = ({s.node_id for s in cause.suspects} & slots.keys() for cause in undecided)
-    return {max(nodes, key=slots.__getitem__) for nodes in suspects if len(nodes) > 1}
 
 
 def to_be_replaced(view: View, newest: Plan) -> dict[str, Cause]:
