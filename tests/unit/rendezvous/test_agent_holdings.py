@@ -176,7 +176,7 @@ def test_a_late_agent_reports_its_vaults_address_and_later_its_holdings(engine: 
     c.now_ms = a.now_ms
     c.see(holdings=Holdings(node_id="c", incarnation="?", generation=0, address="addr-c", port=7))
     let(a, b, c, ms=500)
-    held = a.agent.view.holdings()["c"][1]
+    held = said_by(a, c)
     assert (held.incarnation, held.address, held.port, held.copies) == ("c.1", "addr-c", 7, ())
     crash(b)
     let_tell([a, b], ms=750)
@@ -205,7 +205,9 @@ def test_a_report_made_while_the_group_forms_does_not_count_afterwards(engine: S
 
 def said_by(node: Node, asked: Node) -> Holdings:
     """Return the newest report of another node that ``node`` has read."""
-    return node.agent.view.holdings()[asked.name][1]
+    held = node.agent.view.get(Holdings, asked.name)
+    assert held is not None
+    return held
 
 
 def test_holdings_from_before_the_group_formed_are_not_repeated_without_need_but_withdrawn(engine: StoreEngine) -> None:
@@ -235,8 +237,8 @@ def test_all_agents_learn_the_address_of_a_restarted_vault(engine: StoreEngine) 
     for port in (4001, 4002):
         b.see(holdings=Holdings(node_id="b", incarnation="any", generation=0, address="10.0.0.2", port=port))
         let(*nodes, ms=750)
-        _, said = a.agent.view.holdings()["b"]
+        said = said_by(a, b)
         assert (said.port, said.generation, said.copies) == (port, 0, ())
-    revision = a.agent.view.holdings()["b"][0]
+    revision = a.agent.view.revision_of(Holdings, "b")
     let(*nodes, ms=2000)
-    assert a.agent.view.holdings()["b"][0] == revision, "it is told once"
+    assert a.agent.view.revision_of(Holdings, "b") == revision, "it is told once"

@@ -47,7 +47,7 @@ def test_a_standby_learns_where_its_state_is_from_one_report(recovered: Run) -> 
     slot = plan.slot_of(agent.me.node_id, agent.me.incarnation)
     holder = plan.active[slot + 32].node_id
     assert RACK <= slot < 2 * RACK and plan.recovery_source[str(slot)] == "peer"
-    assert set(agent.view.holdings()) == {agent.me.node_id, holder}
+    assert {held.node_id for _, held in agent.view.under(Holdings)} == {agent.me.node_id, holder}
     vault_plan = vault_plan_of(plan, slot, agent.view)
     order = preparation(vault_plan, local_world_size=RANKS)
     assert [source.node_id for source in order.sources] == [holder]

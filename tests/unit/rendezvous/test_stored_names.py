@@ -81,7 +81,7 @@ def test_leases_keep_their_tag_and_their_key():
         (
             HangReport,
             "Sighting",
-            {"generation": 1, "number": 1, "alarm": True, "timeout_ms": 5, "workers": [], "auto": False},
+            {"generation": 1, "number": 1, "alarm": True, "timeout_ms": 5, "auto": False},
         ),
     ],
 )

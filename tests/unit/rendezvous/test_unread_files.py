@@ -56,7 +56,7 @@ def test_the_older_step_is_restored_if_the_directory_does_not_answer() -> None:
     for node in (a, b):
         node.starts()
     let(a, c, ms=TIMEOUT + 1000)
-    held: Holdings = without_b(*MEMORY, files="0@100/1").view.holdings()["a"][1]
+    held = without_b(*MEMORY, files="0@100/1").view.get(Holdings, "a")
     a.see(holdings=replace(held, is_partial=False, unlisted="no answer yet"))
     c.see(holdings=replace(held, node_id="c", copies=()))
     let(a, c, ms=FILES_MS - 2000, step_ms=500)
