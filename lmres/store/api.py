@@ -6,11 +6,17 @@ writes. A key remembers the revision of its creation and of its last change. Rev
 The protocol needs only one kind of request, the transaction: compare revisions, then write and read in one atomic step.
 Waiting for a change only saves time; correctness never depends on it.
 
+The *areas* are the folders directly below a run's folder, such as ``/lmres/RUN/ctl/``. Agents ask for the changes of an
+area with each heartbeat. So every type of store answers that at a cost that depends only on these changes, and not on
+the number of keys or on the writes to other areas.
+
 Source: etcd v3 API (KV.Txn, RangeRequest.min_mod_revision, Watch).
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
 from typing import Protocol, TypeAlias
 
 import msgspec
@@ -21,6 +27,11 @@ MAX_KEY_BYTES = 1024
 MAX_VALUE_BYTES = 1 << 20
 MAX_TXN_OPS = 128
 """etcd's default ``--max-txn-ops``."""
+_AREA = re.compile(rf"{ROOT}/[^/]+/[^/]+/")
+MARKERS = "written"
+"""The area in which etcd's client notes the last write to each other area. No read returns its keys."""
+_NOT_FOLLOWED = ("/lease/", "/posted/", "/quorum/", f"/{MARKERS}/")
+"""These are read by key or as a whole."""
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True):
@@ -97,6 +108,22 @@ class TxnResult(_Record, frozen=True, kw_only=True):
     reads: tuple[tuple[StoreEntry, ...], ...] = ()
 
 
+def area_of(key: str) -> str:
+    """Return the area of a key, or that of all keys with a prefix. Empty if there is none."""
+    found = _AREA.match(key)
+    return found[0] if found else ""
+
+
+def is_followed(prefix: str) -> bool:
+    """Return whether this prefix is an area whose changes agents ask for."""
+    return _AREA.fullmatch(prefix) is not None and not prefix.endswith(_NOT_FOLLOWED)
+
+
+def followed_areas(ops: Iterable[Op]) -> list[str]:
+    """Return the followed areas in which these operations put a key."""
+    return sorted(filter(is_followed, {area_of(op.key) for op in ops if isinstance(op, Put)}))
+
+
 class Store(Protocol):
     """One connection to a store. Each thread needs its own: see ``clone``.
 
@@ -109,22 +136,18 @@ class Store(Protocol):
         Raises StoreUnavailable if no answer comes in time (the outcome is unknown), StoreRefused if no process
         listens, and StoreProtocolError if the other side is not a store of this package.
         """
-        ...
 
     def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
         """Wait for a change, after the revision, of a key with one of the prefixes.
 
         Returns False if there is none in time. Raises the same errors as ``transact``.
         """
-        ...
 
     def clone(self) -> Store:
         """Open a second, independent connection to the same store."""
-        ...
 
     def close(self) -> None:
         """Close the connection. An unfinished call in another thread raises StoreUnavailable."""
-        ...
 
 
 class StoreClient(Store, Protocol):
@@ -132,21 +155,16 @@ class StoreClient(Store, Protocol):
 
     def connect_probe(self, *, timeout_ms: int) -> None:
         """Return if the store answers now, else raise the errors of ``transact``."""
-        ...
 
     def is_cut_off(self, *, timeout_ms: int) -> bool:
         """Return whether the store may work for others, although it does not answer here: its hosts, or with etcd most
         of them, can not be reached. A host that can be reached but does not answer requests serves no others."""
-        ...
 
     def bye(self, *, timeout_ms: int) -> None:
         """Tell the store that this client will not return, and close. Never raises."""
-        ...
 
     def clone(self) -> StoreClient:
         """See ``Store``."""
-        ...
 
     def local_address(self) -> str | None:
         """Return this host's address on the current connection, or None if there is none."""
-        ...

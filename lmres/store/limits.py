@@ -10,8 +10,6 @@ store. They bound the memory and the traffic that one client can cause.
 
 from __future__ import annotations
 
-from typing import NoReturn
-
 from lmres.errors import StoreError
 from lmres.store.api import (
     MAX_KEY_BYTES,
@@ -24,8 +22,8 @@ from lmres.store.api import (
     Put,
     Range,
     Txn,
+    followed_areas,
 )
-from lmres.store.areas import followed_areas
 
 MAX_TXN_BYTES = 16 << 20
 """Keys and values of all operations of a transaction."""
@@ -40,20 +38,16 @@ class TxnRejected(StoreError):
 
 def check_txn(txn: Txn) -> None:
     """Raise TxnRejected if the transaction breaks a limit."""
-    for name, count in (
-        ("compares", len(txn.compares)),
-        ("success", _op_count(txn.success)),
-        ("failure", _op_count(txn.failure)),
-    ):
+    counts = {"compares": len(txn.compares), "success": _op_count(txn.success), "failure": _op_count(txn.failure)}
+    for name, count in counts.items():
         if count > MAX_TXN_OPS:
             raise TxnRejected(
                 f"the transaction has {count} entries in {name}, at most {MAX_TXN_OPS} are allowed: split it"
             )
-    size = 0
+    size = _branch_bytes(txn.success) + _branch_bytes(txn.failure)
     for compare in txn.compares:
         size += _key_bytes(compare.key)
         _check_revision(compare.mod_revision, f"compare of {compare.key!r}")
-    size += _branch_bytes(txn.success) + _branch_bytes(txn.failure)
     if size > MAX_TXN_BYTES:
         raise TxnRejected(f"the transaction has {size} bytes, at most {MAX_TXN_BYTES} are allowed: split it")
 
@@ -79,7 +73,6 @@ def _op_count(ops: tuple[Op, ...]) -> int:
 def _branch_bytes(ops: tuple[Op, ...]) -> int:
     size = 0
     put: set[str] = set()
-    deleted: list[str] = []
     for op in ops:
         match op:
             case Put():
@@ -87,35 +80,22 @@ def _branch_bytes(ops: tuple[Op, ...]) -> int:
                     raise TxnRejected(f"key {op.key!r} is put twice in one transaction, once is allowed")
                 put.add(op.key)
                 size += _key_bytes(op.key) + _text_bytes(f"value of key {op.key!r}", op.value, MAX_VALUE_BYTES)
-            case Get():
-                size += _key_bytes(op.key)
-            case Delete():
+            case Get() | Delete():
                 size += _key_bytes(op.key)
             case DeletePrefix():
-                deleted.append(op.prefix)
                 size += _text_bytes("prefix", op.prefix, MAX_KEY_BYTES)
             case Range():
                 size += _text_bytes("prefix", op.prefix, MAX_KEY_BYTES)
                 _check_revision(op.min_mod_revision, f"range of {op.prefix!r}")
-            case _:
-                unreachable(op)
     for op in ops:
         if isinstance(op, Delete) and op.key in put:
             raise TxnRejected(f"key {op.key!r} is put and also deleted in one transaction, only one write is allowed")
-    for prefix in deleted:
-        for key in sorted(put):
-            if key.startswith(prefix):
-                raise TxnRejected(
-                    f"key {key!r} is put and also deleted (prefix {prefix!r}) in one transaction, "
-                    "only one write of a key is allowed"
-                )
+        if isinstance(op, DeletePrefix) and (covered := [key for key in put if key.startswith(op.prefix)]):
+            raise TxnRejected(
+                f"key {min(covered)!r} is put and also deleted (prefix {op.prefix!r}) in one transaction, "
+                "only one write of a key is allowed"
+            )
     return size
-
-
-def unreachable(value: NoReturn) -> NoReturn:
-    """Replace ``typing.assert_never``, which Python 3.10 lacks: the type checker reports a ``match`` with a missing
-    case."""
-    raise AssertionError(f"case not handled: {value!r}")
 
 
 def _check_revision(revision: int, where: str) -> None:

@@ -5,10 +5,9 @@ from __future__ import annotations
 from lmres.store.address import StoreAddress
 from lmres.store.api import StoreClient
 from lmres.store.etcd.client import EtcdStore
-from lmres.store.signed import SignedStore
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.wire import Role
-from lmres.system.auth import Secret, read_secret
+from lmres.system.auth import read_secret
 
 
 def open_store(address: StoreAddress, *, client_id: str, role: Role = "agent") -> StoreClient:
@@ -16,10 +15,5 @@ def open_store(address: StoreAddress, *, client_id: str, role: Role = "agent") -
     run's secret can not be read."""
     secret = read_secret(address.secret_file)
     if address.type == "etcd":
-        return signed(EtcdStore(address, client_id=client_id, role=role, secret=secret), secret)
+        return EtcdStore(address, client_id=client_id, role=role, secret=secret)
     return TcpStore(address.endpoints[0], client_id=client_id, role=role, secret=secret)
-
-
-def signed(store: StoreClient, secret: Secret | None) -> StoreClient:
-    """Return a store whose records are signed, if the run has a secret."""
-    return store if secret is None else SignedStore(store, secret)

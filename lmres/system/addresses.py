@@ -9,8 +9,6 @@ host's own name resolves to ``127.0.1.1`` on one distribution and to an ``ip6.ar
 * An endpoint is local if one of its addresses belongs to this host. The setting ``is_host`` overrides this.
 * The address given to peers is ``--local-addr``, otherwise the local address of the connection to the store. That
   address is known to have a route to other hosts.
-
-Functions that depend on the system (resolver, interfaces, routes, files) take it as an argument, for tests.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ import logging
 import os
 import re
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -34,8 +32,6 @@ from lmres.errors import ConfigError, StoreUnavailable
 log = logging.getLogger("lmres")
 
 IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
-Lookup: TypeAlias = Callable[[str], Iterable[str]]
-"""Resolves a name to numeric addresses; raises OSError (``socket.gaierror``) when it can not."""
 
 RETRY_FIRST_S: Final = 0.1
 RETRY_MAX_S: Final = 2.0
@@ -45,35 +41,29 @@ MAX_NODE_ID_CHARS: Final = 128
 
 MACHINE_ID_VARIABLE: Final = "LM_RESILIENCY_MACHINE_ID_PATH"
 
-_REVERSE_SUFFIXES: Final = (".ip6.arpa", ".in-addr.arpa")
 _MACHINE_IDS: Final = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 
 
-def default_node_id(hostname: str | None = None, machine_id: str | None = None) -> str:
+def default_node_id() -> str:
     """Return a node id made of host name and machine id. It stays the same after a reboot, so the node keeps its
-    record.
+    record. Raises ConfigError if the user has named a file that holds no id.
 
     Both are needed: containers of one image may share the machine id, and carelessly installed hosts the name.
     """
-    host = socket.gethostname() if hostname is None else hostname
-    machine = _machine_id() if machine_id is None else machine_id
+    host, given = socket.gethostname(), os.environ.get(MACHINE_ID_VARIABLE)
+    if given:
+        path = Path(os.path.expanduser(given))  # noqa: PTH111 - pathlib raises for an unknown user
+        machine = _first_line(path) if os.path.isfile(path) else ""  # noqa: PTH113
+        if not machine:
+            raise ConfigError(
+                f"{MACHINE_ID_VARIABLE}: found {given!r}; allowed: a readable file whose first line identifies this "
+                "machine. Correct the path, or unset the variable"
+            )
+    else:
+        machine = next(filter(None, map(_first_line, _MACHINE_IDS)), "")
     digest = hashlib.sha256(f"{host}\0{machine}".encode(errors="replace")).hexdigest()[:8]
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", host.split(".", 1)[0]).strip("-") or "node"
     return f"{name[: MAX_NODE_ID_CHARS - 9]}-{digest}"
-
-
-def _machine_id() -> str:
-    """Raises ConfigError if the user has named a file that holds no id."""
-    given = os.environ.get(MACHINE_ID_VARIABLE)
-    if not given:
-        return next(filter(None, map(_first_line, _MACHINE_IDS)), "")
-    path = Path(os.path.expanduser(given))  # noqa: PTH111 - pathlib raises for an unknown user
-    if not (os.path.isfile(path) and (found := _first_line(path))):  # noqa: PTH113
-        raise ConfigError(
-            f"{MACHINE_ID_VARIABLE}: found {given!r}; allowed: a readable file whose first line identifies this "
-            "machine. Correct the path, or unset the variable"
-        )
-    return found
 
 
 @functools.cache
@@ -90,12 +80,8 @@ def boot_name() -> str:
 def local_addresses() -> frozenset[str]:
     """Return the numeric addresses of this host's interfaces, without ``%scope``."""
     families = {socket.AF_INET, socket.AF_INET6}
-    return frozenset(
-        _plain(entry.address)
-        for entries in psutil.net_if_addrs().values()
-        for entry in entries
-        if entry.family in families
-    )
+    entries = (entry for entries in psutil.net_if_addrs().values() for entry in entries)
+    return frozenset(_plain(entry.address) for entry in entries if entry.family in families)
 
 
 def parse_address(text: str) -> IpAddress | None:
@@ -114,13 +100,7 @@ def system_lookup(name: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(_plain(str(entry[4][0])) for entry in found))
 
 
-def resolve(
-    host: str,
-    *,
-    timeout_s: float,
-    lookup: Lookup = system_lookup,
-    sleep: Callable[[float], None] = tenacity.nap.sleep,
-) -> tuple[str, ...]:
+def resolve(host: str, *, timeout_s: float) -> tuple[str, ...]:
     """Return the numeric addresses of a host. While its name does not resolve, try again for ``timeout_s`` seconds.
 
     One lookup takes as long as the system's resolver allows (usually 5 to 20 s), so the function may return that much
@@ -128,13 +108,6 @@ def resolve(
     """
     if parse_address(host) is not None:
         return (host.strip("[]"),)
-
-    def attempt() -> tuple[str, ...]:
-        try:
-            return tuple(lookup(host))
-        except UnicodeError as error:
-            # The codec for international names rejects empty and overlong labels.
-            raise ConfigError(f"{host!r} is no host name: {error}; correct it") from error
 
     def log_once(state: tenacity.RetryCallState) -> None:
         if state.attempt_number == SAY_AFTER_TRIES:
@@ -145,10 +118,11 @@ def resolve(
         retry=tenacity.retry_if_exception_type(OSError) | tenacity.retry_if_result(lambda found: not found),
         wait=tenacity.wait_random_exponential(multiplier=RETRY_FIRST_S, max=RETRY_MAX_S),
         stop=tenacity.stop_before_delay(timeout_s),
-        sleep=sleep,
     )
     try:
-        return retrying(attempt)
+        return retrying(system_lookup, host)
+    except UnicodeError as error:  # the codec for international names rejects empty and overlong labels
+        raise ConfigError(f"{host!r} is no host name: {error}; correct it") from error
     except tenacity.RetryError as error:
         last = error.last_attempt.exception()
         raise StoreUnavailable(
@@ -157,17 +131,13 @@ def resolve(
         ) from last
 
 
-def is_local_endpoint(addresses: Iterable[str], *, override: bool | None, local: frozenset[str] | None = None) -> bool:
+def is_local_endpoint(addresses: Iterable[str], *, override: bool | None) -> bool:
     """Return whether one of the endpoint's addresses belongs to this host. ``override`` (``is_host``) wins if given."""
     if override is not None:
         return override
-    ours = {parse_address(text) for text in (local_addresses() if local is None else local)}
-    for text in addresses:
-        address = parse_address(text)
-        # All of 127.0.0.0/8 is local, although interfaces list only 127.0.0.1.
-        if address is not None and (address.is_loopback or address in ours):
-            return True
-    return False
+    ours = set(map(parse_address, local_addresses())) - {None}
+    # All of 127.0.0.0/8 is local, although interfaces list only 127.0.0.1.
+    return any(is_loopback(text) or parse_address(text) in ours for text in addresses)
 
 
 def is_loopback(text: str) -> bool:
@@ -180,12 +150,12 @@ def means_loopback(host: str) -> bool:
     return is_loopback(host) or host.lower().rstrip(".") in {"localhost", "localhost.localdomain", "ip6-localhost"}
 
 
-def current_addresses(host: str, lookup: Lookup = system_lookup) -> tuple[str, ...]:
+def current_addresses(host: str) -> tuple[str, ...]:
     """Return the addresses of a host, none if its name does not resolve now."""
     if parse_address(host) is not None:
         return (host.strip("[]"),)
     try:
-        return tuple(lookup(host))
+        return system_lookup(host)
     except (OSError, UnicodeError):
         return ()
 
@@ -216,21 +186,13 @@ def route_address(family: socket.AddressFamily) -> str | None:
         return None
 
 
-def advertised_address(
-    *,
-    local_addr: str | None,
-    endpoint_host: str,
-    connected_address: str,
-    local: frozenset[str] | None = None,
-    lookup: Lookup = system_lookup,
-    route: Callable[[socket.AddressFamily], str | None] = route_address,
-) -> str:
+def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_address: str) -> str:
     """Return the address by which peers reach this host.
 
     ``local_addr`` is the user's choice, ``connected_address`` the local address of the connection to the store. Raises
     ConfigError if ``local_addr`` can not be used.
     """
-    if local_addr is not None and (chosen := _chosen(local_addr, lookup)) is not None:
+    if local_addr is not None and (chosen := _chosen(local_addr)) is not None:
         return chosen
     connected = parse_address(connected_address)
     endpoint = parse_address(endpoint_host)
@@ -242,10 +204,17 @@ def advertised_address(
         raise ConfigError(f"found {connected_address!r} as this host's address, not a numeric one; give --local-addr")
     if not connected.is_loopback:
         return str(connected)
-    return _routable(connected, local_addresses() if local is None else local, route)
+    # This is the host of the store, and its own name resolves to 127.0.1.1. Peers need another address of that family.
+    ours = filter(None, map(parse_address, local_addresses()))
+    candidates = [address for address in ours if address.version == connected.version and not address.is_loopback]
+    routed = parse_address(route_address(socket.AF_INET if connected.version == 4 else socket.AF_INET6) or "")
+    if routed in candidates:
+        return str(routed)
+    # A host that has only loopback has no peers on other hosts.
+    return str(min(candidates, key=lambda address: (address.is_link_local, int(address)), default=connected))
 
 
-def _chosen(local_addr: str, lookup: Lookup) -> str | None:
+def _chosen(local_addr: str) -> str | None:
     """Return None for a name that leads to loopback only here: this host would listen where peers do not call."""
     address = parse_address(local_addr)
     if address is not None:
@@ -255,7 +224,7 @@ def _chosen(local_addr: str, lookup: Lookup) -> str | None:
     if is_reverse_name(local_addr):
         raise ConfigError(f"--local-addr: found {local_addr!r}, a name for reverse lookups; give the address")
     try:
-        found = tuple(lookup(local_addr))
+        found = system_lookup(local_addr)
     except (OSError, UnicodeError) as error:
         raise ConfigError(
             f"--local-addr: found {local_addr!r}, which does not resolve ({error}); give a numeric "
@@ -266,27 +235,9 @@ def _chosen(local_addr: str, lookup: Lookup) -> str | None:
     return local_addr if means_loopback(local_addr) or not is_loopback(found[0]) else None
 
 
-def _routable(loopback: IpAddress, local: Iterable[str], route: Callable[[socket.AddressFamily], str | None]) -> str:
-    """Return an address of this host that peers can reach, of the same family as the loopback address.
-
-    It is needed on the host of the store, if its own name resolves to 127.0.1.1: it then connects over loopback.
-    """
-    family = socket.AF_INET if loopback.version == 4 else socket.AF_INET6
-    ours = {address for address in map(parse_address, local) if address is not None}
-    candidates = sorted(
-        (address for address in ours if address.version == loopback.version and not address.is_loopback),
-        key=lambda address: (address.is_link_local, int(address)),
-    )
-    routed = parse_address(route(family) or "")
-    if routed is not None and routed in candidates:
-        return str(routed)
-    # A host that has only loopback has no peers on other hosts.
-    return str(candidates[0]) if candidates else str(loopback)
-
-
 def is_reverse_name(name: str) -> bool:
     """Return whether a name belongs to the trees for reverse lookups. Such names have no address."""
-    return name.lower().rstrip(".").endswith(_REVERSE_SUFFIXES)
+    return name.lower().rstrip(".").endswith((".ip6.arpa", ".in-addr.arpa"))
 
 
 def _plain(address: str) -> str:

@@ -80,11 +80,7 @@ def limit_hits(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
 
 def groups(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[tuple[Path, int]]:
     """Yield the folder and version of each group of this process for a controller, the innermost group first."""
-    try:
-        lines = membership.read_text().splitlines()
-    except OSError:
-        return
-    for line in lines:
+    for line in _text(membership).splitlines():
         hierarchy, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
         if hierarchy == "0" and not controllers:
@@ -102,18 +98,18 @@ def groups(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) ->
 
 def number(path: Path) -> int | None:
     """Read a whole number from a file. Returns None if there is none."""
-    try:
-        text = path.read_text().strip()
-    except OSError:
-        return None
+    text = _text(path).strip()
     return int(text) if text.isdecimal() else None
 
 
 def fields(path: Path) -> dict[str, int]:
     """Read a file with a name and a number in each line."""
-    try:
-        lines = path.read_text().splitlines()
-    except OSError:
-        return {}
-    pairs = (line.split() for line in lines)
+    pairs = (line.split() for line in _text(path).splitlines())
     return {p[0]: int(p[1]) for p in pairs if len(p) == 2 and p[1].isdecimal()}
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text()
+    except OSError:
+        return ""

@@ -6,6 +6,7 @@ agent, although it has a session of its own.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -71,7 +72,7 @@ def _ancestors() -> list[Ancestor]:
     """Return the processes above this one, up to the first that is of no known kind or can not be read."""
     found: list[Ancestor] = []
     child = psutil.Process()
-    try:
+    with contextlib.suppress(psutil.Error, OSError):  # a process has just ended, or belongs to another user
         while child.ppid() != 0:
             parent = psutil.Process(child.ppid())
             # The kernel names a script's process after the script; its command line begins with the shell.
@@ -90,6 +91,4 @@ def _ancestors() -> list[Ancestor]:
                 )
             )
             child = parent
-    except (psutil.Error, OSError):  # a process has just ended, or belongs to another user
-        pass
     return found

@@ -40,12 +40,6 @@ def signals_blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _environment() -> dict[str, str]:
-    """Return the environment for a process in another working directory."""
-    paths = {name: value for name, value in os.environ.items() if _PATH_VARIABLE.fullmatch(name)}
-    return {**os.environ, **{name: str(Path(path).absolute()) for name, path in paths.items() if os.path.lexists(path)}}
-
-
 def start_detached(
     module: str,
     arguments: Sequence[str],
@@ -62,36 +56,28 @@ def start_detached(
     ``libraries``: the installed packages that the module needs. ``oom_score``: a constant of
     ``lmres.system.oom_score``. ``imports_any``: it also needs packages that are not known here. Raises OSError.
     """
-    roots = {str(Path(file).resolve().parent.parent): None for file in map(_file_of, libraries)}
+    roots = {str(Path(str(library.__file__)).resolve().parent.parent): None for library in libraries}
     if imports_any:
         roots |= {str(Path(root).absolute()): None for root in sys.path[1:]}  # the first is the folder of the program
     # These folders come last, so that no module in them hides a module of the standard library.
     code = f"import sys; sys.path.extend({[_ROOT, *roots]!r}); from {module} import main; main(sys.argv[1:])"
-    try:
-        log_fd = os.open(log_path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            with signals_blocked():
-                process = subprocess.Popen(
-                    [sys.executable, "-S", "-c", code, *arguments],
-                    stdin=subprocess.DEVNULL,
-                    stdout=log_fd,
-                    stderr=log_fd,
-                    cwd="/",
-                    env=_environment(),
-                    pass_fds=(listener.fileno(),),
-                    start_new_session=True,
-                )
-        finally:
-            os.close(log_fd)
-        set_score(process.pid, oom_score)
-        return process
-    finally:
-        listener.close()
-
-
-def _file_of(library: ModuleType) -> str:
-    assert library.__file__ is not None
-    return library.__file__
+    # The process has another working directory.
+    paths = {name: path for name, path in os.environ.items() if _PATH_VARIABLE.fullmatch(name)}
+    absolute = {name: str(Path(path).absolute()) for name, path in paths.items() if os.path.lexists(path)}
+    flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
+    with listener, open(os.open(log_path, flags, 0o600), "ab") as log_file, signals_blocked():
+        process = subprocess.Popen(
+            [sys.executable, "-S", "-c", code, *arguments],
+            stdin=subprocess.DEVNULL,
+            stdout=log_file,
+            stderr=log_file,
+            cwd="/",
+            env=os.environ | absolute,
+            pass_fds=(listener.fileno(),),
+            start_new_session=True,
+        )
+    set_score(process.pid, oom_score)
+    return process
 
 
 def begin(listener_fd: int, *, files: int) -> socket.socket:

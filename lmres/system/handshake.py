@@ -94,8 +94,13 @@ class Handshake:
         if not data:
             raise ConnectionError("the other end closed the connection during the handshake")
         while data and self.missing:
-            self._received, data = self._received + data[: self.missing], data[self.missing :]
-            if self._expected:
+            piece, data = data[: self.missing], data[self.missing :]
+            self._received += piece
+            if not self._expected:
+                self._check_preamble()
+            if len(piece) < self.missing:
+                self.missing -= len(piece)
+            elif self._expected:
                 self._read_proof()
             else:
                 self._read_hello()
@@ -117,10 +122,6 @@ class Handshake:
             raise
 
     def _read_hello(self) -> None:
-        self._check_preamble()
-        if len(self._received) < len(self._hello):
-            self.missing = len(self._hello) - len(self._received)
-            return
         theirs, self._received = self._received[-_FIELD_BYTES:], b""
         if self._listens:
             self._output += self._hello
@@ -156,9 +157,6 @@ class Handshake:
         )
 
     def _read_proof(self) -> None:
-        if len(self._received) < _FIELD_BYTES:
-            self.missing = _FIELD_BYTES - len(self._received)
-            return
         is_right = hmac.compare_digest(self._received, self._expected)
         if self._listens:
             self._output += self._proof if is_right else _ZEROS

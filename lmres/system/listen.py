@@ -31,22 +31,15 @@ def bind_free(sock: socket.socket, address: str, ports: Ports) -> None:
     With SO_REUSEADDR it would also get a port that another agent has reserved and that nobody listens on yet. So that
     is tried only if all others are taken: a closed connection keeps its port for a minute.
     """
-    try:
-        _bind_first(sock, address, ports)
-    except OSError as error:
-        if error.errno != errno.EADDRINUSE:
-            raise
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        _bind_first(sock, address, ports)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-
-
-def _bind_first(sock: socket.socket, address: str, ports: Ports) -> None:
     first, last = ports
-    for port in random.sample(range(first, last + 1), last - first + 1):  # agents that start together rarely collide
-        try:
-            return sock.bind((address, port))
-        except OSError as error:
-            if error.errno != errno.EADDRINUSE:
-                raise
+    for may_reuse in (0, 1):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, may_reuse)
+        for port in random.sample(range(first, last + 1), last - first + 1):  # agents start together, and would collide
+            try:
+                sock.bind((address, port))
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                return
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
     raise OSError(errno.EADDRINUSE, f"no port from {first} to {last} is free (ports)")

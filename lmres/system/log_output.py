@@ -40,7 +40,12 @@ def say(line: str, descriptor: int = 2, *, level: str = "warning") -> None:
     if line.startswith(_OURS) and tell_agent(line.removeprefix(_OURS), level):
         return
     rest = line.encode(errors="backslashreplace") + b"\n"
-    own = _opened_again(descriptor)
+    own = None
+    try:
+        if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+            own = _open(f"/proc/self/fd/{descriptor}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError:
+        pass  # it is closed, or the pipe of another user
     target = descriptor if own is None else own
     room = select.poll()
     try:
@@ -52,13 +57,3 @@ def say(line: str, descriptor: int = 2, *, level: str = "warning") -> None:
     finally:
         if own is not None:
             os.close(own)
-
-
-def _opened_again(descriptor: int) -> int | None:
-    """Return a non-blocking descriptor for the same pipe. None if it is no pipe, or that of another user."""
-    try:
-        if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
-            return _open(f"/proc/self/fd/{descriptor}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-    except OSError:
-        pass
-    return None

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import opcode
 import re
-from types import TracebackType
 
 from lmres.errors import ConfigError, InternalError, LmresError, ProgramError
 from lmres.system.classes import subclasses
@@ -51,7 +50,11 @@ def as_own(error: BaseException) -> LmresError:
 
 
 def _judge(error: BaseException) -> LmresError | None:
-    trace = _raising(error.__traceback__)
+    trace, entry = None, error.__traceback__
+    while entry is not None:
+        if entry.tb_frame.f_code.co_name != "__getattr__":  # for a missing attribute, the frame that has asked counts
+            trace = entry
+        entry = entry.tb_next
     if trace is None or isinstance(error, _NEVER_OURS):
         return None
     module = trace.tb_frame.f_globals.get("__name__")
@@ -69,16 +72,6 @@ def _judge(error: BaseException) -> LmresError | None:
         case _:
             passes_on = isinstance(error, RuntimeError)
     return None if passes_on else as_own(error)
-
-
-def _raising(trace: TracebackType | None) -> TracebackType | None:
-    """Return the innermost entry. For a missing attribute that is the one that has asked for it."""
-    found = None
-    while trace is not None:
-        if trace.tb_frame.f_code.co_name != "__getattr__":
-            found = trace
-        trace = trace.tb_next
-    return found
 
 
 def _is_wrong_call_of_ours(error: BaseException) -> bool:

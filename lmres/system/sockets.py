@@ -12,16 +12,16 @@ Rules:
 
 from __future__ import annotations
 
-import concurrent.futures
 import contextlib
 import ipaddress
-import queue
 import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
-from typing import TypeAlias
+from functools import partial
+from typing import TypeVar
 
 from lmres.errors import StoreRefused, StoreUnavailable
 
@@ -31,12 +31,11 @@ KEEPALIVE_INTERVAL_S = 5
 KEEPALIVE_PROBES = 3
 """The connection to a dead host ends after 15 + 3 * 5 = 30 s. Until then the store's process stays for it."""
 _LOOKUP_POLL_S = 0.05
+_T = TypeVar("_T")
 
 
 class Deadline:
     """A point in time on the local monotonic clock."""
-
-    __slots__ = ("_end_s", "timeout_ms")
 
     def __init__(self, timeout_ms: int) -> None:
         self.timeout_ms = timeout_ms
@@ -66,16 +65,20 @@ class SocketAddress:
         return f"{self.address[0]} port {self.address[1]}"
 
 
-_Answer: TypeAlias = "concurrent.futures.Future[tuple[SocketAddress, ...]]"
-_lookups: dict[tuple[str, int], _Answer] = {}
+_lookups: dict[tuple[str, int], Future[tuple[SocketAddress, ...]]] = {}
 """Those that run, or whose answer nobody has read yet."""
 _lookups_lock = threading.Lock()
 
 
 class Connection:
-    """A connection of one thread that other threads may end. A subclass opens and uses it."""
+    """A connection of one thread that other threads may end. A subclass opens and uses it.
 
-    def __init__(self) -> None:
+    ``name`` identifies the other end in messages. Drop a connection after its first error, because a late or invalid
+    reply may still arrive on it.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
         self._sock: socket.socket | None = None
         self._aborted = False
 
@@ -103,6 +106,27 @@ class Connection:
         if self._aborted:
             raise StoreUnavailable("the connection was closed")
 
+    def _connect(self, targets: Sequence[SocketAddress], deadline: Deadline) -> socket.socket:
+        try:
+            return connect_any(targets, deadline, self._register)
+        except StoreUnavailable as error:
+            raise type(error)(f"{self._name}: {error}") from error
+
+    @contextlib.contextmanager
+    def _within(self, deadline: Deadline, failure: str) -> Iterator[socket.socket]:
+        """Yield the socket for one call that ends by the deadline. ``failure`` says what then has not happened."""
+        assert self._sock is not None
+        try:
+            self._sock.settimeout(deadline.must_left_s(f"{self._name}: {failure}"))
+            yield self._sock
+        except TimeoutError as error:
+            raise StoreUnavailable(f"{self._name}: {failure} within {deadline.timeout_ms} ms") from error
+        except OSError as error:
+            raise self._failed(error, failure) from error
+
+    def _failed(self, error: OSError, failure: str) -> StoreUnavailable:
+        return StoreUnavailable(f"{self._name}: {failure} ({error.strerror or error})")
+
 
 def keep_alive(sock: socket.socket) -> None:
     """Send small frames without delay, and end the connection to a dead peer after about 30 s."""
@@ -122,55 +146,46 @@ def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event)
     Raises StoreUnavailable if the name has no address or the lookup is late. A retry can succeed: a cluster's name
     service may learn a host's name only when that host is up.
     """
-    if is_ip_address(host):
-        try:
-            return _getaddrinfo(host, port, socket.AI_NUMERICHOST)
-        except OSError as error:  # for example an IPv6 address with an interface that this host lacks
-            raise StoreUnavailable(f"address {host} cannot be used on this host: {error}") from error
-    answer = _begin_lookup(host, port)
-    while not cancelled.is_set():
-        left_s = deadline.must_left_s(f"name {host!r} was not resolved")
-        try:
-            targets = answer.result(min(left_s, _LOOKUP_POLL_S))
-        except concurrent.futures.TimeoutError:
-            continue
-        except (OSError, UnicodeError) as error:
-            _end_lookup(host, port, answer)
-            raise StoreUnavailable(
-                f"name {host!r} cannot be resolved ({error}): check the rendezvous endpoint"
-            ) from error
-        _end_lookup(host, port, answer)
-        return targets
-    raise StoreUnavailable(f"the connection was closed during the lookup of name {host!r}")
-
-
-def _begin_lookup(host: str, port: int) -> _Answer:
-    """Return the answer that a thread will give, also if it began for an earlier call."""
+    try:
+        ipaddress.ip_address(host)
+        return _getaddrinfo(host, port, socket.AI_NUMERICHOST)
+    except OSError as error:  # for example an IPv6 address with an interface that this host lacks
+        raise StoreUnavailable(f"address {host} cannot be used on this host: {error}") from error
+    except ValueError:  # it is a name
+        pass
     with _lookups_lock:
-        answer = _lookups.get((host, port))
-        if answer is not None:
-            return answer
-        answer = _lookups[host, port] = concurrent.futures.Future()
+        if (host, port) not in _lookups:
+            _lookups[host, port] = _in_thread(partial(_getaddrinfo, host, port, 0))
+        answer = _lookups[host, port]
+    while not cancelled.is_set() and not answer.done():
+        wait([answer], min(deadline.must_left_s(f"name {host!r} was not resolved"), _LOOKUP_POLL_S))
+    if cancelled.is_set():
+        raise StoreUnavailable(f"the connection was closed during the lookup of name {host!r}")
+    with _lookups_lock:  # the next call looks the name up again, since it may have another address then
+        if _lookups.get((host, port)) is answer:
+            del _lookups[host, port]
+    try:
+        return answer.result()
+    except (OSError, UnicodeError) as error:
+        raise StoreUnavailable(f"name {host!r} cannot be resolved ({error}): check the rendezvous endpoint") from error
 
-    def resolve() -> None:
+
+def _in_thread(call: Callable[[], _T]) -> Future[_T]:
+    """Start a call that the process does not wait for when it ends."""
+    answer: Future[_T] = Future()
+
+    def run() -> None:
         try:
-            answer.set_result(_getaddrinfo(host, port, 0))
+            answer.set_result(call())
         except BaseException as error:
             answer.set_exception(error)
 
-    threading.Thread(target=resolve, name="lmres-lookup", daemon=True).start()
+    threading.Thread(target=run, name="lmres-network", daemon=True).start()
     return answer
 
 
-def _end_lookup(host: str, port: int, answer: _Answer) -> None:
-    """Let the next call look the name up again, since it may have another address then."""
-    with _lookups_lock:
-        if _lookups.get((host, port)) is answer:
-            del _lookups[host, port]
-
-
 def connect_any(
-    targets: tuple[SocketAddress, ...], deadline: Deadline, on_socket: Callable[[socket.socket], None]
+    targets: Sequence[SocketAddress], deadline: Deadline, on_socket: Callable[[socket.socket], None]
 ) -> socket.socket:
     """Return the first connection that succeeds, trying the addresses in order. Each gets an equal share of the time
     left.
@@ -178,21 +193,16 @@ def connect_any(
     ``on_socket`` gets each socket before it connects, so that another thread can shut it down. Raises StoreRefused if
     an address refused the connection and none timed out, else StoreUnavailable.
     """
-    refused = False
-    timed_out = False
-    reasons: list[str] = []
+    errors: dict[SocketAddress, OSError] = {}
     for index, target in enumerate(targets):
         left_s = deadline.must_left_s(f"no connection to {target}")
         try:
             return _connect(target, left_s / (len(targets) - index), on_socket)
-        except ConnectionRefusedError as error:
-            refused = True
-            reasons.append(f"{target}: {error.strerror or error}")
         except OSError as error:
-            timed_out = timed_out or isinstance(error, TimeoutError)
-            reasons.append(f"{target}: {error.strerror or error}")
-    text = "; ".join(reasons) or "no address"
-    if refused and not timed_out:
+            errors[target] = error
+    text = "; ".join(f"{target}: {error.strerror or error}" for target, error in errors.items()) or "no address"
+    kinds = set(map(type, errors.values()))
+    if ConnectionRefusedError in kinds and TimeoutError not in kinds:
         raise StoreRefused(f"no process listens ({text})")
     raise StoreUnavailable(f"no connection within {deadline.timeout_ms} ms ({text})")
 
@@ -201,34 +211,14 @@ def reached(endpoints: Sequence[tuple[str, int]], timeout_ms: int) -> list[bool]
     """Return for each endpoint whether its host answers in time. Its kernel does so also if no process listens there,
     or if the process is frozen."""
     deadline, never = Deadline(timeout_ms), threading.Event()
-    answers: queue.SimpleQueue[int] = queue.SimpleQueue()
 
-    def call(index: int) -> None:
-        try:
-            connect_any(lookup(*endpoints[index], deadline, never), deadline, lambda _: None).close()
-        except StoreRefused:
-            pass
-        except StoreUnavailable:
-            return
-        answers.put(index)
+    def call(host: str, port: int) -> None:
+        with contextlib.suppress(StoreRefused):
+            connect_any(lookup(host, port, deadline, never), deadline, lambda _: None).close()
 
-    for index in range(len(endpoints)):
-        threading.Thread(target=call, args=(index,), name="lmres-reach", daemon=True).start()
-    found = [False] * len(endpoints)
-    while not all(found):
-        try:
-            found[answers.get(timeout=max(0.0, deadline.left_s()))] = True
-        except queue.Empty:
-            break
-    return found
-
-
-def is_ip_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
+    calls = [_in_thread(partial(call, *endpoint)) for endpoint in endpoints]
+    wait(calls, max(0.0, deadline.left_s()))
+    return [each.done() and each.exception() is None for each in calls]
 
 
 def _connect(target: SocketAddress, timeout_s: float, on_socket: Callable[[socket.socket], None]) -> socket.socket:

@@ -54,7 +54,11 @@ def test_members_of_etcd(ports: dict[str, int], hosts: tuple[str, ...], is_cut_o
 
 def test_a_member_of_etcd_that_starts_late_counts(ports: dict[str, int]) -> None:
     store = client_of(ports["frozen"])
-    store.use_endpoints((("127.0.0.1", ports["frozen"]), ("127.0.0.1", ports["silent"])), members=3)
+    started = [
+        KnownMember(id=n, name=f"lmres-{n}", client_urls=(f"http://127.0.0.1:{n}",))
+        for n in (ports["frozen"], ports["silent"])
+    ]
+    store.follow((*started, KnownMember(id=1, name="lmres-1")))
     assert store.is_cut_off(timeout_ms=TIMEOUT_MS)
 
 

@@ -16,7 +16,7 @@ from lmres.store.address import EtcdAccess
 from lmres.store.api import Compare, Delete, Op, Put, Range, Store, StoreEntry, Txn
 from lmres.store.etcd import changes
 from lmres.store.etcd.http import MemberConnection
-from lmres.store.signed import FOREIGN, SignedStore
+from lmres.store.signed import FOREIGN
 from lmres.system.auth import Secret
 from lmres.system.sockets import Deadline
 from tests.contract.etcd_members import EtcdMember, client_of, running_etcd
@@ -194,8 +194,8 @@ def test_a_watch_that_begins_before_a_compaction_misses_nothing(members, ranges,
 
 @pytest.mark.parametrize("has_watch", [True, False])
 def test_what_other_programs_write_is_read_and_is_not_trusted(members, ranges, tmp_path: Path, has_watch: bool) -> None:
-    client = client_of(members[0].port, prefix=f"/{tmp_path.name}")
-    reader = Reader(SignedStore(client, Secret(b"of this run")))
+    client = client_of(members[0].port, prefix=f"/{tmp_path.name}", secret=Secret(b"of this run"))
+    reader = Reader(client)
     assert reader.read(Put(key=AREA + "own", value="1")) == {"own": "1"}
     (watch,) = client._changes.watches()
     if not has_watch:

@@ -23,7 +23,7 @@ from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.login import Login, ask_for_logins
 from lmres.store.etcd.members import NAME
-from lmres.store.signed import FOREIGN, SignedStore
+from lmres.store.signed import FOREIGN
 from lmres.system.auth import Secret
 from lmres.system.sockets import Deadline
 from tests.contract.etcd_members import (
@@ -198,7 +198,7 @@ def test_bytes_that_others_have_written_are_read_as_a_record_that_is_none(three:
     member.open(Deadline(LONG_MS), threading.Event())
     member.post("/v3/kv/put", msgspec.json.encode({"key": b"/test/bytes", "value": b"\xff{}"}), Deadline(LONG_MS))
     member.close()
-    store = SignedStore(client_of(three[0].port), Secret(b"of this run"))
+    store = client_of(three[0].port, secret=Secret(b"of this run"))
     ((entry,),) = store.transact(Txn(success=(Range(prefix="/bytes"),)), timeout_ms=LONG_MS).reads
     assert entry.value == FOREIGN
     store.close()
@@ -334,7 +334,7 @@ def test_a_full_etcd_is_an_outage_that_names_the_way_out(tmp_path: Path) -> None
 
 
 def test_an_agent_without_the_secret_of_its_run_is_refused(three: list[EtcdMember], tmp_path: Path) -> None:
-    store = SignedStore(client_of(three[0].port, prefix="/lmres"), Secret(b"of this run"))
+    store = client_of(three[0].port, prefix="/lmres", secret=Secret(b"of this run"))
     put = Put(key=Keys(run="run").of(RunConfig), value="{}")
     store.transact(Txn(success=(put,)), timeout_ms=LONG_MS)
     store.close()

@@ -8,7 +8,7 @@ import pytest
 
 from lmres.errors import ConfigError, StoreProtocolError, StoreUnavailable
 from lmres.store.api import Put, Range, Txn
-from lmres.store.signed import FOREIGN, SignedStore
+from lmres.store.signed import FOREIGN, Signer
 from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
 from lmres.system.auth import Secret, make_secret, read_secret
@@ -83,12 +83,12 @@ def test_a_store_that_freezes_during_the_proof_is_only_away(file: Path) -> None:
 
 def test_foreign_records_in_a_shared_store_are_unreadable() -> None:
     shared = MemoryStore()
-    mine, stranger = (SignedStore(shared.clone(), Secret(key)) for key in (b"of this run", b"of another run"))
+    mine, stranger = (Signer(Secret(key)) for key in (b"of this run", b"of another run"))
 
-    def read(store: SignedStore) -> list[str]:
-        return [entry.value for entry in store.transact(READ, timeout_ms=LONG_MS).reads[0]]
+    def read(signer: Signer) -> list[str]:
+        return [entry.value for entry in signer.check(shared.transact(READ, timeout_ms=LONG_MS)).reads[0]]
 
-    assert mine.transact(WRITE, timeout_ms=LONG_MS).succeeded
+    assert shared.transact(mine.sign(WRITE), timeout_ms=LONG_MS).succeeded
     assert read(mine) == ["1"]
     assert read(stranger) == [FOREIGN]
     (signed,) = shared.transact(READ, timeout_ms=LONG_MS).reads[0]

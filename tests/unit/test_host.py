@@ -1,7 +1,10 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -11,20 +14,32 @@ from lmres.system import addresses as host
 from lmres.system.addresses import advertised_address, default_node_id, is_local_endpoint, resolve
 
 LOCAL = frozenset({"127.0.0.1", "::1", "10.0.0.5", "192.168.1.5", "169.254.1.1", "fe80::1", "fd00::5"})
+Lookup = Callable[[str], list[str]]
 
 
 def never(name: str) -> list[str]:
     raise AssertionError(f"{name} was looked up")
 
 
-def no_route(family: socket.AddressFamily) -> None:
-    return None
+def system(*, lookup: Lookup = never, local: frozenset[str] = LOCAL, route: str | None = None) -> Any:
+    """Replace this host's resolver, interfaces and default route in a ``with`` block."""
+    return mock.patch.multiple(
+        host,
+        system_lookup=lambda name: tuple(lookup(name)),
+        local_addresses=lambda: local,
+        route_address=lambda _: route,
+    )
 
 
-def advertised(connected: str, **changes: Any) -> str:
-    """Return the address of a host that has reached ``host-a`` from this one, without a lookup or a default route."""
-    usual = {"local_addr": None, "endpoint_host": "host-a", "local": LOCAL, "lookup": never, "route": no_route}
-    return advertised_address(connected_address=connected, **(usual | changes))
+def advertised(connected: str, endpoint_host: str = "host-a", local_addr: str | None = None, **changes: Any) -> str:
+    """Return the address of a host that has reached the endpoint from this one."""
+    with system(**changes):
+        return advertised_address(connected_address=connected, endpoint_host=endpoint_host, local_addr=local_addr)
+
+
+def resolved(name: str, *, timeout_s: float, lookup: Lookup) -> tuple[str, ...]:
+    with system(lookup=lookup):
+        return resolve(name, timeout_s=timeout_s)
 
 
 def unknown(name: str) -> list[str]:
@@ -46,25 +61,26 @@ class LateName:
 
 def test_a_name_that_resolves_late_is_looked_up_anew() -> None:
     late, slept = LateName(), list[float]()
-    assert resolve("pod-0.svc", timeout_s=60, lookup=late, sleep=slept.append) == ("10.0.0.9", "10.0.0.8")
+    with mock.patch("tenacity.nap.time", mock.Mock(sleep=slept.append)):
+        assert resolved("pod-0.svc", timeout_s=60, lookup=late) == ("10.0.0.9", "10.0.0.8")
     assert late.lookups == 3
     assert len(slept) == 2 and all(0 <= each <= host.RETRY_MAX_S for each in slept)
 
 
 def test_a_name_that_never_resolves_ends_in_time_with_the_reason() -> None:
     with pytest.raises(StoreUnavailable, match=r"'nowhere'.*\b0 s.*not known.*numeric"):
-        resolve("nowhere", timeout_s=0, lookup=unknown)
+        resolved("nowhere", timeout_s=0, lookup=unknown)
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1", "::1", "fe80::1%eth0"])
 def test_a_numeric_address_is_never_looked_up(text: str) -> None:
-    assert resolve(text, timeout_s=0, lookup=never) == (text,)
-    assert resolve("[::1]", timeout_s=0, lookup=never) == ("::1",)
+    assert resolved(text, timeout_s=0, lookup=never) == (text,)
+    assert resolved("[::1]", timeout_s=0, lookup=never) == ("::1",)
 
 
 def test_a_name_that_can_not_be_one_is_not_tried_again() -> None:
     with pytest.raises(ConfigError, match="no host name"):
-        resolve("a" * 80 + ".x", timeout_s=60, lookup=lambda name: [name.encode("idna").decode()])
+        resolved("a" * 80 + ".x", timeout_s=60, lookup=lambda name: [name.encode("idna").decode()])
 
 
 @pytest.mark.parametrize(
@@ -82,9 +98,10 @@ def test_a_name_that_can_not_be_one_is_not_tried_again() -> None:
     ],
 )
 def test_an_endpoint_is_local_by_address(addresses: list[str], want: bool) -> None:
-    assert is_local_endpoint(addresses, override=None, local=LOCAL) is want
-    assert is_local_endpoint(addresses, override=True, local=LOCAL) is True
-    assert is_local_endpoint(addresses, override=False, local=LOCAL) is False
+    with system():
+        assert is_local_endpoint(addresses, override=None) is want
+        assert is_local_endpoint(addresses, override=True) is True
+        assert is_local_endpoint(addresses, override=False) is False
 
 
 @pytest.mark.parametrize(
@@ -118,10 +135,10 @@ def test_the_advertised_address(endpoint: str, connected: str, want: str) -> Non
     ],
 )
 def test_the_default_route_chooses_among_several_interfaces(route: str | None, local: frozenset, want: str) -> None:
-    assert advertised("127.0.1.1", local=local, route=lambda family: route) == want
+    assert advertised("127.0.1.1", local=local, route=route) == want
 
 
-def chosen(local_addr: str, lookup: host.Lookup) -> str:
+def chosen(local_addr: str, lookup: Lookup) -> str:
     return advertised("10.0.0.5", local_addr=local_addr, lookup=lookup)
 
 
@@ -141,10 +158,16 @@ def test_a_local_addr_that_can_not_be_used(bad: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["host", "host.example.org", "", "é ü", "x" * 300, "...", "a\ud800"])
-def test_default_node_ids_are_valid_and_stable(name: str) -> None:
-    assert is_node_id(default_node_id(name, "m"))
-    assert default_node_id(name, "m") == default_node_id(name, "m")
-    assert default_node_id(name, "m") != default_node_id(name, "n")
+def test_default_node_ids_are_valid_and_stable(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def node_id(machine: str) -> str:
+        (tmp_path / "id").write_text(machine)
+        return default_node_id()
+
+    monkeypatch.setenv(host.MACHINE_ID_VARIABLE, str(tmp_path / "id"))
+    monkeypatch.setattr(socket, "gethostname", lambda: name)
+    assert is_node_id(node_id("m"))
+    assert node_id("m") == node_id("m")
+    assert node_id("m") != node_id("n")
 
 
 def test_this_host() -> None:

@@ -29,7 +29,7 @@ RULES = {
 
 @pytest.mark.parametrize("story", RULES.values(), ids=RULES)
 def test_how_long_the_server_lives(story: list[str | int]) -> None:
-    life = Lifetime(linger_ms=5_000, first_agent_ms=60_000, settle_ms=100)
+    life = Lifetime(linger_ms=5_000, first_agent_ms=60_000)
     for at, item in enumerate(story):
         if isinstance(item, int):
             life.passed(item)

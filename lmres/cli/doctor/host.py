@@ -77,7 +77,7 @@ def check_host_name(
     *,
     hostname: str | None = None,
     canonical: str | None = None,
-    lookup: network.Lookup = network.system_lookup,
+    lookup: Callable[[str], tuple[str, ...]] = network.system_lookup,
     is_needed: bool = True,
 ) -> CheckResult:
     """Check that other hosts can use this host's name and address."""

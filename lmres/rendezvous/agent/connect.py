@@ -27,7 +27,6 @@ from lmres.rendezvous.protocol.records import Keys, RunConfig
 from lmres.store.api import Get, StoreClient, Txn
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.supervisor import MemberSupervisor
-from lmres.store.open import signed
 from lmres.store.signed import is_signed
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.spawn import bind_endpoint, start_server
@@ -89,8 +88,11 @@ def connect(
     supervisor = None
     if options.store.etcd.user is None and not options.store.etcd.has_tls:  # these belong to a cluster that exists
         supervisor = MemberSupervisor(
-            options,
-            store,
+            store=store,
+            max_nodes=options.max_nodes,
+            is_host=options.is_host,
+            etcd_binary=options.etcd_binary,
+            read_timeout_s=options.read_timeout_s,
             secret=secret,
             state_dir=state_dir,
             silent_s=10 + 2 * (heartbeat_timeout_s or 5.0),
@@ -103,7 +105,7 @@ def connect(
     address = _own_address(options, store.local_address() or "")
     if supervisor is not None:
         supervisor.start(address)
-    return StoreConnection(signed(store, secret), address, client_id, secret, supervisor=supervisor)
+    return StoreConnection(store, address, client_id, secret, supervisor=supervisor)
 
 
 def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret: Secret | None) -> StoreConnection:

@@ -1,4 +1,4 @@
-"""Read the changes of an area (``lmres.store.areas``) from a watch, with the result that a filtered range would have.
+"""Read the changes of an area (``lmres.store.api``) from a watch, with the result that a filtered range would have.
 
 etcd reads every key of a range before it applies ``min_mod_revision``. A watch costs nothing while nothing changes. But
 it is late by an unknown time, and older versions of etcd may report its progress ahead of its events. So:
@@ -27,9 +27,19 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from lmres.errors import StoreError, StoreUnavailable
-from lmres.store.api import Get, Op, Put, Range, StoreEntry, Txn, TxnResult
-from lmres.store.areas import MARKERS, area_of, followed_areas, is_followed
-from lmres.store.etcd import messages
+from lmres.store.api import (
+    MARKERS,
+    Get,
+    Op,
+    Put,
+    Range,
+    StoreEntry,
+    Txn,
+    TxnResult,
+    area_of,
+    followed_areas,
+    is_followed,
+)
 from lmres.store.etcd.http import MemberConnection
 from lmres.system.sockets import Deadline
 
@@ -60,45 +70,34 @@ class _Area:
             self.watch.close()
         self.watch = None
 
-    def first_unread(self, wanted: int) -> int:
-        """Return where a range must begin so that it misses nothing that the watch still owes."""
-        if not self.read:
-            return wanted
-        return min(wanted, self.events[0].mod_revision if self.events else self.seen + 1)
 
-    def note_read(self, revision: int, *, by_range: bool) -> None:
-        self.read, self.unasked = revision, 0
-        if by_range:
-            self.seen = max(self.seen, revision)
-        while self.events and self.events[0].mod_revision <= revision:
-            self.events.popleft()
-
-
+@dataclass(slots=True, kw_only=True)
 class ChangeReader:
-    """Runs the transactions of one client. ``prefix`` comes before each key in etcd.
+    """Runs the transactions of one client.
 
-    ``open_watch`` starts the watch of an area after a revision. ``read_at`` reads a range as it was at a revision.
+    Attributes:
+        send: Runs a transaction in etcd as it is.
+        read_at: Reads a range as it was at a revision.
+        open_watch: Starts the watch of an area after a revision.
+        events_in: Returns the changes in a line of a watch.
     """
 
-    def __init__(
-        self,
-        *,
-        prefix: str,
-        transact: Callable[[Txn, Deadline], TxnResult],
-        read_at: Callable[[Range, int, Deadline], tuple[StoreEntry, ...]],
-        open_watch: Callable[[str, int, Deadline], MemberConnection],
-        cluster: Callable[[], str],
-    ) -> None:
-        self._prefix, self._cluster = prefix, cluster
-        self._transact, self._read_at, self._open_watch = transact, read_at, open_watch
-        self._areas: dict[str, _Area] = {}
+    send: Callable[[Txn, Deadline], TxnResult]
+    read_at: Callable[[Range, int, Deadline], tuple[StoreEntry, ...]]
+    open_watch: Callable[[str, int, Deadline], MemberConnection]
+    events_in: Callable[[bytes], tuple[StoreEntry, ...]]
+    _areas: dict[str, _Area] = field(default_factory=dict)
 
     def transact(self, txn: Txn, deadline: Deadline) -> TxnResult:
         """See ``Store``. After an error, call ``end_watches``."""
+        known = max((area.read for area in self._areas.values()), default=0)  # this revision exists
         for first in _followed(txn.success).values():
-            self._begin_with_watch(first, deadline)
+            after = first.min_mod_revision - 1
+            if first.prefix not in self._areas and 0 < after <= known:
+                self._areas[first.prefix] = _Area(read=after, quiet=after + 1, seen=after)
+                self._watch(first.prefix, deadline)
         success, failure = self._rewritten(txn.success), self._rewritten(txn.failure)
-        result = self._transact(replace(txn, success=success, failure=failure), deadline)
+        result = self.send(replace(txn, success=success, failure=failure), deadline)
         asked, sent = (txn.success, success) if result.succeeded else (txn.failure, failure)
         followed, revision = _followed(asked), result.revision
         unmarked = enumerate(sent[len(sent) - len(asked) :])
@@ -106,37 +105,33 @@ class ChangeReader:
         reads, done = [], []
         for (wanted, op), entries in zip(ran, result.reads, strict=True):
             if wanted is None:
-                reads.append(tuple(e for e in entries if isinstance(op, Get) or not _is_marker(e.key)))
+                reads.append(entries if isinstance(op, Get) else _without_markers(entries))
                 continue
             area = self._areas.setdefault(wanted.prefix, _Area())
             found: tuple[StoreEntry, ...] | None = entries
             if isinstance(op, Get):
                 found = self._from_watch(area, wanted, entries[0].mod_revision if entries else 0, revision, deadline)
-            reads.append(self._read_at(self._ranged(wanted), revision, deadline) if found is None else found)
+            reads.append(self.read_at(self._ranged(wanted), revision, deadline) if found is None else found)
             done.append((wanted, area, isinstance(op, Range) or found is None, reads[-1]))
         for wanted, area, by_range, changed in done:  # only now, because the caller gets nothing after an error
-            area.note_read(revision, by_range=by_range)
+            area.read, area.unasked = revision, 0
+            if by_range:
+                area.seen = max(area.seen, revision)
+            while area.events and area.events[0].mod_revision <= revision:
+                area.events.popleft()
             area.quiet = max([wanted.min_mod_revision, *(entry.mod_revision + 1 for entry in changed)])
             if not changed and area.watch is None and wanted.min_mod_revision > 1:
-                with contextlib.suppress(StoreError):  # the next read is a range again
-                    area.watch = self._open_watch(wanted.prefix, area.seen, deadline)
+                self._watch(wanted.prefix, deadline)
         if done:
-            self._end_unasked({wanted.prefix for wanted in followed.values()})
+            for prefix in self._areas.keys() - {wanted.prefix for wanted in followed.values()}:
+                self._areas[prefix].unasked += 1
+                if self._areas[prefix].unasked >= MAX_UNASKED:
+                    self._areas[prefix].end_watch()
         return replace(result, reads=tuple(reads))
 
-    def _begin_with_watch(self, op: Range, deadline: Deadline) -> None:
-        """Open the watch of an area that was never read, if ``op`` begins at a revision that is known to exist."""
-        after = op.min_mod_revision - 1
-        if op.prefix not in self._areas and 0 < after <= max((area.read for area in self._areas.values()), default=0):
-            area = self._areas[op.prefix] = _Area(read=after, quiet=after + 1, seen=after)
-            with contextlib.suppress(StoreError):  # the read is a range then
-                area.watch = self._open_watch(op.prefix, after, deadline)
-
-    def _end_unasked(self, asked: set[str]) -> None:
-        for prefix, area in self._areas.items():
-            area.unasked += prefix not in asked
-            if area.unasked >= MAX_UNASKED:
-                area.end_watch()
+    def _watch(self, prefix: str, deadline: Deadline) -> None:
+        with contextlib.suppress(StoreError):  # the next read is a range then
+            self._areas[prefix].watch = self.open_watch(prefix, self._areas[prefix].seen, deadline)
 
     def watches(self) -> list[MemberConnection]:
         """Return the open connections. Any thread may call this."""
@@ -156,8 +151,12 @@ class ChangeReader:
         return (*(Put(key=_marker_of(area), value="") for area in followed_areas(ops)), *sent)
 
     def _ranged(self, op: Range) -> Range:
+        """Return the range that misses nothing that the watch still owes."""
         area = self._areas.get(op.prefix)
-        return op if area is None else replace(op, min_mod_revision=area.first_unread(op.min_mod_revision))
+        if area is None or not area.read:
+            return op
+        first_unread = area.events[0].mod_revision if area.events else area.seen + 1
+        return replace(op, min_mod_revision=min(op.min_mod_revision, first_unread))
 
     def _from_watch(
         self, area: _Area, wanted: Range, written: int, revision: int, deadline: Deadline
@@ -181,7 +180,7 @@ class ChangeReader:
                 raise StoreUnavailable("the watch is late")
             if line is None:
                 return
-            events = messages.watch_events(line, prefix=self._prefix, cluster=self._cluster())
+            events = self.events_in(line)
             # A range may have brought them already, and a member that is behind may send older ones.
             area.events.extend([event for event in events if event.mod_revision > area.seen])
             area.seen = max([area.seen, *(event.mod_revision for event in events)])
@@ -203,5 +202,5 @@ def _marker_of(area: str) -> str:
     return f"{run}/{MARKERS}/{name}"
 
 
-def _is_marker(key: str) -> bool:
-    return f"/{MARKERS}/" in key and area_of(key).endswith(f"/{MARKERS}/")
+def _without_markers(entries: tuple[StoreEntry, ...]) -> tuple[StoreEntry, ...]:
+    return tuple(e for e in entries if f"/{MARKERS}/" not in e.key or not area_of(e.key).endswith(f"/{MARKERS}/"))

@@ -34,6 +34,7 @@ from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.login import Login
 from lmres.store.etcd.members import KnownMember, is_started_by_agents
 from lmres.store.limits import TxnRejected, check_txn, check_wait
+from lmres.store.signed import Signer
 from lmres.store.tcp.wire import Role
 from lmres.system.auth import Secret
 from lmres.system.sockets import Deadline, reached
@@ -46,20 +47,26 @@ _T = TypeVar("_T")
 
 
 class EtcdStore:
-    """A connection to an etcd cluster. ``client_id`` chooses the first member, so agents spread over all members. Only
-    clients with the ``role`` "agent" keep the run's keys alive. ``secret``: the login at members that agents start."""
+    """A ``StoreClient`` of an etcd cluster.
+
+    ``client_id`` chooses the first member, so agents spread over all members. Only clients with the ``role`` "agent"
+    keep the run's keys alive. ``secret`` signs the records, and is the login at members that agents start.
+    """
 
     def __init__(
         self, address: StoreAddress, *, client_id: str, role: Role = "agent", secret: Secret | None = None
     ) -> None:
-        self._address = address
+        self.address = address
         self._client_id = client_id
         self._role = role
+        self._secret = secret
+        self._signer = None if secret is None else Signer(secret)
         self._prefix = address.etcd.prefix.removesuffix(ROOT)
         self._endpoints = _Endpoints(address.endpoints, len(address.endpoints))
         self._member = zlib.crc32(client_id.encode())  # modulo the number of endpoints
         self._name = "etcd at " + ";".join(f"{host}:{port}" for host, port in address.endpoints)
-        self._cluster = ""
+        self.cluster = ""
+        """The id of the cluster, empty before its first answer."""
         self._login = Login(address.etcd, secret)
         self._strangers: set[tuple[str, int]] = set()
         """Members that belong to another cluster, since the last answer of ours."""
@@ -70,16 +77,16 @@ class EtcdStore:
         self._closed = threading.Event()
         self._calls = threading.Lock()
         self._changes = ChangeReader(
-            prefix=self._prefix,
-            transact=self._transact,
+            send=self._transact,
             read_at=self._read_at,
             open_watch=lambda area, after, deadline: self._start_watch((area,), after, deadline),
-            cluster=lambda: self._cluster,
+            events_in=self._events_in,
         )
 
     def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult:
-        """See ``Store``. Also raises TxnRejected, StoreDenied (access is refused) and StoreLost (another
-        cluster answers than before)."""
+        """Also raises TxnRejected, StoreDenied (access is refused) and StoreLost (another cluster answers)."""
+        if self._signer is not None:
+            txn = self._signer.sign(txn)
         check_txn(txn)
         deadline = Deadline(timeout_ms)
         with self._calls, self._guarded():
@@ -87,21 +94,19 @@ class EtcdStore:
             result = self._changes.transact(txn, deadline)
             if self._role == "agent" and time.monotonic() >= self._renew_at_s:
                 self._renew(deadline)
-            return result
+            return result if self._signer is None else self._signer.check(result)
 
     def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
-        """See ``lmres.store.api.Store``."""
         check_wait(prefixes)
         deadline = Deadline(timeout_ms)
         after = max(0, after_revision)
         with self._calls, self._guarded():
             self._look(deadline)
             watch = self._watch
-            if watch is None or not watch.covers(prefixes, after):
+            if watch is None or prefixes != watch.prefixes or after < watch.after:
                 self._drop_watch()
                 watch = self._watch = _Watch(self._start_watch(prefixes, after, deadline), prefixes, after)
-                if self._closed.is_set():  # close() may have run just before the line above
-                    raise StoreUnavailable(f"{self._name}: this connection is closed")
+                self._check_open()
             try:
                 changed = watch.wait(after, deadline)
             except messages.TokenExpired as error:
@@ -116,23 +121,16 @@ class EtcdStore:
             return changed
 
     def connect_probe(self, *, timeout_ms: int) -> None:
-        """Return if the cluster answers now and this client may use it, else raise the errors of ``transact``."""
         # A read needs the majority of the members, an empty transaction does not.
-        self.transact(Txn(success=(Get(key=f"{ROOT}/{self._address.run}/"),)), timeout_ms=timeout_ms)
+        self.transact(Txn(success=(Get(key=f"{ROOT}/{self.address.run}/"),)), timeout_ms=timeout_ms)
 
     def is_cut_off(self, *, timeout_ms: int) -> bool:
-        """See ``StoreClient``. Only a majority of the members can work without those that can be reached."""
+        """Only a majority of the members can work without those that can be reached."""
         members, endpoints = self._endpoints.members, self._endpoints.now
         return members - sum(reached(endpoints, timeout_ms)) > members // 2
 
     def bye(self, *, timeout_ms: int) -> None:
-        """Close. The cluster does not depend on its clients."""
-        self.close()
-
-    @property
-    def cluster(self) -> str:
-        """The id of the cluster, empty before its first answer."""
-        return self._cluster
+        self.close()  # the cluster does not depend on its clients
 
     @property
     def endpoints(self) -> tuple[tuple[str, int], ...]:
@@ -145,81 +143,75 @@ class EtcdStore:
         return self._endpoints.now[self._member % len(self._endpoints.now)]
 
     def local_address(self) -> str | None:
-        """Return this host's address on the current connection, or None if there is none."""
         connection = self._connection
         return None if connection is None else connection.local_address()
 
     def clone(self) -> EtcdStore:
-        """See ``lmres.store.api.Store``."""
-        other = EtcdStore(self._address, client_id=self._client_id, role=self._role)
+        other = EtcdStore(self.address, client_id=self._client_id, role=self._role, secret=self._secret)
         other._endpoints, other._login = self._endpoints, self._login
-        other._member, other._cluster = self._member, self._cluster
+        other._member, other.cluster = self._member, self.cluster
         return other
 
     def follow(self, members: Sequence[KnownMember]) -> None:
-        """Connect to these members from now on, if agents have started them and they are others than before.
+        """Connect to these members from now on, also in all clones, if agents have started them.
 
         A member that was added counts before it has an endpoint: with it, others may have a majority without this host.
         """
         found = tuple(endpoint for member in members for endpoint in member.endpoints)
         is_same = set(found) == set(self.endpoints) and len(members) == self._endpoints.members
         if found and not is_same and is_started_by_agents(members):
-            self.use_endpoints(found, members=len(members))
-
-    def use_endpoints(self, endpoints: tuple[tuple[str, int], ...], *, members: int) -> None:
-        """Connect to these members from now on, also in all clones. ``members``: their number, with those that have not
-        started yet."""
-        self._endpoints.now, self._endpoints.members = endpoints, members
+            self._endpoints.now, self._endpoints.members = found, len(members)
 
     def close(self) -> None:
-        """See ``lmres.store.api.Store``."""
         self._closed.set()
         watch = self._watch.connection if self._watch is not None else None
         for connection in (self._opening, self._connection, watch, *self._changes.watches()):
             if connection is not None:
                 connection.abort()  # a call in another thread ends now and releases the lock
         with self._calls:
-            self._drop()
-            self._drop_watch()
-            self._changes.end_watches()
+            self._drop_all()
 
     # -- requests -----------------------------------------------------------------------------------------------------
+
+    def _check_open(self) -> None:
+        """Call it also after a new connection was noted, because ``close`` may have run just before."""
+        if self._closed.is_set():
+            raise StoreUnavailable(f"{self._name}: this connection is closed")
 
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[None]:
         """Drop the connections after an error, and use the next member from now on."""
-        if self._closed.is_set():
-            raise StoreUnavailable(f"{self._name}: this connection is closed")
+        self._check_open()
         try:
             yield
         except TxnRejected:
             raise
         except BaseException as error:
-            self._drop()
-            self._drop_watch()
-            self._changes.end_watches()
+            self._drop_all()
             self._member += 1
             if self._closed.is_set() and isinstance(error, StoreError):
                 raise StoreUnavailable(f"{self._name}: this connection was closed") from error
-            if self._cluster and isinstance(error, StoreProtocolError):
+            if self.cluster and isinstance(error, StoreProtocolError):
                 raise StoreUnavailable(str(error)) from error
             raise
 
     def _transact(self, txn: Txn, deadline: Deadline) -> TxnResult:
-        body = messages.txn_request(txn, prefix=self._prefix, lease=self._address.lease_id)
+        body = messages.txn_request(txn, prefix=self._prefix, lease=self.address.lease_id)
         try:
             reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
         except messages.LeaseMissing:  # nothing was written
             self._grant(deadline)
             reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
         self._check_cluster(reply.header)
-        return messages.txn_result(reply, prefix=self._prefix)
+        ranges = (response.response_range for response in reply.responses)
+        reads = tuple(messages.entries(found.kvs, self._prefix) for found in ranges if found is not None)
+        return TxnResult(succeeded=reply.succeeded, revision=reply.header.revision, reads=reads)
 
     def _read_at(self, op: Range, revision: int, deadline: Deadline) -> tuple[StoreEntry, ...]:
         body = messages.range_request(op, prefix=self._prefix, revision=revision)
         reply = self._ask("kv/range", body, messages.RangeReply, deadline)
         self._check_cluster(reply.header)
-        return messages.range_entries(reply, prefix=self._prefix)
+        return messages.entries(reply.kvs, self._prefix)
 
     def _ask(self, path: str, body: bytes, kind: type[_T], deadline: Deadline) -> _T:
         """Send a request to one member and return its reply."""
@@ -238,10 +230,9 @@ class EtcdStore:
         for tried in range(len(endpoints)):
             host, port = self.endpoint
             share_s = deadline.must_left_s(f"{self._name}: no connection") / (len(endpoints) - tried)
-            connection = self._opening = MemberConnection(host, port, self._address.etcd)
+            connection = self._opening = MemberConnection(host, port, self.address.etcd)
             try:
-                if self._closed.is_set():  # close() may have run just before the line above
-                    raise StoreUnavailable(f"{self._name}: this connection is closed")
+                self._check_open()
                 connection.open(Deadline(max(1, int(share_s * 1000))), self._closed)
                 return connection
             except StoreUnavailable as error:
@@ -260,14 +251,24 @@ class EtcdStore:
             self._connection.close()
             self._connection = None
 
+    def _drop_watch(self) -> None:
+        if self._watch is not None:
+            self._watch.connection.close()
+            self._watch = None
+
+    def _drop_all(self) -> None:
+        self._drop()
+        self._drop_watch()
+        self._changes.end_watches()
+
     def _check_cluster(self, header: messages.Header) -> None:
         """Raise StoreUnavailable if another cluster has answered, StoreLost if all members belong to others."""
-        if not self._cluster or header.cluster_id == self._cluster:
-            self._cluster = header.cluster_id
+        if not self.cluster or header.cluster_id == self.cluster:
+            self.cluster = header.cluster_id
             self._strangers.clear()
             return
         self._strangers.add(self.endpoint)
-        found = f"belongs to another cluster than before (id {header.cluster_id}, was {self._cluster})"
+        found = f"belongs to another cluster than before (id {header.cluster_id}, was {self.cluster})"
         if self._strangers.issuperset(self._endpoints.now):
             raise StoreLost(
                 f"{self._name}: each member {found}, so the run's records are not there: check the rendezvous endpoint"
@@ -277,8 +278,8 @@ class EtcdStore:
     # -- the lease of the run -----------------------------------------------------------------------------------------
 
     def _grant(self, deadline: Deadline) -> None:
-        keep_s = self._address.etcd.keep_s
-        body = msgspec.json.encode({"ID": self._address.lease_id, "TTL": keep_s})
+        keep_s = self.address.etcd.keep_s
+        body = msgspec.json.encode({"ID": self.address.lease_id, "TTL": keep_s})
         with contextlib.suppress(messages.AlreadyExists):  # another agent was faster
             self._ask("lease/grant", body, messages.LeaseReply, deadline)
         self._renew_at_s = time.monotonic() + keep_s / _RENEWALS
@@ -286,15 +287,13 @@ class EtcdStore:
     def _renew(self, deadline: Deadline) -> None:
         """Renew the lease. A failure is ignored, because the next request tries again."""
         try:
-            body = msgspec.json.encode({"ID": self._address.lease_id})
-            left_s = self._ask("lease/keepalive", body, messages.KeepAliveReply, deadline).result.ttl
-            if not left_s:
+            body = msgspec.json.encode({"ID": self.address.lease_id})
+            if left_s := self._ask("lease/keepalive", body, messages.KeepAliveReply, deadline).result.ttl:
+                self._renew_at_s = time.monotonic() + left_s / _RENEWALS
+            else:
                 self._grant(deadline)
-                return
         except StoreError:
             self._drop()
-            return
-        self._renew_at_s = time.monotonic() + left_s / _RENEWALS
 
     def _look(self, deadline: Deadline) -> None:
         """Learn which members there are, since agents replace lost ones. (An agent's are set by its supervisor.) A
@@ -318,8 +317,7 @@ class EtcdStore:
         body = messages.watch_request(tuple(self._prefix + prefix for prefix in prefixes), first_revision=after + 1)
         connection = self._opening = self._connect(deadline)
         try:
-            if self._closed.is_set():  # close() may have run just before the line above
-                raise StoreUnavailable(f"{self._name}: this connection is closed")
+            self._check_open()
             connection.watch("/v3/watch", body, deadline, token=token)
         except BaseException:
             connection.close()
@@ -328,10 +326,11 @@ class EtcdStore:
             self._opening = None
         return connection
 
-    def _drop_watch(self) -> None:
-        if self._watch is not None:
-            self._watch.connection.close()
-            self._watch = None
+    def _events_in(self, line: bytes) -> tuple[StoreEntry, ...]:
+        news = messages.watch_news(line)
+        if news is None or news.header.cluster_id != self.cluster:
+            raise StoreUnavailable("the watch does not have the changes that were asked for")
+        return messages.entries([event.kv for event in news.events], self._prefix)
 
 
 @dataclass(slots=True)
@@ -344,27 +343,24 @@ class _Endpoints:
     look_at_s: float = 0.0
 
 
+@dataclass(slots=True)
 class _Watch:
-    """An open watch for changes after the revision ``after``."""
+    """An open watch for changes after the revision ``after``. ``newest``: the revision that it has reported."""
 
-    def __init__(self, connection: MemberConnection, prefixes: tuple[str, ...], after: int) -> None:
-        self.connection = connection
-        self._prefixes = prefixes
-        self._after = after
-        self._newest = 0  # revision that it has reported
-        self.is_over = False
-
-    def covers(self, prefixes: tuple[str, ...], after: int) -> bool:
-        return prefixes == self._prefixes and after >= self._after
+    connection: MemberConnection
+    prefixes: tuple[str, ...]
+    after: int
+    newest: int = 0
+    is_over: bool = False
 
     def wait(self, after: int, deadline: Deadline) -> bool:
-        while self._newest <= after:
+        while self.newest <= after:
             line = self.connection.next_line(deadline)
             if line is None:
                 return False
-            newest = messages.watch_news(line)
-            if newest is None:  # old changes are forgotten, so there may be one
+            news = messages.watch_news(line)
+            if news is None:  # old changes are forgotten, so there may be one
                 self.is_over = True
                 return True
-            self._newest = max(self._newest, newest)
+            self.newest = max([self.newest, *(event.kv.mod_revision for event in news.events)])
         return True

@@ -6,7 +6,6 @@ thread for each watch.
 - Each step ends by its deadline, also if the member sends its answer byte by byte.
 - A watch is requested with HTTP 1.0. Then the answer has no chunks, each line is one message, and a wait that ends
   between two bytes loses nothing.
-- Drop a connection after its first error, because a late answer may still arrive on it.
 """
 
 from __future__ import annotations
@@ -32,12 +31,11 @@ _PROBE_MS = 1_000
 
 
 class MemberConnection(Connection):
-    """``name`` identifies the member in error messages."""
+    """A connection for requests, one at a time, or for one watch."""
 
     def __init__(self, host: str, port: int, access: EtcdAccess) -> None:
-        super().__init__()
+        super().__init__(f"etcd at {host} port {port}")
         self._host, self._port, self._access = host, port, access
-        self._name = f"etcd at {host} port {port}"
         self._deadline = Deadline(0)
         self._received = bytearray()
         self._is_proven = False
@@ -46,21 +44,13 @@ class MemberConnection(Connection):
     def open(self, deadline: Deadline, closed: threading.Event) -> None:
         """Connect. ``closed`` ends the lookup of the name."""
         context = tls_context(self._access) if self._access.has_tls else None
-        targets = lookup(self._host, self._port, deadline, closed)
-        try:
-            sock = connect_any(targets, deadline, self._register)
-        except StoreUnavailable as error:
-            raise type(error)(f"{self._name}: {error}") from error
-        if context is None:
-            return
-        self._deadline = deadline
-        try:
-            secure = context.wrap_socket(sock, server_hostname=self._host, do_handshake_on_connect=False)
-            self._register(secure)
-            secure.settimeout(deadline.must_left_s(f"{self._name}: no secure connection"))
-            secure.do_handshake()
-        except OSError as error:
-            raise self._failed(error, "no secure connection", deadline) from error
+        sock = self._connect(lookup(self._host, self._port, deadline, closed), deadline)
+        if context is not None:
+            self._deadline = deadline
+            with self._within(deadline, "no secure connection"):
+                secure = context.wrap_socket(sock, server_hostname=self._host, do_handshake_on_connect=False)
+                self._register(secure)
+                secure.do_handshake()
 
     def opened(self, deadline: Deadline, closed: threading.Event) -> MemberConnection:
         """Return this connection, opened again if it can not be used."""
@@ -116,8 +106,6 @@ class MemberConnection(Connection):
                 continue
             if len(self._received) > _MAX_LINE_BYTES:
                 raise self._foreign(f"a line of more than {_MAX_LINE_BYTES} bytes")
-            if deadline.left_s() <= 0:
-                return None
             try:
                 self._receive(deadline)
             except StoreUnavailable:
@@ -142,18 +130,12 @@ class MemberConnection(Connection):
         member, for example because it was restarted."""
         if self._sock is None or self._sock.fileno() < 0:
             return False
-        if not self._is_proven:  # what there is to read then belongs to TLS
-            return True
-        return self._is_silent()
+        return not self._is_proven or self._is_silent()  # before an answer, what there is to read belongs to TLS
 
     def receive_into(self, buffer: Any) -> int:
         """Receive a part of the answer to the current request."""
-        assert self._sock is not None
-        try:
-            self._sock.settimeout(self._deadline.must_left_s(f"{self._name}: no answer"))
-            return self._sock.recv_into(buffer)
-        except OSError as error:
-            raise self._failed(error, "no answer", self._deadline) from error
+        with self._within(self._deadline, "no answer") as sock:
+            return sock.recv_into(buffer)
 
     def _check(self, status: int, answer: bytes) -> None:
         try:
@@ -162,33 +144,19 @@ class MemberConnection(Connection):
             raise type(error)(f"{self._name}: {error}") from error
 
     def _send(self, version: str, path: str, body: bytes, deadline: Deadline, token: str | None) -> None:
-        assert self._sock is not None
         self._deadline = deadline
-        head = [
-            f"POST {path} HTTP/{version}",
-            f"Host: {joined(self._host, self._port)}",
-            f"Content-Length: {len(body)}",
-        ]
+        head = [f"POST {path} HTTP/{version}", f"Host: {joined(self._host, self._port)}"]
         head += [f"Authorization: {token}"] if token is not None else []
         # A member that has lost the others must end a watch, not stay silent.
-        head += ["Grpc-Metadata-hasleader: true", "", ""]
-        try:
-            self._sock.settimeout(deadline.must_left_s(f"{self._name}: request not sent"))
-            self._sock.sendall("\r\n".join(head).encode() + body)
-        except OSError as error:
-            raise self._failed(self._refusal() or error, "request not sent", deadline) from error
-
-    def _refusal(self) -> OSError | None:
-        """Return why the member refuses this client. With TLS 1.3 it says so only after the handshake, and the request
-        may fail before the reason is read."""
-        if self._access.has_tls and not self._is_proven and self._sock is not None:
+        head += ["Grpc-Metadata-hasleader: true", f"Content-Length: {len(body)}", "", ""]
+        with self._within(deadline, "request not sent") as sock:
             try:
-                self._sock.recv(1)
-            except ssl.SSLError as error:
-                return error
+                sock.sendall("\r\n".join(head).encode() + body)
             except OSError:
-                pass
-        return None
+                # With TLS 1.3 a member refuses a client only after the handshake. Reading raises the reason.
+                if self._access.has_tls and not self._is_proven:
+                    sock.recv(1)
+                raise
 
     def _receive(self, deadline: Deadline) -> None:
         self._deadline = deadline
@@ -198,9 +166,7 @@ class MemberConnection(Connection):
             raise self._closed()
         self._received += memoryview(buffer)[:count]
 
-    def _failed(self, error: OSError, what: str, deadline: Deadline) -> StoreUnavailable:
-        if isinstance(error, TimeoutError):
-            return StoreUnavailable(f"{self._name}: {what} within {deadline.timeout_ms} ms")
+    def _failed(self, error: OSError, failure: str) -> StoreUnavailable:
         if isinstance(error, ssl.SSLCertVerificationError):
             return StoreDenied(
                 f"{self._name}: its certificate is not trusted ({error.verify_message}): check etcd_ca_cert, and that "
@@ -213,7 +179,7 @@ class MemberConnection(Connection):
             )
         if self._access.has_tls and not self._is_proven:  # a plain member answers a greeting of TLS in many ways
             return self._closed()
-        return StoreUnavailable(f"{self._name}: {what} ({error.strerror or error})")
+        return super()._failed(error, failure)
 
     def _closed(self) -> StoreUnavailable:
         if not self._is_proven and self._uses_other_protocol():
@@ -244,19 +210,14 @@ class MemberConnection(Connection):
         return StoreProtocolError(f"{self._name} is not an etcd member: {observed}. Check the rendezvous endpoint")
 
 
-class _Answer:
-    """The part of a socket that ``http.client`` reads."""
+class _Answer(io.RawIOBase):
+    """The part of a socket that ``http.client`` reads, and the stream of its file."""
 
     def __init__(self, connection: MemberConnection) -> None:
         self._connection = connection
 
     def makefile(self, _mode: str) -> io.BufferedReader:
-        return io.BufferedReader(_AnswerReader(self._connection))
-
-
-class _AnswerReader(io.RawIOBase):
-    def __init__(self, connection: MemberConnection) -> None:
-        self._connection = connection
+        return io.BufferedReader(self)
 
     def readable(self) -> bool:
         return True

@@ -13,9 +13,9 @@ from typing import TypeVar
 import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreProtocolError, StoreUnavailable
-from lmres.store.api import Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
+from lmres.store.api import Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn
 from lmres.store.etcd.members import KnownMember
-from lmres.store.limits import TxnRejected, unreachable
+from lmres.store.limits import TxnRejected
 
 T = TypeVar("T")
 
@@ -122,8 +122,8 @@ class _Failure(msgspec.Struct):
 def txn_request(txn: Txn, *, prefix: str, lease: int) -> bytes:
     """Return the body of a transaction. ``prefix`` comes before each key; what is written belongs to the lease."""
     compares = [
-        {"key": _bytes(prefix + compare.key), "target": "MOD", "result": "EQUAL", "mod_revision": compare.mod_revision}
-        for compare in txn.compares
+        {"key": (prefix + each.key).encode(), "target": "MOD", "result": "EQUAL", "mod_revision": each.mod_revision}
+        for each in txn.compares
     ]
     branches = [[_op(op, prefix, lease) for op in branch] for branch in (txn.success, txn.failure)]
     return msgspec.json.encode({"compare": compares, "success": branches[0], "failure": branches[1]})
@@ -149,33 +149,25 @@ def newest_request(prefix: str) -> bytes:
 
 
 def _op(op: Op, prefix: str, lease: int) -> dict[str, dict[str, object]]:
-    kind, message = "request_range", dict[str, object]()
     match op:
         case Put():
-            kind, message = "request_put", {"key": _bytes(prefix + op.key), "value": _bytes(op.value), "lease": lease}
+            return {"request_put": {"key": (prefix + op.key).encode(), "value": op.value.encode(), "lease": lease}}
         case Delete():
-            kind, message = "request_delete_range", {"key": _bytes(prefix + op.key)}
+            return {"request_delete_range": {"key": (prefix + op.key).encode()}}
         case DeletePrefix():
-            kind, message = "request_delete_range", _keys_with(prefix + op.prefix)
+            return {"request_delete_range": _keys_with(prefix + op.prefix)}
         case Range():
-            message = {**_keys_with(prefix + op.prefix), "min_mod_revision": op.min_mod_revision}
+            return {"request_range": {**_keys_with(prefix + op.prefix), "min_mod_revision": op.min_mod_revision}}
         case Get():
-            message = {"key": _bytes(prefix + op.key)}
-        case _:
-            unreachable(op)
-    return {kind: message}
+            return {"request_range": {"key": (prefix + op.key).encode()}}
 
 
 def _keys_with(prefix: str) -> dict[str, object]:
     """Return the range of all keys with this prefix. UTF-8 never has a byte 255, so the last byte can be raised."""
-    first = _bytes(prefix)
+    first = prefix.encode()
     if not first:
         return {"key": b"\0", "range_end": b"\0"}  # all keys
     return {"key": first, "range_end": first[:-1] + bytes([first[-1] + 1])}
-
-
-def _bytes(text: str) -> bytes:
-    return text.encode()
 
 
 # -- replies ----------------------------------------------------------------------------------------------------------
@@ -189,18 +181,10 @@ def decode(body: bytes, kind: type[T]) -> T:
         raise StoreProtocolError(f"the reply {body[:60]!r} is not one of etcd: {error!s:.200}") from error
 
 
-def txn_result(reply: TxnReply, *, prefix: str) -> TxnResult:
-    ranges = (response.response_range for response in reply.responses)
-    reads = tuple(_entries(found.kvs, prefix) for found in ranges if found is not None)
-    return TxnResult(succeeded=reply.succeeded, revision=reply.header.revision, reads=reads)
+def entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
+    """Return the keys of a reply without the prefix, and their values.
 
-
-def range_entries(reply: RangeReply, *, prefix: str) -> tuple[StoreEntry, ...]:
-    return _entries(reply.kvs, prefix)
-
-
-def _entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
-    """What is not text was written by others. It becomes text that is no record, and readers ignore it as such."""
+    What is not text was written by others. It becomes text that is no record, and readers ignore it as such."""
     skipped = len(prefix.encode())
     return tuple(
         StoreEntry(
@@ -213,24 +197,8 @@ def _entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
     )
 
 
-def watch_news(line: bytes) -> int | None:
-    """Return the newest revision in a message of a watch, 0 if it has no change, None if changes that were asked for
-    are no longer known. Raises StoreUnavailable if the watch has ended."""
-    news = _news(line)
-    return None if news is None else max((event.kv.mod_revision for event in news.events), default=0)
-
-
-def watch_events(line: bytes, *, prefix: str, cluster: str) -> tuple[StoreEntry, ...]:
-    """Return the changes in a message of a watch. A deleted key has the creation revision 0. Raises StoreUnavailable if
-    the watch has ended, or belongs to another cluster."""
-    news = _news(line)
-    if news is None or news.header.cluster_id != cluster:
-        raise StoreUnavailable("the watch does not have the changes that were asked for")
-    return _entries([event.kv for event in news.events], prefix)
-
-
-def _news(line: bytes) -> _WatchNews | None:
-    """Return a message of a watch, None if the history is compacted."""
+def watch_news(line: bytes) -> _WatchNews | None:
+    """Return a message of a watch, None if the history is compacted. Raises StoreUnavailable if the watch has ended."""
     news = decode(line, _WatchReply).result
     if news is None:
         raise StoreUnavailable(f"the watch has ended: {line[:200].decode(errors='replace')}")
@@ -241,11 +209,6 @@ def _news(line: bytes) -> _WatchNews | None:
     if news.canceled:
         raise StoreUnavailable(f"the watch has ended: {news.cancel_reason or 'no reason given'}")
     return news
-
-
-def newest_revision(body: bytes) -> int:
-    """Return the revision that a ``newest_request`` has found, 0 if there is no such key."""
-    return max((kv.mod_revision for kv in decode(body, RangeReply).kvs), default=0)
 
 
 def check_status(status: int, body: bytes) -> None:

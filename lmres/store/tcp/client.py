@@ -16,22 +16,26 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from collections.abc import Sequence
+from functools import partial
 from typing import TypeVar
 
-from lmres.errors import StoreError, StoreLost, StoreProtocolError, StoreUnavailable
+from lmres.errors import NotTrusted, RecordError, StoreError, StoreLost, StoreProtocolError, StoreUnavailable
 from lmres.store.api import Txn, TxnResult
 from lmres.store.limits import TxnRejected, check_txn, check_wait
 from lmres.store.tcp import wire
-from lmres.store.tcp.connection import StoreChannel
 from lmres.system.auth import Secret
-from lmres.system.sockets import Deadline, SocketAddress, lookup, reached
+from lmres.system.framing import FrameReader
+from lmres.system.handshake import STORE, ForeignService, Handshake
+from lmres.system.sockets import Connection, Deadline, SocketAddress, lookup, reached
 
 _MAX_WAIT_SLACK_MS = 250
+_CHUNK_BYTES = 1 << 16
 _T = TypeVar("_T")
 
 
 class TcpStore:
-    """A connection to the store process at an endpoint.
+    """A ``StoreClient`` of the store process at an endpoint.
 
     ``endpoint`` is host and port. ``addresses``, if given, are the host's IP addresses; they are tried in order
     without a name lookup, and may be changed between two calls. All connections of one agent share a ``client_id``
@@ -52,62 +56,46 @@ class TcpStore:
         self.addresses = addresses
         self._hello = wire.StoreHello(client_id=client_id, role=role)
         self._name = f"store at {self._host} port {self._port}"
-        self._store_id: str | None = None
+        self.store_id: str | None = None
+        """Of the store process that this client uses; None before the first connection."""
         self._next_id = 1
         self._channel: StoreChannel | None = None
         self._closed = threading.Event()
         self._calls = threading.Lock()
 
     def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult:
-        """See ``lmres.store.api.Store``. Also raises TxnRejected (a limit is broken) and StoreLost (rule 3)."""
+        """Also raises TxnRejected (a limit is broken) and StoreLost (rule 3)."""
         check_txn(txn)
         return self._call(wire.TxnRequest(txn=txn), TxnResult, timeout_ms)
 
     def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
-        """See ``Store``. The result "nothing changed" comes up to 250 ms before the timeout (rule 4)."""
+        """The result "nothing changed" comes up to 250 ms before the timeout (rule 4)."""
         check_wait(prefixes)
         return self._call(wire.WaitRequest(prefixes=prefixes, after_revision=max(0, after_revision)), bool, timeout_ms)
 
     def connect_probe(self, *, timeout_ms: int) -> None:
-        """Return if a store of this version answers now, else raise the errors of ``transact``. The connection stays
-        open."""
         self._call(wire.PingRequest(), bool, timeout_ms)
 
     def is_cut_off(self, *, timeout_ms: int) -> bool:
-        """See ``StoreClient``."""
         return not any(reached([(host, self._port) for host in self.addresses or (self._host,)], timeout_ms))
 
     def bye(self, *, timeout_ms: int) -> None:
-        """Tell the server that this client will not return, and close. Never raises, because the server does not
-        depend on it."""
-        with contextlib.suppress(StoreError):
+        with contextlib.suppress(StoreError):  # the server does not depend on it
             self._call(wire.ByeRequest(), bool, timeout_ms)
         self.close()
 
     def local_address(self) -> str | None:
-        """Return this host's address on the current connection, or None if there is none."""
         channel = self._channel
         return None if channel is None else channel.local_address()
 
-    @property
-    def store_id(self) -> str | None:
-        """The id of the store process that this client uses, or None before the first connection."""
-        return self._store_id
-
     def clone(self) -> TcpStore:
-        """See ``lmres.store.api.Store``."""
-        other = TcpStore(
-            (self._host, self._port),
-            client_id=self._hello.client_id,
-            role=self._hello.role,
-            addresses=self.addresses,
-            secret=self._secret,
-        )
-        other._store_id = self._store_id
+        endpoint, hello = (self._host, self._port), self._hello
+        other = TcpStore(endpoint, client_id=hello.client_id, role=hello.role, secret=self._secret)
+        other.addresses = self.addresses
+        other.store_id = self.store_id
         return other
 
     def close(self) -> None:
-        """See ``lmres.store.api.Store``."""
         self._closed.set()
         channel = self._channel
         if channel is not None:
@@ -143,26 +131,84 @@ class TcpStore:
             raise StoreUnavailable(f"{self._name}: this connection is closed")
         if self._channel is not None:
             return self._channel
-        targets = self._targets(deadline)
+        hosts = self.addresses or (self._host,)
+        targets = [target for host in hosts for target in lookup(host, self._port, deadline, self._closed)]
         channel = self._channel = StoreChannel(self._name, self._secret)
         if self._closed.is_set():  # close() may have run just before the line above
             raise StoreUnavailable(f"{self._name}: this connection is closed")
         store_id = channel.open(targets, self._hello, deadline)
-        if self._store_id is not None and self._store_id != store_id:
+        if self.store_id is not None and self.store_id != store_id:
             raise StoreLost(
-                f"{self._name} is another process than before (id {store_id}, was {self._store_id}), so the run's "
+                f"{self._name} is another process than before (id {store_id}, was {self.store_id}), so the run's "
                 "records are lost: start the run again"
             )
-        self._store_id = store_id
+        self.store_id = store_id
         return channel
-
-    def _targets(self, deadline: Deadline) -> tuple[SocketAddress, ...]:
-        targets: list[SocketAddress] = []
-        for host in self.addresses or (self._host,):
-            targets += lookup(host, self._port, deadline, self._closed)
-        return tuple(targets)
 
     def _drop(self) -> None:
         if self._channel is not None:
             self._channel.close()
             self._channel = None
+
+
+class StoreChannel(Connection):
+    """One connection of a ``TcpStore``: hellos, then one request at a time. ``secret``: that of the run, if any."""
+
+    def __init__(self, name: str, secret: Secret | None) -> None:
+        super().__init__(name)
+        self._secret = secret
+        self._frames = FrameReader(wire.MAX_FRAME_BYTES)
+
+    def open(self, targets: Sequence[SocketAddress], hello: wire.StoreHello, deadline: Deadline) -> str:
+        """Connect and send the hello. Return the id of the store that answers."""
+        self._connect(targets, deadline)
+        try:
+            handshake = Handshake(STORE, self._secret, listens=False)
+            handshake.run(partial(self._send, deadline), partial(self._receive, deadline))
+        except ForeignService as error:
+            raise self._foreign(str(error)) from error
+        except NotTrusted as error:
+            raise StoreProtocolError(f"{self._name}: {error}") from error
+        self._send(deadline, wire.encode_frame(hello))
+        return self._read_frame(deadline, wire.StoreWelcome).store_id
+
+    def request(self, request: wire.Request, deadline: Deadline) -> TxnResult | bool | None:
+        """Send a request and return the result in its reply. The channel can still be used after TxnRejected."""
+        frame = wire.encode_frame(request)
+        if len(frame) > wire.MAX_FRAME_BYTES:
+            raise TxnRejected(
+                f"the request has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: split it"
+            )
+        self._send(deadline, frame)
+        reply = self._read_frame(deadline, wire.Reply)
+        if reply.id != request.id or not self._frames.is_empty:
+            raise self._foreign(f"it sent a reply that is not that of request {request.id}")
+        if reply.rejected is not None:
+            raise TxnRejected(f"{self._name}: {reply.rejected}")
+        return reply.ok
+
+    def _send(self, deadline: Deadline, data: bytes) -> None:
+        with self._within(deadline, "request not sent") as sock:
+            sock.sendall(data)
+
+    def _read_frame(self, deadline: Deadline, kind: type[_T]) -> _T:
+        try:
+            return wire.decode_body(self._frames.read(lambda _: self._receive(deadline)), kind)
+        except RecordError as error:
+            raise self._foreign(str(error)) from error
+
+    def _receive(self, deadline: Deadline, count: int = _CHUNK_BYTES) -> bytes:
+        with self._within(deadline, "no answer") as sock:
+            data = sock.recv(count)
+        if not data:
+            raise StoreUnavailable(
+                f"{self._name}: the connection was closed before an answer: the store has ended, or another service "
+                "uses this port"
+            )
+        return data
+
+    def _foreign(self, observed: str) -> StoreProtocolError:
+        return StoreProtocolError(
+            f"{self._name} is not a store of lmres: {observed}. Another service probably uses this port; "
+            "check the rendezvous endpoint"
+        )

@@ -7,7 +7,7 @@ Rules:
    increase the revision. A Put always writes, even if the value is the same; a DeletePrefix writes only if it finds a
    key.
 3. Entries are kept in the order of their last change. Most reads ask only for the changes since a revision. They walk
-   back from the newest entry of their area (``lmres.store.areas``), so their cost depends neither on the size of the
+   back from the newest entry of their area (``lmres.store.api``), so their cost depends neither on the size of the
    store nor on the heartbeats of other agents.
 4. Deletions are remembered only for waits, and only the newest 1024. A wait for an older revision returns "changed": a
    needless wake-up costs one read, but a missed one would cost a timeout.
@@ -23,9 +23,8 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import takewhile
 
-from lmres.store.api import Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
-from lmres.store.areas import area_of
-from lmres.store.limits import MAX_STORE_BYTES, TxnRejected, check_txn, entry_bytes, unreachable
+from lmres.store.api import Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult, area_of
+from lmres.store.limits import MAX_STORE_BYTES, TxnRejected, check_txn, entry_bytes
 
 REMEMBERED_DELETIONS = 1024
 
@@ -33,63 +32,43 @@ REMEMBERED_DELETIONS = 1024
 class StoreEngine:
     """The contents of one store. ``revision`` is that of the last transaction that wrote, 0 at first."""
 
-    __slots__ = (
-        "_areas",
-        "_bytes",
-        "_deletions",
-        "_entries",
-        "_forgotten_revision",
-        "_keys",
-        "_max_bytes",
-        "_revision",
-    )
-
     def __init__(self, *, max_bytes: int = MAX_STORE_BYTES) -> None:
         self._max_bytes = max_bytes
         self._bytes = 0
-        self._revision = 0
+        self.revision = 0
         self._entries: dict[str, StoreEntry] = {}  # in order of last change, oldest first
         self._areas: dict[str, dict[str, StoreEntry]] = {}  # the same for each area
         self._keys: list[str] = []  # sorted
         self._deletions: deque[tuple[int, str]] = deque()  # (revision, key), oldest first
         self._forgotten_revision = 0
 
-    @property
-    def revision(self) -> int:
-        return self._revision
-
     def apply(self, txn: Txn) -> TxnResult:
         """Run a transaction. Raises TxnRejected, without any change, if it breaks a limit."""
         check_txn(txn)
-        succeeded = all(self._mod_revision(c.key) == c.mod_revision for c in txn.compares)
+        found = {c.key: self._entries[c.key].mod_revision for c in txn.compares if c.key in self._entries}
+        succeeded = all(found.get(c.key, 0) == c.mod_revision for c in txn.compares)
         branch = txn.success if succeeded else txn.failure
         self._check_room(branch)
-        revision = self._revision + 1
-        wrote = False
+        revision = self.revision + 1
         reads: list[tuple[StoreEntry, ...]] = []
         for op in branch:
             match op:
                 case Put():
                     self._put(op, revision)
-                    wrote = True
                 case Delete():
-                    wrote = self._delete([op.key] if op.key in self._entries else [], revision) or wrote
+                    self._delete([op.key] if op.key in self._entries else [], revision)
                 case DeletePrefix():
-                    wrote = self._delete(self._keys_with(op.prefix), revision) or wrote
+                    self._delete(self._keys_with(op.prefix), revision)
                 case Range():
-                    reads.append(_first_changed(self._range(op), op.limit))
+                    reads.append(self._range(op))
                 case Get():
                     entry = self._entries.get(op.key)
                     reads.append(() if entry is None else (entry,))
-                case _:
-                    unreachable(op)
-        if wrote:
-            self._revision = revision
-        return TxnResult(succeeded=succeeded, revision=self._revision, reads=tuple(reads))
+        return TxnResult(succeeded=succeeded, revision=self.revision, reads=tuple(reads))
 
     def changed_since(self, prefixes: tuple[str, ...], after_revision: int) -> bool:
         """Return whether a key with one of the prefixes was written or deleted after this revision."""
-        if after_revision >= self._revision:
+        if after_revision >= self.revision:
             return False
         if after_revision < self._forgotten_revision:
             return True
@@ -98,11 +77,8 @@ class StoreEngine:
         newer = takewhile(lambda deletion: deletion[0] > after_revision, reversed(self._deletions))
         return any(key.startswith(prefixes) for _, key in newer)
 
-    def _mod_revision(self, key: str) -> int:
-        entry = self._entries.get(key)
-        return 0 if entry is None else entry.mod_revision
-
     def _put(self, put: Put, revision: int) -> None:
+        self.revision = revision
         old = self._entries.pop(put.key, None)  # removed and inserted again, so that it is the newest
         if old is None:
             insort(self._keys, put.key)
@@ -111,17 +87,15 @@ class StoreEngine:
         self._bytes += entry_bytes(put.key, put.value)
         area = self._areas.setdefault(area_of(put.key), {})
         area.pop(put.key, None)
-        self._entries[put.key] = area[put.key] = StoreEntry(
-            key=put.key,
-            value=put.value,
-            create_revision=revision if old is None else old.create_revision,
-            mod_revision=revision,
-        )
+        created = revision if old is None else old.create_revision
+        entry = StoreEntry(key=put.key, value=put.value, create_revision=created, mod_revision=revision)
+        self._entries[put.key] = area[put.key] = entry
 
-    def _delete(self, keys: list[str], revision: int) -> bool:
+    def _delete(self, keys: list[str], revision: int) -> None:
         """Delete keys that exist and are neighbours in key order."""
         if not keys:
-            return False
+            return
+        self.revision = revision
         first = bisect_left(self._keys, keys[0])
         del self._keys[first : first + len(keys)]
         for key in keys:
@@ -133,12 +107,16 @@ class StoreEngine:
             self._deletions.append((revision, key))
         while len(self._deletions) > REMEMBERED_DELETIONS:
             self._forgotten_revision, _ = self._deletions.popleft()
-        return True
 
     def _range(self, op: Range) -> tuple[StoreEntry, ...]:
         if op.min_mod_revision <= 1:
-            return tuple(self._entries[key] for key in self._keys_with(op.prefix))
-        return tuple(sorted(self._changes(op.prefix, op.min_mod_revision), key=lambda entry: entry.key))
+            entries = [self._entries[key] for key in self._keys_with(op.prefix)]
+        else:
+            entries = sorted(self._changes(op.prefix, op.min_mod_revision), key=lambda entry: entry.key)
+        if 0 < op.limit < len(entries):  # those of one revision stay together
+            last = sorted(entry.mod_revision for entry in entries)[op.limit - 1]
+            entries = [entry for entry in entries if entry.mod_revision <= last]
+        return tuple(entries)
 
     def _changes(self, prefix: str, first_revision: int) -> Iterator[StoreEntry]:
         """Yield the entries with this prefix that changed at or after the revision, newest first."""
@@ -166,11 +144,3 @@ class StoreEngine:
             raise TxnRejected(
                 f"the store would hold {new_bytes} bytes, at most {self._max_bytes} are allowed: delete keys first"
             )
-
-
-def _first_changed(entries: tuple[StoreEntry, ...], limit: int) -> tuple[StoreEntry, ...]:
-    """Return the ``limit`` entries that changed first, in their order. Those of one revision stay together."""
-    if not 0 < limit < len(entries):
-        return entries
-    last = sorted(entry.mod_revision for entry in entries)[limit - 1]
-    return tuple(entry for entry in entries if entry.mod_revision <= last)

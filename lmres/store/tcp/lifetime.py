@@ -5,7 +5,7 @@ Rules:
 1. The server runs for agents. Observers (command line tools) do not keep it alive.
 2. An agent is identified by its client id. It is present while it has at least one connection.
 3. An agent that disconnects without a bye may reconnect, so the server waits ``linger_ms`` for it. After a bye it
-   waits only ``settle_ms``, because the hello of another agent may already be in the listen queue.
+   waits only ``SETTLE_MS``, because the hello of another agent may already be in the listen queue.
 4. At the start the server waits ``first_agent_ms`` for the first agent.
 5. Time advances only through ``passed``, not with a clock. If the process was stopped for a minute, clients could not
    reach it, so that minute must not count against them.
@@ -13,26 +13,25 @@ Rules:
 
 from __future__ import annotations
 
+from collections import Counter
+
 SETTLE_MS = 100
 
 
 class Lifetime:
     """The table of agents. ``over`` is true when no agent needs the server any more."""
 
-    __slots__ = ("_bye", "_connections", "_expected_ms", "_first_agent_ms", "_linger_ms", "_settle_ms")
-
-    def __init__(self, *, linger_ms: int, first_agent_ms: int, settle_ms: int = SETTLE_MS) -> None:
+    def __init__(self, *, linger_ms: int, first_agent_ms: int) -> None:
         self._linger_ms = linger_ms
-        self._settle_ms = settle_ms
         self._first_agent_ms = first_agent_ms  # 0 once an agent has come
-        self._connections: dict[str, int] = {}
+        self._connections = Counter[str]()
         self._bye: set[str] = set()
         self._expected_ms: dict[str, int] = {}  # the remaining wait for each agent that left
 
     def joined(self, client_id: str) -> None:
         """Record that a connection of this agent sent its hello."""
         self._first_agent_ms = 0
-        self._connections[client_id] = self._connections.get(client_id, 0) + 1
+        self._connections[client_id] += 1
         self._bye.discard(client_id)
         self._expected_ms.pop(client_id, None)
 
@@ -42,12 +41,11 @@ class Lifetime:
 
     def left(self, client_id: str) -> None:
         """Record that a connection of this agent was closed. It must have joined before."""
-        remaining = self._connections[client_id] - 1
-        if remaining > 0:
-            self._connections[client_id] = remaining
+        self._connections[client_id] -= 1
+        if self._connections[client_id]:
             return
         del self._connections[client_id]
-        self._expected_ms[client_id] = self._settle_ms if client_id in self._bye else self._linger_ms
+        self._expected_ms[client_id] = SETTLE_MS if client_id in self._bye else self._linger_ms
         self._bye.discard(client_id)
 
     def passed(self, ran_ms: int) -> None:

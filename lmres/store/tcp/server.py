@@ -29,9 +29,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from lmres.errors import NotTrusted, RecordError
-from lmres.store.api import Delete, DeletePrefix, Op, Put, TxnResult
-from lmres.store.areas import area_of
-from lmres.store.limits import TxnRejected, check_wait, unreachable
+from lmres.store.api import Delete, DeletePrefix, Op, Put, TxnResult, area_of
+from lmres.store.limits import TxnRejected, check_wait
 from lmres.store.tcp import wire
 from lmres.store.tcp.engine import StoreEngine
 from lmres.store.tcp.lifetime import Lifetime
@@ -82,26 +81,22 @@ class StoreServer:
         loop.set_exception_handler(lambda _, context: log(f"event loop: {context.get('message')}"))
         server = await loop.create_server(lambda: ClientConnection(self), sock=listener, backlog=LISTEN_BACKLOG)
         log(f"store {self.store_id} listens on {listener.getsockname()[:2]}, process {os.getpid()}")
-        await self._until_over(loop)
+        self._counted_s = loop.time()
+        while not (self.lifetime.over or self._is_ended):
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._agent_left.wait(), _CALM_TICK_S if self.lifetime.is_calm else _TICK_S)
+            self._agent_left.clear()
+            self._count_time()
         server.close()
         for connection in list(self.connections):
-            connection.abort()
+            connection.transport.abort()
         log(f"store {self.store_id} ends at revision {self.engine.revision}, because no agent is left")
 
     def end(self) -> None:
         self._is_ended = True
         self._agent_left.set()
 
-    async def _until_over(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._counted_s = loop.time()
-        while not (self.lifetime.over or self._is_ended):
-            with contextlib.suppress(asyncio.TimeoutError):
-                tick_s = _CALM_TICK_S if self.lifetime.is_calm else _TICK_S
-                await asyncio.wait_for(self._agent_left.wait(), tick_s)
-            self._agent_left.clear()
-            self.count_time()
-
-    def count_time(self) -> None:
+    def _count_time(self) -> None:
         """Report the running time since the last call to the lifetime table and to all connections."""
         now_s = asyncio.get_running_loop().time()
         # A very long time means that the process was stopped (rule 4).
@@ -113,7 +108,7 @@ class StoreServer:
 
     def agent_left(self, client_id: str) -> None:
         """Record that a connection of this agent was closed."""
-        self.count_time()  # so that earlier time does not count against this agent
+        self._count_time()  # so that earlier time does not count against this agent
         self.lifetime.left(client_id)
         self._agent_left.set()
 
@@ -129,13 +124,15 @@ class StoreServer:
 class ClientConnection(asyncio.Protocol):
     """The connection of one client: the handshake, a hello, then one request at a time."""
 
+    transport: asyncio.Transport
+
     def __init__(self, server: StoreServer) -> None:
         self._server = server
-        self._transport: asyncio.Transport | None = None
         self._peer = "?"
         self._handshake = Handshake(STORE, server.secret, listens=True)
         self._frames = FrameReader(wire.MAX_HELLO_BYTES)
-        self._hello: wire.StoreHello | None = None
+        self._is_welcome = False
+        self._agent = ""  # its client id; empty for an observer
         self._wait: wire.WaitRequest | None = None
         self._wait_timer: asyncio.TimerHandle | None = None
         self._blocked = False  # the client does not read its replies, so no more requests are read from it
@@ -147,86 +144,76 @@ class ClientConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
+        self.transport = transport
         self._server.connections.add(self)
         peer = transport.get_extra_info("peername")
         self._peer = f"{peer[0]}:{peer[1]}" if peer else "?"
-        sock = transport.get_extra_info("socket")
-        if sock is not None:
-            with contextlib.suppress(OSError):  # the client may be gone already
-                keep_alive(sock)
+        with contextlib.suppress(OSError):  # the client may be gone already
+            keep_alive(transport.get_extra_info("socket"))
         if len(self._server.connections) > MAX_CONNECTIONS:
             self._drop(f"more than {MAX_CONNECTIONS} connections")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        del exc
         self._unpark()
         self._server.connections.discard(self)
-        self._transport = None
-        if self._hello is not None and self._hello.role == "agent":
-            self._server.agent_left(self._hello.client_id)
+        if self._agent:
+            self._server.agent_left(self._agent)
 
     def data_received(self, data: bytes) -> None:
         if not self._handshake.is_done:
             try:
                 data = self._handshake.feed(data)
             except NotTrusted as error:
-                self._send(self._handshake.take_output())
-                self._drop(str(error), flush=True)
+                self._drop(str(error), last_words=self._handshake.take_output())
                 return
-            self._send(self._handshake.take_output())
+            self.transport.write(self._handshake.take_output())
         self._frames.feed(data)
         self._read_frames()
 
     def pause_writing(self) -> None:
         self._blocked = True
-        if self._transport is not None:
-            self._transport.pause_reading()
+        self.transport.pause_reading()
 
     def resume_writing(self) -> None:
         self._blocked = False
         self._stalled_ms = 0
-        if self._transport is not None:
-            self._transport.resume_reading()
-            self._read_frames()
+        self.transport.resume_reading()
+        self._read_frames()
 
     # -- time
 
     def passed(self, ran_ms: int) -> None:
         """Count ``ran_ms`` of running time. Disconnect a client that sends no hello or leaves its replies unread for
         too long."""
-        if self._transport is None:
-            return
         self._age_ms += ran_ms
-        if self._hello is None and self._age_ms > _HELLO_MS:
+        if not self._is_welcome and self._age_ms > _HELLO_MS:
             self._drop(f"no hello in {_HELLO_MS} ms")
         elif self._blocked:
-            unread = self._transport.get_write_buffer_size()
+            unread = self.transport.get_write_buffer_size()
             self._stalled_ms = 0 if unread < self._unread_bytes else self._stalled_ms + ran_ms
             self._unread_bytes = unread
             if self._stalled_ms > self._server.options.stall_ms:
                 self._drop(f"{unread} bytes left unread for {self._stalled_ms} ms")
 
-    # -- reading
+    # -- requests
 
     def _read_frames(self) -> None:
         try:
-            while self._transport is not None and not self._blocked and (body := self._frames.next()) is not None:
-                if self._hello is None:
-                    self._welcome(wire.decode_body(body, wire.StoreHello))
-                else:
+            while not self._blocked and (body := self._frames.next()) is not None:
+                if self._is_welcome:
                     self._handle(wire.decode_body(body, wire.Request))
+                else:
+                    self._welcome(wire.decode_body(body, wire.StoreHello))
         except RecordError as error:
             self._drop(str(error))
 
-    # -- requests
-
     def _welcome(self, hello: wire.StoreHello) -> None:
-        self._hello = hello
+        self._is_welcome = True
         self._frames.limit = wire.MAX_FRAME_BYTES
         if hello.role == "agent":
-            self._server.lifetime.joined(hello.client_id)
-        self._send(wire.encode_frame(wire.StoreWelcome(store_id=self._server.store_id)))
+            self._agent = hello.client_id
+            self._server.lifetime.joined(self._agent)
+        self.transport.write(wire.encode_frame(wire.StoreWelcome(store_id=self._server.store_id)))
 
     def _handle(self, request: wire.Request) -> None:
         if self._wait is not None:
@@ -243,18 +230,13 @@ class ClientConnection(asyncio.Protocol):
                     check_wait(request.prefixes)
                     self._park(request)
                 case wire.ByeRequest():
-                    self._bye()
+                    if self._agent:
+                        self._server.lifetime.said_bye(self._agent)
                     self._reply(request.id, True)
                 case wire.PingRequest():
                     self._reply(request.id, True)
-                case _:
-                    unreachable(request)
         except TxnRejected as error:
-            self._send(wire.encode_frame(wire.Reply(id=request.id, rejected=str(error))))
-
-    def _bye(self) -> None:
-        if self._hello is not None and self._hello.role == "agent":
-            self._server.lifetime.said_bye(self._hello.client_id)
+            self.transport.write(wire.encode_frame(wire.Reply(id=request.id, rejected=str(error))))
 
     def _park(self, request: wire.WaitRequest) -> None:
         if self._server.engine.changed_since(request.prefixes, request.after_revision):
@@ -297,22 +279,15 @@ class ClientConnection(asyncio.Protocol):
         if len(frame) > wire.MAX_FRAME_BYTES:
             text = f"the reply has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: read less at once"
             frame = wire.encode_frame(wire.Reply(id=request_id, rejected=text))
-        self._send(frame)
+        self.transport.write(frame)
 
-    def _send(self, data: bytes) -> None:
-        if self._transport is not None:
-            self._transport.write(data)
-
-    def _drop(self, reason: str, *, flush: bool = False) -> None:
+    def _drop(self, reason: str, *, last_words: bytes = b"") -> None:
         self._server.log(f"dropped the connection from {self._peer}: {reason}")
-        if flush and self._transport is not None:
-            self._transport.close()
+        if last_words:
+            self.transport.write(last_words)
+            self.transport.close()
         else:
-            self.abort()
-
-    def abort(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
+            self.transport.abort()
 
 
 def main(argv: list[str]) -> None:

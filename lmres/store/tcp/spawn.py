@@ -31,8 +31,15 @@ def bind_endpoint(addresses: Sequence[str], port: int, *, is_public: bool = Fals
     that every process of this host chooses the same loopback address. Raises ConfigError if the port cannot be used at
     all.
     """
+    parsed = [] if is_public else [ipaddress.ip_address(address.partition("%")[0]) for address in addresses]
     try:
-        return _listen(() if is_public else addresses, port)
+        if parsed and all(address.is_loopback for address in parsed):
+            first = min(parsed, key=lambda address: (address.version, address))
+            family = socket.AF_INET if first.version == 4 else socket.AF_INET6
+            return socket.create_server((str(first), port), family=family, backlog=LISTEN_BACKLOG)
+        if socket.has_dualstack_ipv6():
+            return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=LISTEN_BACKLOG)
+        return socket.create_server(("", port), backlog=LISTEN_BACKLOG)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             return None
@@ -45,10 +52,8 @@ def bind_endpoint(addresses: Sequence[str], port: int, *, is_public: bool = Fals
 def start_server(listener: socket.socket, *, log_path: Path, **options: int | str | None) -> subprocess.Popen[bytes]:
     """Start the store process on a socket from ``bind_endpoint``, and close the socket here.
 
-    ``options``: see ``server.ServerOptions``.
-
-    The process leads its own session and inherits only the socket and the log. The caller keeps the Popen and polls
-    it, so that no zombie remains if the server ends first. The caller never has to end the server.
+    ``options``: see ``server.ServerOptions``. The caller keeps the Popen and polls it, so that no zombie remains if the
+    server ends first. The caller never has to end the server.
     """
     try:
         return start_detached(
@@ -61,14 +66,3 @@ def start_server(listener: socket.socket, *, log_path: Path, **options: int | st
         )
     except OSError as error:
         raise ConfigError(f"cannot start the store process ({error}); its log is {log_path}") from error
-
-
-def _listen(addresses: Sequence[str], port: int) -> socket.socket:
-    parsed = [ipaddress.ip_address(address.partition("%")[0]) for address in addresses]
-    if parsed and all(address.is_loopback for address in parsed):
-        first = min(parsed, key=lambda address: (address.version, address))
-        family = socket.AF_INET if first.version == 4 else socket.AF_INET6
-        return socket.create_server((str(first), port), family=family, backlog=LISTEN_BACKLOG)
-    if socket.has_dualstack_ipv6():
-        return socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=LISTEN_BACKLOG)
-    return socket.create_server(("", port), backlog=LISTEN_BACKLOG)

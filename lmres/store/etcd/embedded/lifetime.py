@@ -15,21 +15,24 @@ Time advances only through ``passed_ms``. So a time in which the process was sto
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 SETTLE_MS = 1_000
 
 
+@dataclass(kw_only=True)
 class MemberLifetime:
-    """``end`` is the reason to end, empty while the member must live."""
+    """The fields are the settings of the rules. ``end`` is the reason to end, empty while the member must live."""
 
-    def __init__(self, *, founds: bool, silent_ms: int, cut_off_ms: int, has_heartbeats: bool = True) -> None:
-        self._wait_ms, self._reason = 0 if founds else silent_ms, "its agent ended before the run began"
-        self._silent_ms = silent_ms
-        self._has_heartbeats = has_heartbeats
-        self._cut_off_ms = cut_off_ms
-        self._has_begun = not founds
-        self._newest = 0
-        self._unchanged_ms = 0
-        self._unread_ms = 0
+    founds: bool
+    silent_ms: int
+    cut_off_ms: int
+    has_heartbeats: bool = True
+
+    def __post_init__(self) -> None:
+        self._wait_ms, self._reason = 0 if self.founds else self.silent_ms, "its agent ended before the run began"
+        self._has_begun = not self.founds
+        self._newest = self._unchanged_ms = self._unread_ms = 0
         self.end = ""
 
     def observe(self, newest: int | None, passed_ms: int, *, has_agent: bool) -> None:
@@ -42,7 +45,7 @@ class MemberLifetime:
         self._has_begun = True
         if newest is None:
             self._unread_ms += passed_ms
-            if self._unread_ms >= self._cut_off_ms:
+            if self._unread_ms >= self.cut_off_ms:
                 self.end = f"the other members were out of reach for {self._unread_ms // 1000} s"
             if self._unchanged_ms < self._wait_ms:
                 return
@@ -50,11 +53,11 @@ class MemberLifetime:
             self._unread_ms = 0
         if newest is not None and newest != self._newest:
             if newest:
-                self._wait_ms, self._reason = self._silent_ms, f"no agent was heard for {self._silent_ms // 1000} s"
+                self._wait_ms, self._reason = self.silent_ms, f"no agent was heard for {self.silent_ms // 1000} s"
             else:
                 self._wait_ms, self._reason = 0, "the run is over"
             self._newest, self._unchanged_ms = newest, 0
-        if self._has_heartbeats or not newest:
+        if self.has_heartbeats or not newest:
             self._unchanged_ms += passed_ms
         if self._unchanged_ms >= self._wait_ms + SETTLE_MS:
             self.end = self._reason

@@ -27,7 +27,7 @@ from lmres.store.address import EtcdAccess
 from lmres.store.etcd.embedded.lifetime import MemberLifetime
 from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.login import Login
-from lmres.store.etcd.messages import newest_request, newest_revision
+from lmres.store.etcd.messages import RangeReply, decode, newest_request
 from lmres.system.auth import read_secret
 from lmres.system.daemon import begin, log, trim_log
 from lmres.system.sockets import Deadline
@@ -42,7 +42,7 @@ _PR_SET_PDEATHSIG = 1
 
 class SidecarSettings(msgspec.Struct, frozen=True, kw_only=True):
     """``agent``: the pid of the agent. ``command``: that of the member. ``host`` and ``port``: where it answers.
-    ``prefix``: of the run's records. ``secret_file``: the run's secret. The rest: see ``MemberLifetime``."""
+    ``prefix``: of the run's records. ``secret_file``: the run's secret."""
 
     agent: int
     command: tuple[str, ...]
@@ -51,10 +51,7 @@ class SidecarSettings(msgspec.Struct, frozen=True, kw_only=True):
     port: int
     prefix: str
     secret_file: str | None
-    founds: bool
-    silent_ms: int
-    cut_off_ms: int
-    has_heartbeats: bool
+    lifetime: MemberLifetime
 
 
 def main(argv: list[str]) -> None:
@@ -64,26 +61,19 @@ def main(argv: list[str]) -> None:
     signals: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):  # etcd most likely gets them too
         signal.signal(number, lambda number, _: signals.append(number))
-    lifetime = MemberLifetime(
-        founds=settings.founds,
-        silent_ms=settings.silent_ms,
-        cut_off_ms=settings.cut_off_ms,
-        has_heartbeats=settings.has_heartbeats,
-    )
     shutil.rmtree(settings.data, ignore_errors=True)
     try:
         for _ in range(_MOST_STARTS):
-            reason, was_killed = _run(settings, lifetime, signals)
-            log(f"the member ends: {reason}")
-            if lifetime.end or not was_killed:
+            was_killed = _run(settings, signals)
+            if settings.lifetime.end or not was_killed:
                 break
     finally:
         shutil.rmtree(settings.data, ignore_errors=True)
         claim.close()
 
 
-def _run(settings: SidecarSettings, lifetime: MemberLifetime, signals: list[int]) -> tuple[str, bool]:
-    """Run the member until it must end or has ended. Return why, and whether a signal has ended it."""
+def _run(settings: SidecarSettings, signals: list[int]) -> bool:
+    """Run the member until it must end or has ended. Return whether a signal has ended it."""
     prctl = ctypes.CDLL(None).prctl
     member = subprocess.Popen(
         settings.command,
@@ -92,8 +82,8 @@ def _run(settings: SidecarSettings, lifetime: MemberLifetime, signals: list[int]
         preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0),  # noqa: PLW1509 (no threads here)
     )
     try:
-        reason = _watch(member, settings, lifetime, signals)
-        return reason, bool(signals) or (member.returncode or 0) < 0
+        log(f"the member ends: {_watch(member, settings, signals)}")
+        return bool(signals) or (member.returncode or 0) < 0
     finally:
         if signals:  # it would take seconds to end by itself, and is needed at once
             signals.clear()
@@ -117,13 +107,11 @@ def member_environment(environ: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def _watch(
-    member: subprocess.Popen[bytes], settings: SidecarSettings, lifetime: MemberLifetime, signals: list[int]
-) -> str:
+def _watch(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: list[int]) -> str:
     """Wait until the member must end or has ended, and return why."""
     login = Login(EtcdAccess(), read_secret(settings.secret_file))
     connection, never = MemberConnection(settings.host, settings.port, EtcdAccess()), threading.Event()
-    before, has_records = time.monotonic(), False
+    lifetime, before, has_records = settings.lifetime, time.monotonic(), False
     while not lifetime.end:
         time.sleep(_POLL_S)
         trim_log()  # the member writes there too
@@ -134,7 +122,8 @@ def _watch(
         newest, deadline = None, Deadline(_REQUEST_MS)
         connected = partial(connection.opened, deadline, never)
         try:
-            newest = newest_revision(login.post(connected, "kv/range", newest_request(settings.prefix), deadline))
+            reply = login.post(connected, "kv/range", newest_request(settings.prefix), deadline)
+            newest = max((kv.mod_revision for kv in decode(reply, RangeReply).kvs), default=0)
         except StoreError:
             connection.close()
         if newest and not has_records:

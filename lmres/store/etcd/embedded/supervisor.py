@@ -17,15 +17,16 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Protocol
 
 import msgspec
 
 from lmres.errors import ConfigError, LmresError, StoreError, StoreProtocolError, StoreRefused, StoreUnavailable
-from lmres.store.address import EtcdAccess, StoreAddress
+from lmres.store.address import EtcdAccess
 from lmres.store.etcd.client import EtcdStore
+from lmres.store.etcd.embedded.lifetime import MemberLifetime
 from lmres.store.etcd.embedded.sidecar import SidecarSettings
 from lmres.store.etcd.http import MemberConnection
 from lmres.store.etcd.login import Login, ask_for_logins
@@ -69,50 +70,28 @@ LOG = "etcd.log"
 """In the state folder."""
 
 
-class SupervisorOptions(Protocol):
-    """What the supervisor reads of its agent's options."""
-
-    @property
-    def store(self) -> StoreAddress: ...
-
-    @property
-    def run_key(self) -> str: ...
-
-    @property
-    def max_nodes(self) -> int: ...
-
-    @property
-    def is_host(self) -> bool | None: ...
-
-    @property
-    def etcd_binary(self) -> str | None: ...
-
-    @property
-    def read_timeout_s(self) -> float: ...
-
-
+@dataclass(kw_only=True, eq=False)
 class MemberSupervisor:
-    """``silent_s``: if no agent was heard for so long, all have ended. ``has_heartbeats``: see ``MemberLifetime``.
-    ``secret``: the members answer only clients that know it."""
+    """Runs at most one member for this agent. ``max_nodes`` to ``read_timeout_s`` are the agent's options.
 
-    def __init__(
-        self,
-        options: SupervisorOptions,
-        store: EtcdStore,
-        *,
-        state_dir: Path,
-        silent_s: float,
-        has_heartbeats: bool = True,
-        secret: Secret | None = None,
-    ) -> None:
-        self._options = options
-        self._store = store
-        self._login = Login(EtcdAccess(), secret)
-        self._new_secret = secret  # until the members know it
-        self._state_dir = state_dir
-        self._silent_s = silent_s
-        self._has_heartbeats = has_heartbeats
-        self._planned = member_addresses(options.store.endpoints)
+    ``silent_s``: if no agent was heard for so long, all have ended. ``has_heartbeats``: see ``MemberLifetime``.
+    ``secret``: the members answer only clients that know it.
+    """
+
+    store: EtcdStore
+    max_nodes: int
+    is_host: bool | None
+    etcd_binary: str | None
+    read_timeout_s: float
+    state_dir: Path
+    silent_s: float
+    has_heartbeats: bool = True
+    secret: Secret | None = None
+
+    def __post_init__(self) -> None:
+        self._login = Login(EtcdAccess(), self.secret)
+        self._new_secret = self.secret  # until the members know it
+        self._planned = member_addresses(self.store.address.endpoints)
         self._sidecar: subprocess.Popen[bytes] | None = None
         self._retry = Retry()
         self._removed = ""
@@ -135,7 +114,7 @@ class MemberSupervisor:
         self._over.set()
 
     def _run(self) -> None:
-        pause_s = max(LOOK_S, self._options.max_nodes / AGENTS_PER_LOOK_S)
+        pause_s = max(LOOK_S, self.max_nodes / AGENTS_PER_LOOK_S)
         failures = 0
         while not self._over.wait(pause_s):
             try:
@@ -148,27 +127,32 @@ class MemberSupervisor:
 
     def look(self) -> None:
         """Look at the members once, and start one here if that is needed. Raises ConfigError if this host can not."""
-        self._reap()
+        if self._sidecar is not None and self._sidecar.poll() is not None:
+            self._sidecar = None
+            log.warning("the member of the store on this host has ended, and %s says why", self.state_dir / LOG)
         is_running = self._sidecar is not None
         if is_running and self._address is None:
             return
         members = self._members()
         if members is not None:
-            self._store.follow(members)
+            self.store.follow(members)
             if is_running and self._new_secret is not None:
                 ask_for_logins(self._send, self._new_secret)
                 self._new_secret = None
         elif self._address is not None:
             return  # the cluster is away. A new one would not have the run's records
-        if is_running or self._options.is_host is False or _now_ms() < self._retry.due_ms:
+        if is_running or self.is_host is False or time.monotonic() * 1000 < self._retry.due_ms:
             return
         lost = [member.id for member in members or () if self._probe_lost(member)]
         if members is not None and is_complete(members, self._planned) and not lost:
             return
         with contextlib.ExitStack() as claims:
-            own = self._claim_free(self._local_addresses(), claims)
-            may_help = own is None and members and not have_one_here(members, lost)
-            spare = self._claim_free(self._spare_addresses(), claims) if may_help else None
+            own = _claim_free([address for address in self._planned if _is_here(address.host)], claims)
+            spare = None
+            if own is None and self._address is not None and members and not have_one_here(members, lost):
+                first = self._planned[0].port
+                ports = range(first, min(first + 2 * SPARE_PORTS, 65_535), 2)
+                spare = _claim_free([MemberAddress(host=self._address, port=p, peer_port=p + 1) for p in ports], claims)
             step = next_step(
                 self._planned,
                 own=own and own[0],
@@ -181,35 +165,28 @@ class MemberSupervisor:
             if step is not None and claimed is not None:
                 self._carry_out(step, members or (), claimed[1])
 
-    def _reap(self) -> None:
-        """Forget this agent's member if it has ended."""
-        if self._sidecar is not None and self._sidecar.poll() is not None:
-            self._sidecar = None
-            log.warning("the member of the store on this host has ended, and %s says why", self._state_dir / LOG)
-
     # -- what there is ------------------------------------------------------------------------------------------------
 
     def _members(self) -> tuple[KnownMember, ...] | None:
         """Return the members as one of them lists them, None if none answers."""
         try:
-            return self._ask("list", {}, ASK_MS)
+            return decode(self._send(LIST, b"{}", ASK_MS), MembersReply).members
         except StoreError:
             return None
 
-    def _ask(self, what: str, message: dict[str, object], timeout_ms: int) -> tuple[KnownMember, ...]:
-        """Send a request about the members, and return them."""
-        reply = self._send(f"cluster/member/{what}", msgspec.json.encode(message), timeout_ms)
-        return decode(reply, MembersReply).members
+    def _change(self, what: str, message: dict[str, object]) -> tuple[KnownMember, ...]:
+        """Add or remove a member, and return the members."""
+        return decode(self._send(f"cluster/member/{what}", msgspec.json.encode(message)), MembersReply).members
 
     def _send(self, path: str, body: bytes, timeout_ms: int = CHANGE_MS) -> bytes:
         """Send a request to the first member that answers and belongs to this run."""
-        deadline, endpoints, problem = Deadline(timeout_ms), self._store.endpoints, ""
+        deadline, endpoints, problem = Deadline(timeout_ms), self.store.endpoints, ""
         for index, (host, port) in enumerate(endpoints):
             share = Deadline(max(1, int(deadline.left_s() * 1000 / (len(endpoints) - index))))
             try:
                 with self._asking(host, port, share) as post:
                     found = post(LIST, b"{}", share)
-                    if self._store.cluster not in ("", decode(found, MembersReply).header.cluster_id):
+                    if self.store.cluster not in ("", decode(found, MembersReply).header.cluster_id):
                         # Of another run, on a host that was lost.
                         raise StoreUnavailable(f"etcd at {host} port {port} belongs to another cluster than before")
                     return found if path == LIST else post(path, body, share)
@@ -245,50 +222,25 @@ class MemberSupervisor:
                 pass
         return now - self._silent_since.setdefault(member.id, now) >= SILENT_S
 
-    def _local_addresses(self) -> list[MemberAddress]:
-        return [
-            address for address in self._planned if is_local_endpoint(current_addresses(address.host), override=None)
-        ]
-
-    def _spare_addresses(self) -> list[MemberAddress]:
-        """Return places for a member that takes over from another host."""
-        address, port = self._address, self._planned[0].port
-        if address is None:
-            return []
-        ports = range(port, min(port + 2 * SPARE_PORTS, 65_535), 2)
-        return [MemberAddress(host=address, port=port, peer_port=port + 1) for port in ports]
-
-    def _claim_free(
-        self, addresses: Sequence[MemberAddress], claims: contextlib.ExitStack
-    ) -> tuple[MemberAddress, socket.socket] | None:
-        """Return the first address that is free, claimed for this agent."""
-        for address in addresses:
-            claim = _claim(address.port)
-            if claim is None:
-                continue
-            if all(map(_is_free, (address.port, address.peer_port))):
-                return address, claims.enter_context(claim)
-            claim.close()
-        return None
-
     # -- starting a member --------------------------------------------------------------------------------------------
 
     def _carry_out(self, step: Step, members: Sequence[KnownMember], claim: socket.socket) -> None:
-        binary = _binary(self._options.etcd_binary)
+        binary = _binary(self.etcd_binary)
         founds = not members  # a first member may also start late, when the run has begun
         if step.founds:
             members = founders(self._planned)
         else:
             if step.removed is not None:
-                self._ask("remove", {"ID": step.removed.id}, CHANGE_MS)
+                self._change("remove", {"ID": step.removed.id})
                 self._removed = step.removed.name
-            members = self._ask("add", {"peerURLs": [step.address.peer_url]}, CHANGE_MS)
+            members = self._change("add", {"peerURLs": [step.address.peer_url]})
             if len(members) > len(self._planned):  # another host was faster
                 mine = next(member.id for member in members if step.address.peer_url in member.peer_urls)
-                self._ask("remove", {"ID": mine}, CHANGE_MS)
+                self._change("remove", {"ID": mine})
                 return
         self._sidecar = self._start(step, members, binary, claim, founds=founds)
-        self._retry.started(_now_ms())  # where no member can live, the pauses grow, and another host takes over
+        # Where no member can live, the pauses grow, and another host takes over.
+        self._retry.started(int(time.monotonic() * 1000))
         instead = f" instead of {self._removed}" if self._removed not in ("", step.address.name) else ""
         level = logging.INFO if instead else logging.DEBUG
         log.log(level, "this agent runs a member of the store at %s%s", step.address.client_url, instead)
@@ -296,8 +248,8 @@ class MemberSupervisor:
     def _start(
         self, step: Step, members: Sequence[KnownMember], binary: tuple[str, ...], claim: socket.socket, *, founds: bool
     ) -> subprocess.Popen[bytes]:
-        address, options = step.address, self._options
-        data = self._state_dir / f"etcd-{address.port}"  # an earlier agent's member may still use this folder
+        address, store = step.address, self.store.address
+        data = self.state_dir / f"etcd-{address.port}"  # an earlier agent's member may still use this folder
         listen = _listen_host(address.host)
         flags = {
             "name": address.name,
@@ -308,7 +260,7 @@ class MemberSupervisor:
             "initial-advertise-peer-urls": address.peer_url,
             "initial-cluster": initial_cluster(address, members),
             "initial-cluster-state": "new" if step.founds else "existing",
-            "initial-cluster-token": f"lmres-{options.run_key}",
+            "initial-cluster-token": f"lmres-{store.run}",
             # A lost leader is replaced within a second. A member that was only slow must not cause an election.
             "heartbeat-interval": 50,
             "election-timeout": 500,
@@ -324,32 +276,28 @@ class MemberSupervisor:
             "log-level": "warn",
             "log-outputs": "stderr",
         }
-        silent_ms = round(self._silent_s * 1000)
+        silent_ms = round(self.silent_s * 1000)
+        cut_off_ms = round(self.read_timeout_s * 1000) + silent_ms
         settings = SidecarSettings(
             agent=os.getpid(),
             command=(*binary, *(f"--{name}={value}" for name, value in flags.items())),
             data=str(data),
             host="127.0.0.1" if listen in ("0.0.0.0", "[::]") else listen.strip("[]"),
             port=address.port,
-            prefix=f"{options.store.etcd.prefix}/",
-            secret_file=options.store.secret_file,
-            founds=founds,
-            silent_ms=silent_ms,
-            cut_off_ms=round(options.read_timeout_s * 1000) + silent_ms,
-            has_heartbeats=self._has_heartbeats,
+            prefix=f"{store.etcd.prefix}/",
+            secret_file=store.secret_file,
+            lifetime=MemberLifetime(
+                founds=founds, silent_ms=silent_ms, cut_off_ms=cut_off_ms, has_heartbeats=self.has_heartbeats
+            ),
         )
         return start_detached(
             "lmres.store.etcd.embedded.sidecar",
             [str(claim.fileno()), msgspec.json.encode(settings).decode()],
             libraries=[msgspec],
             listener=claim,
-            log_path=self._state_dir / LOG,
+            log_path=self.state_dir / LOG,
             oom_score=oom_score.VITAL,
         )
-
-
-def _now_ms() -> int:
-    return round(time.monotonic() * 1000)
 
 
 def _binary(path: str | None) -> tuple[str, ...]:
@@ -381,35 +329,30 @@ def _binary(path: str | None) -> tuple[str, ...]:
 def have_one_here(members: Sequence[KnownMember], lost: Sequence[int]) -> bool:
     """Return whether a living member is on this host. Another agent may have started it, or an earlier one. With a
     second member, the loss of this host could cost the majority."""
-    return any(
-        is_local_endpoint(current_addresses(host), override=None)
-        for member in members
-        if member.id not in lost
-        for host in member.hosts
-    )
+    return any(_is_here(host) for member in members if member.id not in lost for host in member.hosts)
 
 
-def _listen_host(host: str) -> str:
-    """Return where a member listens. The name of a host may lead to loopback on that host, but not on others. So only
-    an endpoint that is loopback everywhere limits the member to it."""
-    address = parse_address("127.0.0.1" if host == "localhost" else host)
-    if address is not None and address.is_loopback:
-        return f"[{address}]" if address.version == 6 else str(address)
-    return "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
+def _is_here(host: str) -> bool:
+    return is_local_endpoint(current_addresses(host), override=None)
 
 
-def _claim(port: int) -> socket.socket | None:
-    """Return a socket that no other agent of this host can have for this port, None if another one has it. The kernel
-    frees the name when its last holder has ended."""
-    claim = socket.socket(socket.AF_UNIX)
-    try:
-        claim.bind(f"\0lmres-etcd-{port}")
-        return claim
-    except OSError as error:
+def _claim_free(
+    addresses: list[MemberAddress], claims: contextlib.ExitStack
+) -> tuple[MemberAddress, socket.socket] | None:
+    """Return the first address that is free, and a socket that no other agent of this host can have for its port.
+    The kernel frees the name of that socket when its last holder has ended."""
+    for address in addresses:
+        claim = claims.enter_context(socket.socket(socket.AF_UNIX))
+        try:
+            claim.bind(f"\0lmres-etcd-{address.port}")
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            continue
+        if _is_free(address.port) and _is_free(address.peer_port):
+            return address, claim
         claim.close()
-        if error.errno == errno.EADDRINUSE:
-            return None
-        raise
+    return None
 
 
 def _is_free(port: int) -> bool:
@@ -420,3 +363,12 @@ def _is_free(port: int) -> bool:
         except OSError:
             return False
     return True
+
+
+def _listen_host(host: str) -> str:
+    """Return where a member listens. The name of a host may lead to loopback on that host, but not on others. So only
+    an endpoint that is loopback everywhere limits the member to it."""
+    address = parse_address("127.0.0.1" if host == "localhost" else host)
+    if address is not None and address.is_loopback:
+        return f"[{address}]" if address.version == 6 else str(address)
+    return "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
