@@ -19,12 +19,11 @@ from lmres.cli.text import clean, columns, size_text, table
 from lmres.errors import ConfigError, StateError
 from lmres.export.directory import Directory
 from lmres.export.running_job import RunningJob
-from lmres.export.steps import Checkpoints, KeptStep, choose, defaults, first_few, select
+from lmres.export.steps import Checkpoints, KeptStep, choose, defaults, select, verify
 from lmres.export.target import ExportTarget
-from lmres.export.verify import verify
 from lmres.gemini.files.damage import REMEDIES, explain
 from lmres.policy.paths import local_path
-from lmres.system.words import counted
+from lmres.system.words import counted, first_few
 
 HELP = "list or verify the kept steps, or export one for torch"
 DAMAGED = 1
@@ -182,17 +181,18 @@ def _export(
     path = Path(local_path(arguments.to, what="--to")).absolute()
     if isinstance(checkpoints, Directory | RunningJob) and checkpoints.contains(path):
         raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write: give another place")
-    target = ExportTarget.of(path, arguments.format, overwrite=arguments.overwrite)
+    target = ExportTarget(path, arguments.format, overwrite=arguments.overwrite)
     step, notes = choose(steps, where=checkpoints.where, is_named=arguments.rdzv_id is not None)
 
-    from lmres.export.write import Wanted, export  # imports torch
+    from lmres.export.write import export  # imports torch
 
-    wanted = Wanted(form=arguments.format, model=arguments.model, submodule=arguments.submodule, rank=arguments.rank)
     # With an exception the unfinished files are removed.
     before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     try:
         with checkpoints.source(step) as source:
-            done = export(source, target, wanted)
+            done = export(
+                source, target, model_name=arguments.model, submodule=arguments.submodule, rank=arguments.rank
+            )
     except StateError as error:
         hint = "Nothing is exported; 'lmres checkpoints verify' shows which steps are intact, and --step takes one"
         damaged = verify(checkpoints, step) if step.folder else []
@@ -204,6 +204,6 @@ def _export(
     size = f"{counted(done.tensors, 'tensor')}, {size_text(done.bytes)}"
     what = f"{done.model}{' and its optimizer' * done.has_optimizer} ({size})"
     lines = [f"run {step.run_id}, step {step.key.step}: {what} exported to {path}", *(f"note: {n}" for n in notes)]
-    facts |= {"to": str(path), "format": wanted.form, **asdict(done), "notes": notes}
+    facts |= {"to": str(path), "format": arguments.format, **asdict(done), "notes": notes}
     output.emit(facts, "\n".join(map(clean, lines)))
     return 0

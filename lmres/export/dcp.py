@@ -34,18 +34,14 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
 
     def __init__(self, state: dict[str, object]) -> None:
         super().__init__()
-        self._wholes: dict[int, WholeTensor] = {}
+        self.wholes: dict[int, WholeTensor] = {}
         self._last: dict[WholeTensor, torch.Tensor] = {}
         self.set_up_planner(tree_map_only(WholeTensor, self._stand_in, state), is_coordinator=True)
 
     def _stand_in(self, whole: WholeTensor) -> torch.Tensor:
         tensor = torch.empty(whole.shape, dtype=whole.dtype, device="meta")
-        self._wholes[id(tensor)] = whole
+        self.wholes[id(tensor)] = whole
         return tensor
-
-    @property
-    def largest_bytes(self) -> int:
-        return max((whole.nbytes for whole in self._wholes.values()), default=0)
 
     def create_local_plan(self) -> SavePlan:
         plan = super().create_local_plan()
@@ -53,7 +49,7 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
         return self.plan
 
     def _chunks(self, item: WriteItem) -> Iterator[WriteItem]:
-        whole = self._wholes.get(id(self.state_dict[item.index.fqn]))
+        whole = self.wholes.get(id(self.state_dict[item.index.fqn]))
         if whole is None or whole.nbytes <= _LEAST_CHUNK_BYTES:
             yield item
             return
@@ -67,7 +63,7 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
     def resolve_data(self, write_item: WriteItem) -> object:
         if write_item.type != WriteItemType.SHARD:
             return super().resolve_data(write_item)
-        whole, chunk = self._wholes[id(self.state_dict[write_item.index.fqn])], write_item.tensor_data.chunk
+        whole, chunk = self.wholes[id(self.state_dict[write_item.index.fqn])], write_item.tensor_data.chunk
         if whole not in self._last:
             self._last.clear()  # before the next one is read
             self._last[whole] = whole.read()
@@ -76,7 +72,7 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
 
     def lookup_object(self, index: MetadataIndex) -> object:
         """Torch stores a tuple as one object, also if it has tensors, as the ``betas`` of Adam may."""
-        return tree_map_only(torch.Tensor, lambda each: self._wholes[id(each)].read(), self.state_dict[index.fqn])
+        return tree_map_only(torch.Tensor, lambda each: self.wholes[id(each)].read(), self.state_dict[index.fqn])
 
 
 def _chunk_shape(whole: WholeTensor) -> tuple[int, ...]:
@@ -99,24 +95,20 @@ def write_dcp(folder: Path, state: dict[str, object]) -> None:
     writer = FileSystemWriter(folder, per_thread_copy_ahead=0)  # to copy ahead would start CUDA
     writer.set_up_storage_writer(True)
     (plan,), metadata = planner.create_global_plan([writer.prepare_local_plan(planner.create_local_plan())])
-    most = max(_LEAST_FILE_BYTES, planner.largest_bytes // 4)
-    plans = writer.prepare_global_plan([replace(plan, items=items) for items in _files(plan.items, most)])
+    most_bytes = max([_LEAST_FILE_BYTES, *(whole.nbytes // 4 for whole in planner.wholes.values())])
+    files: list[list[WriteItem]] = [[]]
+    size = 0
+    for item in plan.items:
+        data = item.tensor_data
+        more = 0 if data is None else math.prod(data.chunk.sizes) * data.properties.dtype.itemsize
+        if files[-1] and size + more > most_bytes:
+            files.append([])
+            size = 0
+        files[-1].append(item)
+        size += more
+    plans = writer.prepare_global_plan([replace(plan, items=items) for items in files])
     try:
         results = [writer.write_data(each, planner).wait() for each in plans]
     except RuntimeError as error:  # ``torch.save`` hides a full disk behind an error of its own
         raise error.__context__ if isinstance(error.__context__, OSError) else error from None
     writer.finish(metadata, results)
-
-
-def _files(items: list[WriteItem], most_bytes: int) -> Iterator[list[WriteItem]]:
-    file: list[WriteItem] = []
-    size = 0
-    for item in items:
-        data = item.tensor_data
-        more = 0 if data is None else math.prod(data.chunk.sizes) * data.properties.dtype.itemsize
-        if file and size + more > most_bytes:
-            yield file
-            file, size = [], 0
-        file.append(item)
-        size += more
-    yield file

@@ -15,8 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 from lmres.adapters.capture import values
-from lmres.adapters.capture.stored import StoredItem, StoredStep
-from lmres.adapters.capture.upgrade import Meta
+from lmres.adapters.capture.stored import StoredItem, StoredMeta, StoredStep
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.reading import StepSource
 
@@ -26,12 +25,17 @@ class Stage:
     """The ranks whose models have the same parameter names: all ranks, except in a pipeline. ``meta``: of the first."""
 
     ranks: Sequence[int]
-    meta: Meta
+    meta: StoredMeta
 
     @property
     def trained(self) -> set[str]:
         """The items that optimizers step."""
         return {item for optimizer in self.meta["optimizers"] for group in optimizer["groups"] for item in group}
+
+    @property
+    def in_models(self) -> set[str]:
+        """The items that are parameters of a root."""
+        return {item for root in self.meta["roots"] for _, item in root["parameters"]}
 
 
 class StageItem(NamedTuple):
@@ -83,7 +87,7 @@ class Stages:
                 roots = self.stored.header(rank).meta["roots"]
                 names = tuple(tuple(map(tuple, root["parameters"])) for root in roots)
                 by_names.setdefault(names, []).append(rank)
-        stages = [Stage(ranks=ranks, meta=dict(self.stored.header(ranks[0]).meta)) for ranks in by_names.values()]
+        stages = [Stage(ranks=ranks, meta=self.stored.header(ranks[0]).meta) for ranks in by_names.values()]
         self.all = stages if only_rank is None else stages[:1]
         self.has_others = len(stages) > len(self.all)
 
@@ -109,11 +113,6 @@ class Stages:
         return values.decode(
             encoded, lambda item, _: self.whole((StageItem(stage, item),), name, is_compared=is_compared)
         )
-
-    def differ(self, stage: Stage, part_of: Callable[[Meta], object]) -> bool:
-        """Return whether this part of the meta data differs between the ranks of a stage."""
-        first = part_of(stage.meta)
-        return any(part_of(dict(self.stored.header(rank).meta)) != first for rank in stage.ranks)
 
     def _read(self, whole: WholeTensor) -> torch.Tensor:
         stage, item = whole.held[0]

@@ -1,4 +1,4 @@
-"""The steps that a directory or a running job keeps, and which of them a command means."""
+"""The steps that a directory or a running job keeps, which of them a command means, and whether it is intact."""
 
 from __future__ import annotations
 
@@ -9,14 +9,19 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
-from lmres.errors import ConfigError
+import xxhash
+
+from lmres.errors import ConfigError, TransferError, VaultError
+from lmres.gemini.files.bucket import is_outage
 from lmres.gemini.files.damage import Damage
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart, newest_first
 from lmres.gemini.reading import StepSource
+from lmres.system.words import first_few
 
 _REPLICA = re.compile(r"(.*)\.\d+")
 """In quorum mode each replica writes as the run ``RUN.GROUP``."""
 _MAX_SHOWN = 8
+_READ_BYTES = 16 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -174,8 +179,35 @@ def _job_of(run_id: str) -> str:
     return found[1] if found else run_id
 
 
-def first_few(things: Iterable[object]) -> str:
-    """Return the beginning of a list, for a message."""
-    texts = list(map(str, things))
-    shown = ", ".join(texts[:_MAX_SHOWN]) or "none"
-    return f"{shown} and {len(texts) - _MAX_SHOWN} more" if len(texts) > _MAX_SHOWN else shown
+def verify(checkpoints: Checkpoints, step: KeptStep) -> list[Damage]:
+    """Compare every byte with the digests from the capture, and return all that is damaged, each file once.
+
+    A step that is not complete is read as far as it is there. Raises VaultError if a bucket or a vault fails, since
+    that is no damage.
+    """
+    found = {damage.file: damage for damage in step.damaged}
+    with checkpoints.source(step) as source:
+        for copy in step.copies:
+            for part in copy.has:
+                name = checkpoints.name_of(step, copy, part)
+                if name not in found and (damage := _damage(source, copy, part, name)):
+                    found[name] = damage
+    return sorted(found.values(), key=lambda damage: damage.file)
+
+
+def _damage(source: StepSource, copy: Copy, part: str, name: str) -> Damage | None:
+    wanted, state = copy.part(part), xxhash.xxh3_128()
+    buffer = memoryview(bytearray(min(wanted.length, _READ_BYTES)))
+    try:
+        for offset in range(0, wanted.length, _READ_BYTES):
+            piece = buffer[: wanted.length - offset]
+            source.read(copy.rank, part, offset, piece)
+            state.update(piece)
+    except VaultError as error:
+        if is_outage(error) or isinstance(error, TransferError):
+            raise
+        return Damage.of(name, error.__cause__ or error, copy.step)
+    if state.hexdigest() != wanted.digest:
+        problem = f"has changed: its {part} part has the digest {state.hexdigest()}, but should have {wanted.digest}"
+        return Damage(file=name, problem=problem, step=copy.step)
+    return None

@@ -10,7 +10,6 @@ import os
 import secrets
 import shutil
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 from lmres.errors import ConfigError, DurableError
@@ -23,38 +22,23 @@ _DCP_INDEX = ".metadata"
 _DCP_DATA = "__*.distcp"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ExportTarget:
     """Where an export goes. ``main``: the file in ``folder`` without which it cannot be loaded. It is moved last."""
 
-    path: Path
-    folder: Path
-    main: str
-    overwrite: bool
-
-    @staticmethod
-    def of(path: Path, form: str, *, overwrite: bool) -> ExportTarget:
+    def __init__(self, path: Path, form: str, *, overwrite: bool) -> None:
         """Raises ConfigError if the export would replace something, or cannot be there."""
+        advice = f"give a folder, or a name that ends in {_SUFFIX}"
         if path.suffix in _OF_TORCH_SAVE and not path.is_dir():
-            raise ConfigError(
-                f"--to {path}: an export is no file for torch.load; give a folder, or a name that ends in {_SUFFIX}"
-            )
+            raise ConfigError(f"--to {path}: an export is no file for torch.load; {advice}")
         is_file = path.suffix == _SUFFIX and not path.is_dir()
-        if is_file and form == "dcp":
+        self.path, self.is_dcp, self.overwrite = path, form == "dcp", overwrite
+        if is_file and self.is_dcp:
             raise ConfigError(f"--to {path}: the format dcp is a folder; give a name that does not end in {_SUFFIX}")
-        main = path.name if is_file else _DCP_INDEX if form == "dcp" else WEIGHTS
-        target = ExportTarget(path=path, folder=path.parent if is_file else path, main=main, overwrite=overwrite)
-        if not target._existing().is_dir():
-            raise ConfigError(
-                f"--to {path}: {target._existing()} is a file; give a folder, or a name that ends in {_SUFFIX}"
-            )
-        target._check_free()
-        return target
-
-    @property
-    def takes_side_files(self) -> bool:
-        """Whether a configuration beside the weights would be found by what loads them."""
-        return self.main == WEIGHTS
+        self.folder = path.parent if is_file else path
+        self.main = path.name if is_file else _DCP_INDEX if self.is_dcp else WEIGHTS
+        if not self._existing().is_dir():
+            raise ConfigError(f"--to {path}: {self._existing()} is a file; {advice}")
+        self._check_free()
 
     def keeps(self, name: str) -> bool:
         """Return whether a file beside the weights is the user's, and stays."""
@@ -86,7 +70,7 @@ class ExportTarget:
 
     def _outdated(self) -> list[Path]:
         """Return the files of an earlier checkpoint in this format that must not be mixed with the new ones."""
-        if self.main == _DCP_INDEX:
+        if self.is_dcp:
             return [self.folder / _DCP_INDEX, *self.folder.glob(_DCP_DATA)]
         return [self.folder / f"{WEIGHTS}.index.json"] if self.path == self.folder else []
 

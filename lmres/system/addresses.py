@@ -205,8 +205,8 @@ def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_
     if not connected.is_loopback:
         return str(connected)
     # This is the host of the store, and its own name resolves to 127.0.1.1. Peers need another address of that family.
-    ours = filter(None, map(parse_address, local_addresses()))
-    candidates = [address for address in ours if address.version == connected.version and not address.is_loopback]
+    ours = [parse_address(text) for text in local_addresses() if not is_loopback(text)]
+    candidates = [address for address in ours if address is not None and address.version == connected.version]
     routed = parse_address(route_address(socket.AF_INET if connected.version == 4 else socket.AF_INET6) or "")
     if routed in candidates:
         return str(routed)

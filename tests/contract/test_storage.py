@@ -18,7 +18,7 @@ import pytest
 
 from lmres.errors import DurableError, StateError, VaultError
 from lmres.export.directory import Directory
-from lmres.export.verify import verify
+from lmres.export.steps import verify
 from lmres.gemini.files import layout, write
 from lmres.gemini.files.bucket import client, s3
 from lmres.gemini.files.bucket import storage as bucket

@@ -2,15 +2,27 @@
 
 To read a value directly would wait for everything that the program has queued. So the value is copied to pinned memory
 by the stream that computes it, and read once an event behind that copy has passed.
+
+A snapshot is checked with such results: reductions of its tensors to a few numbers each. No tensor is converted or made
+contiguous for them, because that would need memory of its size. A reduction keeps the type of its input for the same
+reason: CUDA converts the whole tensor first for ``sum(dtype=torch.int64)``. The work is queued on the current stream.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import cuda
+
+from lmres.adapters.capture import checksum
+from lmres.adapters.capture.tensors import bits, extremes, stored
+
+BATCH = 32
+"""Tensors that are reduced together. Each result takes a block of 512 bytes until its batch is done."""
+_WORD_BYTES = 8
 
 
 class Arriving:
@@ -57,3 +69,54 @@ class Guess:
         if not is_right:
             self.on_wrong()
         return is_right
+
+
+def largest(tensors: Iterable[torch.Tensor]) -> list[Arriving]:
+    """Return values that are all finite if, and only if, all values of the tensors are."""
+    floats = [stored(tensor) for tensor in tensors if tensor.is_floating_point() or tensor.is_complex()]
+    wide = [tensor for tensor in floats if tensor.element_size() > 1]
+    narrow = [tensor for tensor in floats if tensor.element_size() == 1]
+    return [
+        *_reduced(wide, lambda batch: torch._foreach_norm(batch, math.inf)),
+        *_reduced(narrow, lambda batch: [extremes(tensor) for tensor in batch]),
+    ]
+
+
+def sums(tensors: Iterable[torch.Tensor]) -> list[Arriving]:
+    """Return sums of the tensors' bits. They wrap around, so the order of the additions does not matter."""
+    words = [part for tensor in tensors for part in _words(tensor)]
+    return _reduced(words, lambda batch: [part.sum(dtype=part.dtype) for part in batch])
+
+
+def any_bits(tensors: Iterable[torch.Tensor]) -> list[Arriving]:
+    """Return values that are all zero if, and only if, no bit of the tensors is set."""
+    return _reduced([bits(stored(tensor)) for tensor in tensors], lambda batch: [part.any() for part in batch])
+
+
+def checksums(tensors: Sequence[torch.Tensor]) -> list[Arriving]:
+    """Return the numbers by which replicas are compared (``checksum``), in the order of these tensors of one device."""
+    return [Arriving(checksum.on_device(tensors[at : at + BATCH])) for at in range(0, len(tensors), BATCH)]
+
+
+def _words(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Return a tensor's memory as integers, of 64 bits where possible: sums of short ones are often equal by chance."""
+    whole = bits(stored(tensor))
+    whole = whole.permute(sorted(range(whole.dim()), key=whole.stride, reverse=True))
+    in_word = _WORD_BYTES // whole.element_size()
+    if not whole.is_contiguous() or whole.numel() < 2 * in_word:
+        return [whole]
+    flat = whole.view(-1)
+    begin = -int(flat.storage_offset()) % in_word
+    end = begin + (flat.numel() - begin) // in_word * in_word
+    return [flat[:begin], flat[begin:end].view(torch.int64), flat[end:]]
+
+
+def _reduced(
+    tensors: Iterable[torch.Tensor], reduce: Callable[[list[torch.Tensor]], Sequence[torch.Tensor]]
+) -> list[Arriving]:
+    alike: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
+    for tensor in tensors:
+        if tensor.numel():
+            alike.setdefault((tensor.device, tensor.dtype), []).append(tensor)
+    batches = (group[at : at + BATCH] for group in alike.values() for at in range(0, len(group), BATCH))
+    return [Arriving(torch.stack(list(reduce(batch)))) for batch in batches]

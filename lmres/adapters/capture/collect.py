@@ -21,9 +21,17 @@ from operator import is_
 
 import torch
 
-from lmres.adapters.capture import naming, reductions, subclasses
-from lmres.adapters.capture.arriving import Guess
-from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, with_extra_state, without_code
+from lmres.adapters.capture import naming, subclasses
+from lmres.adapters.capture.arriving import Guess, any_bits
+from lmres.adapters.capture.program import (
+    class_name,
+    is_code,
+    named_tensors,
+    sharded_parameters,
+    walk,
+    with_extra_state,
+    without_code,
+)
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
 from lmres.adapters.capture.state import FORMAT, CollectedState, Item, ItemNote, TrainingState
 from lmres.adapters.capture.subclasses import first_part, wrapper_in
@@ -33,6 +41,7 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.errors import CaptureError
 
 SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_backoff_factor", "_growth_interval")
+_STEADY = (type(None), bool, str, torch.Tensor)
 
 
 class Collector:
@@ -91,7 +100,7 @@ class Collector:
         none, as a rule. So after one wrong guess they are always copied."""
         if not self._expects_zeros:
             return False
-        guess = Guess(readings=reductions.any_bits(gradients), confirms=is_zero, on_wrong=self._expect_values)
+        guess = Guess(readings=any_bits(gradients), confirms=is_zero, on_wrong=self._expect_values)
         if guesses is None:
             return guess.settle()
         guesses.append(guess)
@@ -132,16 +141,20 @@ class _Items:
         part = core(source)
         shape, stride = part.shape, part.stride()
         memory = (part.data_ptr(), shape, stride, part.dtype, part.device) if part.numel() else None
-        if memory is not None:
-            known = self._by_memory.get(memory)
-            if known is not None:
-                return known
+        if (known := self._by_memory.get(memory)) is not None:
+            return known
         while name in self._names:
             name += "'"
         self._names.add(name)
         if memory is not None:
             self._by_memory[memory] = name
-        note = _describe(tensor, part, stride)
+        note: ItemNote = {}
+        if type(tensor) not in (torch.Tensor, torch.nn.Parameter) and (spec := spec_of(tensor)) is not None:
+            note["shard"] = spec
+        if not part.is_contiguous():
+            note["stride"] = list(stride)
+        if part.is_cuda:
+            note["device"] = "cuda"
         self.items.append(Item(name=name, tensor=part, parameter=parameter, parts=parts))
         if (wrapper := wrapper_in(tensor)) is not None:
             self.has_subclasses = True
@@ -158,19 +171,6 @@ class _Items:
             return self.put(".".join([prefix, *(str(part) for part in found[depth:])]), tensor, spelled(found))
 
         return encode(value, path, put, with_objects=with_objects)
-
-
-def _describe(tensor: torch.Tensor, part: torch.Tensor, stride: tuple[int, ...]) -> ItemNote:
-    note: ItemNote = {}
-    if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
-        spec = spec_of(tensor)
-        if spec is not None:
-            note["shard"] = spec
-    if not part.is_contiguous():
-        note["stride"] = list(stride)
-    if part.is_cuda:
-        note["device"] = "cuda"
-    return note
 
 
 class _Holders:
@@ -263,28 +263,19 @@ class _Fixed:
 
     def _root(self, index: int, root: torch.nn.Module, shards: dict[int, torch.Tensor]) -> Json:
         parameters, buffers = [], []
-        for prefix, module in walk(root):
-            for key, tensor in module._parameters.items():
-                if tensor is not None:
-                    name = prefix + key
-                    shard = shards.get(id(tensor), tensor) if shards else tensor
-                    item = self._parameter(f"r{index}.p.{name}", shard, f"parameter '{name}' of root {index}")
-                    parameters.append([name, item])
-            for key, tensor in module._buffers.items():
-                if tensor is not None:
-                    name = prefix + key
-                    item = self.buffers.put(f"r{index}.b.{name}", tensor, f"buffer '{name}' of root {index}")
-                    buffers.append([name, item])
+        its_parameters, its_buffers = named_tensors(root, shards)
+        for name, tensor in its_parameters.items():
+            item = self._parameter(f"r{index}.p.{name}", tensor, f"parameter '{name}' of root {index}")
+            parameters.append([name, item])
+        for name, tensor in its_buffers.items():
+            buffers.append([name, self.buffers.put(f"r{index}.b.{name}", tensor, f"buffer '{name}' of root {index}")])
         return {"class": class_name(root), "parameters": parameters, "buffers": buffers}
 
     def _groups(self, index: int, optimizer: torch.optim.Optimizer) -> list[list[str]]:
-        result = []
-        for group, settings in enumerate(optimizer.param_groups):
-            items = []
-            for position, tensor in enumerate(settings["params"]):
-                where = f"parameter {position} of group {group} of optimizer {index}"
-                items.append(self._parameter(f"o{index}.g{group}.p{position}", tensor, where))
-            result.append(items)
+        result: list[list[str]] = [[] for _ in optimizer.param_groups]
+        for group, position, tensor in _stepped(optimizer):
+            where = f"parameter {position} of group {group} of optimizer {index}"
+            result[group].append(self._parameter(f"o{index}.g{group}.p{position}", tensor, where))
         return result
 
     def _states(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
@@ -292,18 +283,17 @@ class _Fixed:
         where = _name_of(index, optimizer)
         fixed: list[Json] = []
         changing, known = [], set()
-        for group, settings in enumerate(optimizer.param_groups):
-            for position, tensor in enumerate(settings["params"]):
-                values = optimizer.state.get(tensor)
-                known.add(id(tensor))
-                if not values:
-                    continue
-                if type(values) is dict and all(map(_is_steady, values.values())):
-                    path = (where, f"group {group}", f"state of '{self._by_parameter[id(tensor)]}'")
-                    fixed.append([group, position, self.shared.value(f"o{index}.g{group}.{position}", values, path)])
-                    self._steady.append(values)
-                else:
-                    changing.append((group, position, tensor))
+        for group, position, tensor in _stepped(optimizer):
+            values = optimizer.state.get(tensor)
+            known.add(id(tensor))
+            if not values:
+                continue
+            if type(values) is dict and all(isinstance(value, _STEADY) for value in values.values()):
+                path = (where, f"group {group}", f"state of '{self._by_parameter[id(tensor)]}'")
+                fixed.append([group, position, self.shared.value(f"o{index}.g{group}.{position}", values, path)])
+                self._steady.append(values)
+            else:
+                changing.append((group, position, tensor))
         others = {key: value for key, value in optimizer.state.items() if id(key) not in known}
         for key in [key for key, value in others.items() if isinstance(key, torch.Tensor)]:
             left = others.pop(key)
@@ -319,12 +309,14 @@ def _are(references: Sequence[weakref.ref[object]], objects: Sequence[object]) -
     return len(references) == len(objects) and all(map(is_, [each() for each in references], objects))
 
 
+def _stepped(optimizer: torch.optim.Optimizer) -> list[tuple[int, int, torch.Tensor]]:
+    """Return each parameter with its group and its position."""
+    groups = enumerate(optimizer.param_groups)
+    return [(group, at, tensor) for group, settings in groups for at, tensor in enumerate(settings["params"])]
+
+
 def _name_of(index: int, optimizer: torch.optim.Optimizer) -> str:
     return f"optimizer {index} ({class_name(optimizer)})"
-
-
-def _is_steady(value: object) -> bool:
-    return value is None or isinstance(value, (bool, str, torch.Tensor))
 
 
 class _Changing:
@@ -350,11 +342,17 @@ class _Changing:
         optimizers = list(enumerate(state.optimizers))
         meta["settings"] = [self._settings(index, optimizer) for index, optimizer in optimizers]
         meta["changing"] = [self._changing(index, optimizer) for index, optimizer in optimizers]
-        meta["others"] = [self._others(index, optimizer) for index, optimizer in optimizers]
+        meta["others"] = [
+            self._shared.value(f"o{index}.others", fixed.others[index], (_name_of(index, optimizer), "state"))
+            for index, optimizer in optimizers
+        ]
         meta["grads"] = self._gradients()
         meta["schedulers"] = [self._scheduler(index, scheduler) for index, scheduler in enumerate(state.schedulers)]
         meta["scalers"] = [self._scaler(index, scaler) for index, scaler in enumerate(state.scalers)]
-        meta["generators"] = [self._generator(index, made) for index, made in enumerate(state.generators)]
+        meta["generators"] = [
+            [made.device.type, self._own.put(f"g{index}", made.get_state(), f"generator {index}")]
+            for index, made in enumerate(state.generators)
+        ]
         meta["extra_tensors"] = [
             [name, self._own.put(f"x.{name}", tensor, f"extra tensor '{name}'", parts=state.parts.get(name, ()))]
             for name, tensor in state.extra_tensors.items()
@@ -363,15 +361,15 @@ class _Changing:
         meta["extra_states"] = [
             self._extra_state(at, prefix, module()) for at, prefix, module in fixed.with_extra_state
         ]
-        meta["extra"] = _json(state.extra)
+        try:
+            json.dumps(state.extra, allow_nan=False)
+        except (TypeError, ValueError, RecursionError) as problem:
+            raise CaptureError(f"the extra values are not valid JSON: {problem}") from problem
+        meta["extra"] = state.extra
         meta["rng"] = self._rng()
         meta["changing_items"] = self._shared.notes | self._own.notes
-        shared = fixed.items
-        return CollectedState(
-            meta=meta,
-            shared=shared + tuple(self._shared.items) if self._shared.items else shared,
-            own=(*fixed.buffers.items, *self._own.items),
-        )
+        shared, own = fixed.items + tuple(self._shared.items), (*fixed.buffers.items, *self._own.items)
+        return CollectedState(meta=meta, shared=shared, own=own)
 
     def _settings(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         return [
@@ -393,22 +391,18 @@ class _Changing:
             result.append([group, position, value])
         return result
 
-    def _others(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
-        path = (_name_of(index, optimizer), "state")
-        return self._shared.value(f"o{index}.others", self._fixed.others[index], path)
-
     def _gradients(self) -> Json:
         gradients: dict[str, Json] = {}
         on_device: list[tuple[str, torch.Tensor, str]] = []
         for item, tensor in self._fixed.parameters:
-            if not tensor.is_leaf:
-                continue
-            gradient = tensor.grad
+            gradient = tensor.grad if tensor.is_leaf else None
             if gradient is None:
                 continue
             where = f"the gradient of '{item}'"
-            if gradient.layout is torch.sparse_coo:
-                gradients[item] = self._sparse(f"grad.{item}", gradient, where)
+            if gradient.layout is torch.sparse_coo:  # of an embedding
+                indices = self._own.put(f"grad.{item}.indices", gradient._indices(), where)
+                values = self._own.put(f"grad.{item}.values", gradient._values(), where)
+                gradients[item] = [indices, values, gradient.is_coalesced()]
                 continue
             # None means a zero gradient with the same layout as its parameter.
             gradients[item] = None
@@ -425,11 +419,6 @@ class _Changing:
             gradients |= {item: self._own.put(f"grad.{item}", gradient, where) for item, gradient, where in on_device}
         return gradients
 
-    def _sparse(self, name: str, gradient: torch.Tensor, where: str) -> Json:
-        """Return the indices and values of a sparse gradient (of an embedding), and whether each index is unique."""
-        parts = {"indices": gradient._indices(), "values": gradient._values()}
-        return [*(self._own.put(f"{name}.{key}", part, where) for key, part in parts.items()), gradient.is_coalesced()]
-
     def _scheduler(self, index: int, scheduler: torch.optim.lr_scheduler.LRScheduler) -> Json:
         what = f"scheduler {index} ({class_name(scheduler)})"
         state = without_code(scheduler.state_dict())
@@ -441,13 +430,9 @@ class _Changing:
             stage = getattr(stages.get("stage"), "name", "READY")
             if stage != "READY" or stages.get("found_inf_per_device"):
                 raise CaptureError(f"{what} is between 'unscale_' and 'update' ({stage}); capture after 'update'")
-        values = {key: getattr(scaler, key, None) for key in SCALER_VALUES}
-        values |= {key: getattr(scaler, key, None) for key in ("_scale", "_growth_tracker")}  # as tensors, not read
+        values = {key: getattr(scaler, key, None) for key in (*SCALER_VALUES, "_scale", "_growth_tracker")}
         values["_enabled"] = scaler.is_enabled()
         return {"class": class_name(scaler), "state": self._own.value(f"a{index}", values, (what,))}
-
-    def _generator(self, index: int, made: torch.Generator) -> list[str]:
-        return [made.device.type, self._own.put(f"g{index}", made.get_state(), f"generator {index}")]
 
     def _added(self, name: str, added: object) -> Json:
         path = (f"state '{name}'",)
@@ -481,11 +466,3 @@ class _Changing:
             "cpu": self._own.put("rng.cpu", packed, "rng"),
             "cuda": [[index, self._own.put(f"rng.cuda{index}", value, "rng")] for index, value in cuda],
         }
-
-
-def _json(value: object) -> object:
-    try:
-        json.dumps(value, allow_nan=False)
-    except (TypeError, ValueError, RecursionError) as problem:
-        raise CaptureError(f"the extra values are not valid JSON: {problem}") from problem
-    return value

@@ -17,24 +17,24 @@ this host stores the shared part, that part is only read, for these checks and i
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from operator import is_
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import torch
 
 from lmres.adapters.capture import checksum
-from lmres.adapters.capture.copy_cuda import DeviceCopy, Pins, Place, place_of
+from lmres.adapters.capture.copy_cuda import DeviceChecks, DeviceCopy, Pins, Place, place_of
 from lmres.adapters.capture.layout import Layout
 from lmres.adapters.capture.state import CollectedState, Duties, Item, ItemCopy
 from lmres.adapters.capture.tensors import bits, is_finite, quiet
 from lmres.adapters.runtime import graphs
 from lmres.errors import CaptureError
 
-FULL_CHECKS_FIRST = 1
 FULL_CHECK_EVERY = 64
 MAX_MEMORIES = 8
 """Of so many memories the tensors are kept."""
@@ -70,7 +70,7 @@ class Copier:
         self.blocking = blocking
         self._copies = 0
         self._views: _Views = {}
-        self._streams: dict[torch.device, Any] = {}
+        self._stream = functools.cache(torch.cuda.Stream)  # one for each device
         self._pins: Pins | None = None
         self._kept: Sequence[memoryview] = ()
         self._pending: PendingCopy | None = None
@@ -86,15 +86,10 @@ class Copier:
         stores_shared: bool = True,
         wants_checksum: bool = False,
     ) -> PendingCopy:
-        """Start to copy a state into two buffers. The previous copy must be finished. Raises CaptureError.
+        """Start to copy a state into two buffers of at least the layout's lengths. Raises CaptureError.
 
-        Args:
-            collected: The items to copy.
-            layout: Their positions, from ``plan_layout``.
-            shared: The buffer for the shared part, of at least the layout's length.
-            own: The same for the own part.
-            stores_shared: If not, a replica stores that part. It is only checked, and ``shared`` is not used.
-            wants_checksum: Compute the checksum of the shared part also if it is stored.
+        The previous copy must be finished. Without ``stores_shared`` a replica stores that part: it is only checked,
+        and ``shared`` is not used. ``wants_checksum``: compute its checksum also if it is stored.
         """
         began = time.perf_counter()
         if self._pending is not None and not self._pending.finished:
@@ -104,22 +99,24 @@ class Copier:
                 f"the vault's memory has {len(shared)} and {len(own)} bytes, but the state needs"
                 f" {layout.shared_bytes} and {layout.own_bytes}"
             )
-        full_check = not self.blocking and (self._copies < FULL_CHECKS_FIRST or self._copies % FULL_CHECK_EVERY == 0)
+        full_check = not self.blocking and self._copies % FULL_CHECK_EVERY == 0
         self._copies += 1
         duties = Duties(
             stores_shared=stores_shared, checksum=wants_checksum or not stores_shared, full_check=full_check
         )
         try:
             with quiet():
-                pending = self._start(collected, layout, shared, own, duties)
+                self._pending = pending = self._begin(collected, layout, shared, own, duties)
+                pending.launch()
         except (RuntimeError, TypeError, ValueError, BufferError, MemoryError) as problem:
             raise CaptureError(f"the state could not be copied: {problem}") from problem
         pending.blocking_s = time.perf_counter() - began
         return pending
 
-    def _start(
+    def _begin(
         self, collected: CollectedState, layout: Layout, shared: memoryview, own: memoryview, duties: Duties
     ) -> PendingCopy:
+        """Copy what may change at any moment, and return the rest of the work."""
         own[: len(layout.header)] = layout.header
         own_views = self._views_of(own, collected.own, layout.own_offsets)
         items, offsets = collected.shared, layout.shared_offsets
@@ -134,14 +131,7 @@ class Copier:
             for at in there | own_there
         ]
         _copy([view for _, view in own_here], [item.tensor for item, _ in own_here])
-        self._pending = pending = PendingCopy(self, items, here, devices, duties)
-        pending.launch(blocking=self.blocking)
-        return pending
-
-    def _stream(self, device: torch.device) -> Any:
-        if device not in self._streams:
-            self._streams[device] = torch.cuda.Stream(device)
-        return self._streams[device]
+        return PendingCopy(self, items, here, devices, duties)
 
     def prepare_for(self, collected: CollectedState, *memories: memoryview, waits: bool = False) -> bool:
         """Prepare these memories for a copy, and return whether they are ready. For a device, a thread pins them."""
@@ -189,8 +179,7 @@ class Copier:
             return known[1]
         typed: dict[torch.dtype, torch.Tensor] = {}
         views = []
-        for item, at in zip(items, offsets, strict=True):
-            tensor = item.tensor
+        for tensor, at in zip(tensors, offsets, strict=True):
             dtype, size = tensor.dtype, tensor.element_size()
             if dtype not in typed:
                 typed[dtype] = flat[: flat.numel() // size * size].view(dtype)
@@ -236,24 +225,19 @@ def _copy(into: list[torch.Tensor], tensors: list[torch.Tensor]) -> None:
         torch._foreach_copy_(into, tensors)
 
 
+@dataclass(eq=False)
 class PendingCopy:
     """A copy in progress. Call ``before_step`` before the parameters may change, and then ``finish``."""
 
-    def __init__(
-        self,
-        copier: Copier,
-        items: Sequence[Item],
-        here: list[ItemCopy],
-        devices: list[DeviceCopy],
-        duties: Duties,
-    ) -> None:
-        self._copier = copier
-        self._items = items
-        self._duties = duties
+    _copier: Copier
+    _items: Sequence[Item]
+    _here: list[ItemCopy]
+    _devices: list[DeviceCopy]
+    _duties: Duties
+
+    def __post_init__(self) -> None:
         self._checksum = ""
-        self._here = here
-        self._devices = devices
-        self._versions: list[object] = []
+        self._versions = _versions([item.tensor for item in self._items])
         self._thread: Future[None] | None = None
         self._error: BaseException | None = None
         self._finite = self._all_finite = True
@@ -261,8 +245,8 @@ class PendingCopy:
         self.blocking_s = self._beside_s = 0.0
         self.finished = False
 
-    def launch(self, *, blocking: bool) -> None:
-        self._versions = _versions([item.tensor for item in self._items])
+    def launch(self) -> None:
+        blocking = self._copier.blocking
         if blocking:
             self._copy_here()
         self._thread = self._copier.thread.submit(self._run, copies=not blocking)
@@ -282,13 +266,10 @@ class PendingCopy:
             if copies:
                 self._copy_here()
             if self._duties.checksum:
-                self._checksum = self._host_checksum()
+                self._checksum = checksum.on_host([view for _, view in self._here])
             self._finite = all(is_finite(view) for item, view in self._here if item.parameter)
             self._all_finite = self._finite and all(is_finite(view) for item, view in self._here if not item.parameter)
         self._beside_s = time.thread_time() - began
-
-    def _host_checksum(self) -> str:
-        return checksum.on_host([view for _, view in self._here])
 
     @property
     def done(self) -> bool:
@@ -315,31 +296,24 @@ class PendingCopy:
     def finish(self) -> CopyResult:
         """Wait for the end. After a torn copy, the copier copies everything at once. Raises CaptureError."""
         self.before_step()
-        self.finished = True
-        finite, others_finite, torn = self._finite, self._all_finite, self._torn or ""
-        checksums: list[torch.Tensor] = []
+        checks: list[DeviceChecks] = []
         try:
             with quiet():
-                for device in self._devices:
-                    answers = device.finish()
-                    finite = finite and answers.parameters_finite
-                    others_finite = others_finite and answers.others_finite
-                    self.blocking_s += answers.waited_ms / 1000
-                    checksums += answers.checksums
-                    if not answers.same:
-                        torn = torn or f"a tensor on a device {UNTRACKED}"
+                checks = [device.finish() for device in self._devices]
         except RuntimeError as problem:
             self._error = self._error or problem
         self.let_go()
         if self._error is not None:
             raise CaptureError(f"the state could not be copied: {self._error}") from self._error
-        if torn:
-            self._copier.blocking = True
+        torn = self._torn or ("" if all(each.same for each in checks) else f"a tensor on a device {UNTRACKED}")
+        self._copier.blocking |= bool(torn)
+        finite = self._finite and all(each.parameters_finite for each in checks)
+        checksums = [part for each in checks for part in each.checksums]
         return CopyResult(
             torn=torn,
             finite=finite,
-            all_finite=finite and others_finite,
-            blocking_ms=self.blocking_s * 1000,
+            all_finite=finite and self._all_finite and all(each.others_finite for each in checks),
+            blocking_ms=self.blocking_s * 1000 + sum(each.waited_ms for each in checks),
             beside_s=self._beside_s,
             checksum=checksum.text(self._checksum, checksums) if self._duties.checksum else "",
         )
@@ -366,7 +340,8 @@ class PendingCopy:
             return f"'{self._items[moved].name}' changed during the copy, before the optimizer step"
         if self._duties.full_check and self._error is None:
             if not self._duties.stores_shared:
-                return "" if self._host_checksum() == self._checksum else f"a tensor {UNTRACKED}"
+                is_same = checksum.on_host([view for _, view in self._here]) == self._checksum
+                return "" if is_same else f"a tensor {UNTRACKED}"
             for item, view in self._here:
                 if not torch.equal(bits(item.tensor), bits(view)):
                     return f"'{item.name}' {UNTRACKED}"

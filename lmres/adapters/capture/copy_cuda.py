@@ -3,7 +3,7 @@
 1. The own part may change at any moment, so the program's stream copies it, before its next work.
 2. The shared part is copied by a separate stream, which first waits for the work that the program had queued when the
    copy began. Before the optimizer changes anything, the program's stream waits for these copies (``hold_back``).
-3. The host waits for neither. The results of the checks arrive later (``reductions``), and the device measures how long
+3. The host waits for neither. The results of the checks arrive later (``arriving``), and the device measures how long
    the program's stream was held up.
 4. The allocator does not know that another stream reads the shared part. So references keep its memory from being
    reused, until ``hold_back`` and no longer: the optimizer may replace its tensors, and need their memory.
@@ -22,7 +22,7 @@ from dataclasses import dataclass
 import torch
 from torch import cuda
 
-from lmres.adapters.capture import reductions
+from lmres.adapters.capture import arriving
 from lmres.adapters.capture.arriving import Arriving
 from lmres.adapters.capture.state import Duties, ItemCopy
 from lmres.adapters.capture.tensors import is_finite
@@ -78,7 +78,7 @@ class DeviceCopy:
                 if item.parts:
                     stack_into(view, item.parts, most_bytes=self._piece_bytes, non_blocking=True)
             self._begun = self._event()
-            self._sums = [reductions.sums(self._sources)] if duties.full_check else []
+            self._sums = [arriving.sums(self._sources)] if duties.full_check else []
 
     def queue(self) -> None:
         """Queue the copies of the shared part, and the checks that the parameters and the other items are finite."""
@@ -88,11 +88,11 @@ class DeviceCopy:
                 if self._duties.stores_shared:
                     copy_all(self._views, self._sources, most_bytes=self._piece_bytes, non_blocking=True)
                 if self._duties.checksum:
-                    self._checksums = reductions.checksums(self._sources)
+                    self._checksums = arriving.checksums(self._sources)
                 kinds = list(zip(self._sources, self._is_parameter, strict=True))
-                self._largest = [reductions.largest(t for t, kind in kinds if kind is each) for each in (True, False)]
+                self._largest = [arriving.largest(t for t, kind in kinds if kind is each) for each in (True, False)]
                 if self._sums:
-                    self._sums.append(reductions.sums(self._sources))
+                    self._sums.append(arriving.sums(self._sources))
             finally:  # a part of the copies may be queued in spite of an error
                 self._copied = self._event()
 
@@ -103,7 +103,7 @@ class DeviceCopy:
                 self._held = self._event()
                 cuda.current_stream(self._device).wait_event(self._copied)
             if self._sums:
-                self._sums.append(reductions.sums(self._sources))
+                self._sums.append(arriving.sums(self._sources))
         self._sources = []
 
     @property

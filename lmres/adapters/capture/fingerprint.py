@@ -53,20 +53,18 @@ class Sample:
             self._sources = [_sample_of(part) for part in parts]
             self._memory = [part.data_ptr() for part in parts]
             self._parts = parts
-            self._seed = zlib.crc32(
-                repr([len(parameters), *(part.numel() for part in parts), *(beside or ())]).encode()
-            )
+            sizes = [len(parameters), *(part.numel() for part in parts)]
+            self._seed = zlib.crc32(repr([*sizes, *(beside or ())]).encode())
             # Each device gathers its own elements, and has zeros in the places of the others.
-            total = sum(map(_aligned_size, self._sources))
-            devices = dict.fromkeys(part.device for part in parts) or [torch.device("cpu")]
-            self._gathered = {device: torch.zeros(total, dtype=torch.uint8, device=device) for device in devices}
-            self._is_late = any(device.type == "cuda" for device in devices)
-            self._into, self._spans, at = [], [], 0
+            self._spans, end = [], 0
             for source in self._sources:
-                size = source.numel() * source.element_size()
-                self._into.append(self._gathered[source.device][at : at + size].view(source.dtype))
-                self._spans.append(slice(at, at + size))
-                at += _aligned_size(source)
+                self._spans.append(slice(end, end + source.nbytes))
+                end += source.nbytes + -source.nbytes % ALIGNMENT
+            devices = dict.fromkeys(part.device for part in parts) or [torch.device("cpu")]
+            self._gathered = {device: torch.zeros(end, dtype=torch.uint8, device=device) for device in devices}
+            self._is_late = any(device.type == "cuda" for device in devices)
+            places = zip(self._sources, self._spans, strict=True)
+            self._into = [self._gathered[source.device][span].view(source.dtype) for source, span in places]
 
     def holds(self) -> bool:
         """Return whether the parameters are still the same tensors, at the same addresses."""
@@ -147,19 +145,11 @@ def sampled(tensor: torch.Tensor) -> torch.Tensor:
         return _sample_of(core(local(tensor, "a tensor")), MAX_TRACE_ELEMENTS).resolve_conj().contiguous()
 
 
-def _aligned_size(source: torch.Tensor) -> int:
-    """Return the size in bytes, rounded up to keep the next part aligned."""
-    return int(-(-source.numel() * source.element_size() // ALIGNMENT) * ALIGNMENT)
-
-
 def _sample_of(tensor: torch.Tensor, most: int = MAX_ELEMENTS) -> torch.Tensor:
     """Return a view of at most ``most`` elements, evenly spread."""
     if tensor.is_contiguous():
-        flat = tensor.view(-1)
-        return flat[:: max(1, -(-flat.numel() // most))]
-    # Take elements along the longest dimension, at index 0 of the others.
-    dim = max(range(tensor.dim()), key=lambda dim: tensor.shape[dim])
-    for other in reversed(range(tensor.dim())):
-        if other != dim:
-            tensor = tensor.select(other, 0)
+        tensor = tensor.view(-1)
+    else:  # along the longest dimension, at index 0 of the others
+        longest = max(range(tensor.dim()), key=lambda dim: tensor.shape[dim])
+        tensor = tensor[tuple(slice(None) if dim == longest else 0 for dim in range(tensor.dim()))]
     return tensor[:: max(1, -(-tensor.numel() // most))]

@@ -25,10 +25,10 @@ import msgspec
 import torch
 import xxhash
 
-from lmres.adapters.capture.state import CollectedState, Item, ItemNote
+from lmres.adapters.capture.state import CollectedState, Item
 from lmres.adapters.capture.tensors import DTYPES, FORMAT_NAMES, NAMES, bytes_of, quiet, without_replica
 from lmres.adapters.capture.transfer import to_host
-from lmres.adapters.capture.upgrade import check_format, upgrade
+from lmres.adapters.capture.upgrade import upgrade, upgrade_header
 from lmres.errors import CaptureError
 
 ALIGNMENT = 64
@@ -66,7 +66,12 @@ def plan_layout(collected: CollectedState) -> Layout:
         if start > end:
             entries[PADDING] = {"dtype": "U8", "shape": [start - end], "data_offsets": [end, start]}
         shared_offsets, end = _place(collected.shared, start, entries, types)
-    header = _header({**collected.meta, "types": types}, entries)
+    meta = msgspec.json.encode({**collected.meta, "types": types}).decode()
+    body = msgspec.json.encode({"__metadata__": {META: meta}, **entries})
+    length = -(-(len(body) + 8) // HEADER_STEP) * HEADER_STEP
+    if length > MAX_HEADER_BYTES:
+        raise CaptureError(f"the description of the state has {len(body)} bytes, but at most {MAX_HEADER_BYTES} fit")
+    header = (length - 8).to_bytes(8, "little") + body.ljust(length - 8)
     return Layout(
         shared_bytes=end - start,
         own_bytes=len(header) + start,
@@ -92,14 +97,6 @@ def _place(
         offsets[index] = at
         at += size
     return offsets, at
-
-
-def _header(meta: dict[str, object], entries: dict[str, object]) -> bytes:
-    body = msgspec.json.encode({"__metadata__": {META: msgspec.json.encode(meta).decode()}, **entries})
-    length = -(-(len(body) + 8) // HEADER_STEP) * HEADER_STEP
-    if length > MAX_HEADER_BYTES:
-        raise CaptureError(f"the description of the state has {len(body)} bytes, but at most {MAX_HEADER_BYTES} fit")
-    return (length - 8).to_bytes(8, "little") + body.ljust(length - 8)
 
 
 def in_pieces(collected: CollectedState, layout: Layout) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
@@ -129,7 +126,20 @@ def read(own: memoryview, shared: memoryview) -> LoadedSnapshot:
     """Read a snapshot from its two parts of exactly their lengths, and return it in the present format (``upgrade``).
     Raises CaptureError if it is not a snapshot."""
     try:
-        return _read(own.cast("B"), shared.cast("B"))
+        own, shared = own.cast("B"), shared.cast("B")
+        length = int.from_bytes(own[:8], "little") + 8
+        meta, items = parse_header(bytes(own[8:length]))
+        own_tensor, shared_tensor = _as_tensor(own[length:]), _as_tensor(shared)
+        border, end_of_all = len(own) - length, len(own) - length + len(shared)
+        tensors = {}
+        for name, (dtype, shape, begin, end) in items.items():
+            if end > end_of_all:
+                raise CaptureError(f"the saved state is incomplete: '{name}' ends at byte {end} of {end_of_all}")
+            part = shared_tensor[begin - border : end - border] if begin >= border else own_tensor[begin:end]
+            aligned = part.clone() if part.data_ptr() % dtype.itemsize else part
+            tensors[name] = aligned.view(dtype).view(shape) if part.numel() else torch.empty(shape, dtype=dtype)
+        upgrade(meta, tensors)
+        return LoadedSnapshot(meta=meta, tensors=tensors)
     except CaptureError:
         raise
     except Exception as error:
@@ -146,10 +156,10 @@ class Placed(NamedTuple):
 
 
 def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, Placed]]:
-    """Return the meta data as it was written, and the items. Raises CaptureError for a format that is not known."""
+    """Return the meta data, with the notes of its own format, and the items. Raises CaptureError for a newer format."""
     header = json.loads(text)
     meta = json.loads(header.pop("__metadata__")[META])
-    check_format(meta["format"])
+    upgrade_header(meta)
     typed = meta.pop("types")
     header.pop(PADDING, None)
     items = {}
@@ -159,29 +169,6 @@ def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, Pla
         dtype = DTYPES[true_type["dtype"] if true_type else _FROM_FORMAT[entry["dtype"]]]
         items[name] = Placed(dtype, (true_type or entry)["shape"], begin, end)
     return meta, items
-
-
-def _read(own: memoryview, shared: memoryview) -> LoadedSnapshot:
-    length = int.from_bytes(own[:8], "little") + 8
-    meta, items = parse_header(bytes(own[8:length]))
-    own_tensor, shared_tensor = _as_tensor(own[length:]), _as_tensor(shared)
-    border, end_of_all = len(own) - length, len(own) - length + len(shared)
-    tensors = {}
-    for name, (dtype, shape, begin, end) in items.items():
-        if end > end_of_all:
-            raise CaptureError(f"the saved state is incomplete: '{name}' ends at byte {end} of {end_of_all}")
-        part = shared_tensor[begin - border : end - border] if begin >= border else own_tensor[begin:end]
-        tensors[name] = _view(part, dtype, shape)
-    upgrade(meta, tensors)
-    return LoadedSnapshot(meta=meta, tensors=tensors)
-
-
-def _view(part: torch.Tensor, dtype: torch.dtype, shape: list[int]) -> torch.Tensor:
-    if not part.numel():
-        return torch.empty(shape, dtype=dtype)
-    if part.data_ptr() % dtype.itemsize:
-        part = part.clone()
-    return part.view(dtype).view(shape)
 
 
 def _as_tensor(memory: memoryview) -> torch.Tensor:
@@ -195,13 +182,10 @@ def _as_tensor(memory: memoryview) -> torch.Tensor:
 
 def equals(collected: CollectedState, machine: str) -> str:
     """Return a text that is the same on ranks that may have the same shared part: by layout and kind of machine."""
-    notes = collected.meta["items"]
-    items = [
-        (item.name, NAMES[item.tensor.dtype], list(item.tensor.shape), _layout(notes.get(item.name)))
-        for item in collected.shared
-    ]
+    items = []
+    for item in collected.shared:
+        note = collected.meta["items"].get(item.name)
+        if note is not None and "shard" in note:
+            note = {**note, "shard": without_replica(note["shard"])}
+        items.append((item.name, NAMES[item.tensor.dtype], list(item.tensor.shape), note))
     return xxhash.xxh3_64_hexdigest(msgspec.json.encode((items, machine)))
-
-
-def _layout(note: ItemNote | None) -> object:
-    return {**note, "shard": without_replica(note["shard"])} if note is not None and "shard" in note else note

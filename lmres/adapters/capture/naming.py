@@ -1,28 +1,20 @@
 """Describe how the ``state_dict`` of a model differs from its items, so that an export needs no code of the program.
 
 ``state_dict`` itself is never called: its hooks may run collectives, or change the model. The description goes into the
-header of every snapshot, so it holds only what is unusual. A prefix is the path of a module, with a dot at its end.
-
-| key | holds |
-| --- | --- |
-| ``class`` | of the model inside its wrappers |
-| ``wrapped`` | prefixes that end with the ``module.`` of a wrapper such as DDP. A program may use that name too |
-| ``aliases`` | for each module that is registered a second time: that prefix, and the first one |
-| ``transient`` | buffers that are not persistent. None in a snapshot that is too old to know |
-| ``shapes`` | of the tensors that repeat their memory (``tensors.core``) |
-| ``files`` | by prefix, the texts that a framework needs beside the weights of that module, by their file names |
-| ``remarks`` | sentences about what an export may lack |
+header of every snapshot, so it holds only what is unusual.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
+import msgspec
 import torch
 from torch.nn import Module
 
 from lmres.adapters.capture.program import class_name, walk
+from lmres.adapters.capture.state import ModelNames
+from lmres.adapters.capture.values import Json
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.registry import framework_of, model_files
 
@@ -31,35 +23,32 @@ WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_forward_module", "_origi
 _OWN_STATE = ("state_dict", "_save_to_state_dict", "get_extra_state")
 
 
-def describe(root: Module) -> dict[str, Any]:
-    """Return the description of a model, as JSON."""
-    found: dict[str, Any] = {"class": class_name(root), "wrapped": [], "aliases": [], "transient": [], "shapes": {}}
-    found |= {"files": {}, "remarks": []}
+def describe(root: Module) -> Json:
+    """Return the ``ModelNames`` of a model."""
+    transient: list[str] = []
+    found = ModelNames(class_name(root), transient=transient)
+    prefixes: dict[int, str] = {}
+    custom: dict[str, None] = {}
     try:
-        _fill(found, root)
+        found.aliases = list(_aliases(root, "", prefixes))
+        for prefix, module in walk(root):
+            if _wraps(module):
+                found.wrapped.append(f"{prefix}module.")
+            elif _has_own_state(module):
+                custom[class_name(module)] = None
+            transient += sorted(prefix + name for name in module._non_persistent_buffers_set)
+            for name, tensor in (*module._parameters.items(), *module._buffers.items()):
+                if tensor is not None and tensor.layout is torch.strided and 0 in tensor.stride():
+                    found.shapes[prefix + name] = list(tensor.shape)
+        if custom:
+            found.remarks.append(f"code of {', '.join(custom)} changes the state_dict, and the export does not run it")
+        found.kind = _inner_class(root)
+        found.files = {prefixes[id(module)]: files for module, files in model_files(root)}
     except Exception as error:  # only an export needs it, so the snapshot is still taken
         pass_on(error)
-        found["remarks"].append(f"names or the configuration of the model may be missing: {error!r:.200}")
-    return found
-
-
-def _fill(found: dict[str, Any], root: Module) -> None:
-    prefixes: dict[int, str] = {}
-    found["aliases"] = list(_aliases(root, "", prefixes))
-    custom: dict[str, None] = {}
-    for prefix, module in walk(root):
-        if _wraps(module):
-            found["wrapped"].append(f"{prefix}module.")
-        elif _has_own_state(module) and not any(name in module._modules for name in WRAPPED):
-            custom[class_name(module)] = None
-        found["transient"] += sorted(prefix + name for name in module._non_persistent_buffers_set)
-        for name, tensor in (*module._parameters.items(), *module._buffers.items()):
-            if tensor is not None and tensor.layout is torch.strided and 0 in tensor.stride():
-                found["shapes"][prefix + name] = list(tensor.shape)
-    if custom:
-        found["remarks"].append(f"code of {', '.join(custom)} changes the state_dict, and the export does not run it")
-    found["class"] = _inner_class(root)
-    found["files"] = {prefixes[id(module)]: files for module, files in model_files(root)}
+        found.remarks.append(f"names or the configuration of the model may be missing: {error!r:.200}")
+    described: Json = msgspec.to_builtins(found)
+    return described
 
 
 def _aliases(module: Module, prefix: str, seen: dict[int, str]) -> Iterator[list[str]]:
@@ -88,7 +77,7 @@ def _wraps(module: Module) -> bool:
 
 
 def _has_own_state(module: Module) -> bool:
-    if isinstance(module, torch.jit.ScriptModule):
+    if isinstance(module, torch.jit.ScriptModule) or any(name in module._modules for name in WRAPPED):
         return False
     kind = type(module)
     return bool(module._state_dict_hooks) or any(getattr(kind, n) is not getattr(Module, n) for n in _OWN_STATE)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import types
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -11,14 +11,8 @@ import torch
 
 from lmres.adapters.spi.registry import framework_of
 
-_CODE = (
-    types.FunctionType,
-    types.MethodType,
-    types.BuiltinFunctionType,
-    types.MethodWrapperType,
-    partial,
-    type,
-)
+Tensors = dict[str, torch.Tensor]
+_CODE = (types.FunctionType, types.MethodType, types.BuiltinFunctionType, types.MethodWrapperType, partial, type)
 
 
 def walk(root: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module]]:
@@ -40,6 +34,15 @@ def sharded_parameters(roots: Iterable[torch.nn.Module]) -> dict[int, torch.Tens
     """Return the shards of parameters that are gathered at the moment, by the id of the gathered parameter."""
     modules = (module for root in roots for _, module in walk(root))
     return {id(gathered): shard for m in modules for gathered, shard in framework_of(m).shards(m)}
+
+
+def named_tensors(root: torch.nn.Module, shards: Mapping[int, torch.Tensor]) -> tuple[Tensors, Tensors]:
+    """Return the parameters and the buffers by name, tied ones under each. ``shards``: see ``sharded_parameters``."""
+    parameters, buffers = {}, {}
+    for prefix, module in walk(root):
+        parameters |= {prefix + key: shards.get(id(t), t) for key, t in module._parameters.items() if t is not None}
+        buffers |= {prefix + key: t for key, t in module._buffers.items() if t is not None}
+    return parameters, buffers
 
 
 def with_extra_state(root: torch.nn.Module) -> dict[str, torch.nn.Module]:

@@ -17,9 +17,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
-from typing import Any
 
 import torch
 
@@ -58,14 +57,9 @@ class Resharding:
         count: int,
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
-        """Check the old layout. Raises ReshardRefused, and what the source raises.
+        """Check the old layout for this ``rank`` of ``count``. Raises ReshardRefused, and what the source raises.
 
-        Args:
-            source: Reads the snapshots of all old ranks.
-            donor: The snapshot of this rank's donor.
-            rank: This rank.
-            count: The present number of ranks.
-            on_progress: Called after each read.
+        ``source`` reads the snapshots of all old ranks. ``on_progress`` is called after each read.
         """
         self.old_count, self.count = source.copy(0).world_size, count
         self.shares_donor = donor_of(rank, self.old_count) != rank
@@ -75,7 +69,10 @@ class Resharding:
         self._survey, self._stored = StoredStep(self._source), StoredStep(self._source)
         self._lacking: set[str] = set()
         self._notes: dict[str, ItemNote] = donor.meta["items"] | donor.meta["changing_items"]
-        self._check_framework(donor.meta)
+        classes = (each["class"] for each in (*donor.meta["roots"], *donor.meta["optimizers"]))
+        for name in (*classes, *dict(donor.meta["states"])):
+            if name in _OWN_SHARDS:
+                raise self.refusal(f"{_OWN_SHARDS[name]} keeps shards that are no DTensors")
         self._divisors = [old for old in range(1, self.old_count) if self.old_count % old == 0]
         self.loaded = donor
         with self._refusing():
@@ -117,12 +114,6 @@ class Resharding:
 
     # -- the old layout
 
-    def _check_framework(self, meta: Mapping[str, Any]) -> None:
-        classes = (each["class"] for each in (*meta["roots"], *meta["optimizers"]))
-        for name in (*classes, *dict(meta["states"])):
-            if name in _OWN_SHARDS:
-                raise self.refusal(f"{_OWN_SHARDS[name]} keeps shards that are no DTensors")
-
     def _check_layout(self, rank: int) -> None:
         """Raise CaptureError unless this rank's share of the old ranks had the tensors of rank 0, and the same bytes
         as others with the same box. The last old rank shows most layouts that do not fit, so each rank looks at it."""
@@ -141,8 +132,15 @@ class Resharding:
                 if old and old in share and box is not None and entry.nbytes:
                     near = [old - 1] if entry.spec is None else self._candidates(item, entry.spec, box)
                     twin = next(each for each in near if entries(each)[item].box == box)
-                    if not self._are_replicas(twin, old):
-                        self._compare(item, twin, old)
+                    self._compare(item, twin, old)
+
+    def _compare(self, item: str, one: int, other: int) -> None:
+        digest = functools.partial(self._survey.digest, item=item, is_checked=False)
+        if self._are_replicas(one, other) or digest(one) == digest(other):
+            return
+        for old in (one, other):  # so that their digests are checked before the refusal
+            digest(old, is_checked=True)
+        raise CaptureError(f"ranks {one} and {other} had other values in '{item}', which is not sharded between them")
 
     def _are_replicas(self, one: int, other: int) -> bool:
         return self._source.copy(one).shared == self._source.copy(other).shared
@@ -162,9 +160,8 @@ class Resharding:
         A header has only its own coordinate. In such a mesh, the stride of each axis divides the number of ranks.
         """
         if spec is not None:
-            sizes = [
-                1 if kind == REPLICATE else size for kind, size in zip(spec["placements"], spec["mesh"], strict=True)
-            ]
+            axes = zip(spec["placements"], spec["mesh"], strict=True)
+            sizes = [1 if kind == REPLICATE else size for kind, size in axes]
             strides = {axis: 0 for axis, size in enumerate(sizes) if size == 1}
             for old in self._divisors:
                 if len(strides) == len(sizes):
@@ -173,12 +170,8 @@ class Resharding:
                 at = entry.spec["coordinate"] if entry is not None and entry.spec is not None else ()
                 if len(at) == len(sizes) and sum(at) == 1:
                     strides.setdefault(at.index(1), old)
-            grid = Grid(
-                tuple(spec["shape"]),
-                tuple(spec["placements"]),
-                tuple(spec["mesh"]),
-                tuple(strides.get(axis, 0) for axis in range(len(sizes))),
-            )
+            steps = tuple(strides.get(axis, 0) for axis in range(len(sizes)))
+            grid = Grid(tuple(spec["shape"]), tuple(spec["placements"]), tuple(spec["mesh"]), steps)
             yield from (old for old in ranks_with(grid, box) if old < self.old_count)
         yield from range(self.old_count)
 
@@ -186,13 +179,6 @@ class Resharding:
         entries = self._survey.header(old).entries
         # An entry without bytes may count as shared only because it lies at the end of the own part.
         return {item: entry for item, entry in entries.items() if entry.part == "shared" and item[0] in "ro"}
-
-    def _compare(self, item: str, one: int, other: int) -> None:
-        if self._survey.digest(one, item, is_checked=False) == self._survey.digest(other, item, is_checked=False):
-            return
-        for old in (one, other):  # so that their digests are checked before the refusal
-            self._survey.digest(old, item)
-        raise CaptureError(f"ranks {one} and {other} had other values in '{item}', which is not sharded between them")
 
     def _completed(self, donor: LoadedSnapshot) -> LoadedSnapshot:
         """Return the snapshot with the sharded items that only other ranks may have. A rank leaves out a gradient that

@@ -16,7 +16,9 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -25,7 +27,14 @@ from lmres.adapters.capture import subclasses
 from lmres.adapters.capture.collect import SCALER_VALUES
 from lmres.adapters.capture.copy import contiguous
 from lmres.adapters.capture.layout import LoadedSnapshot
-from lmres.adapters.capture.program import class_name, is_code, sharded_parameters, walk, with_extra_state
+from lmres.adapters.capture.program import (
+    class_name,
+    is_code,
+    named_tensors,
+    sharded_parameters,
+    walk,
+    with_extra_state,
+)
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.rng import devices_in_use, set_rng, unpack
 from lmres.adapters.capture.state import ItemNote, ShardSpec, TrainingState
@@ -36,6 +45,7 @@ from lmres.adapters.capture.values import decode
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
+from lmres.system.words import first_few
 
 IN_PART = "the state is restored only in part"
 MAX_DIFFERENCES = 4
@@ -57,8 +67,6 @@ def apply(
     """Replace this program's state by a snapshot.
 
     Args:
-        state: The program's objects.
-        loaded: The snapshot.
         left_out: With a list, only the parameters must fit. Any other part that does not is left as it is, and a
             sentence about it is added to the list.
         resharding: Given if another number of ranks has taken the snapshot. Then the optimizers must fit too.
@@ -108,20 +116,20 @@ def with_code(state: object, current: object) -> Any:
     return state
 
 
+@dataclass
 class _Restore:
     """One restore: ``prepare`` plans the copies and the further acts (``then``), or finds ``differences``."""
 
-    def __init__(
-        self, state: TrainingState, loaded: LoadedSnapshot, left_out: list[str] | None, resharding: Resharding | None
-    ) -> None:
-        self._resharding = resharding
+    _state: TrainingState
+    _loaded: LoadedSnapshot
+    _left_out: list[str] | None
+    _resharding: Resharding | None
+
+    def __post_init__(self) -> None:
         self._fitted: set[str] = set()
         self._newly_sharded: set[int] = set()
-        self._left_out = left_out
-        self._state = state
-        self._tensors = dict(loaded.tensors)
-        self._meta = loaded.meta
-        self._notes_of: dict[str, ItemNote] = loaded.meta["items"] | loaded.meta["changing_items"]
+        self._tensors, self._meta = dict(self._loaded.tensors), self._loaded.meta
+        self._notes_of: dict[str, ItemNote] = self._meta["items"] | self._meta["changing_items"]
         self._into: list[torch.Tensor] = []
         self._from: list[torch.Tensor] = []
         self._targets: dict[Hashable, str] = {}
@@ -133,29 +141,22 @@ class _Restore:
 
     def prepare(self) -> None:
         state, meta = self._state, self._meta
-        for what, here in (
-            ("roots", state.roots),
-            ("optimizers", state.optimizers),
-            ("schedulers", state.schedulers),
-            ("scalers", state.scalers),
-            ("generators", state.generators),
-        ):
-            if len(meta[what]) != len(here):
-                self.differences.append(f"the number of {what} was {len(meta[what])}, but is {len(here)} here")
+        for what in ("roots", "optimizers", "schedulers", "scalers", "generators"):
+            then, now = len(meta[what]), len(getattr(state, what))
+            if then != now:
+                self.differences.append(f"the number of {what} was {then}, but is {now} here")
         if self.differences:
             return
         shards = sharded_parameters(state.roots)
         for index, root in enumerate(state.roots):
-            self._root(index, root, meta["roots"][index], shards)
+            self._root(index, root, shards)
         for index, scheduler in enumerate(state.schedulers):
             with self._optional():
                 self._scheduler(index, scheduler, meta["schedulers"][index])
         for index, optimizer in enumerate(state.optimizers):
             # It may hold parameters of higher precision, which would replace those of the model at the next step.
-            holds_more = any(
-                item not in self._parameters for group in meta["optimizers"][index]["groups"] for item in group
-            )
-            with contextlib.nullcontext() if holds_more or self._resharding else self._optional():
+            holds_more = any(item not in self._parameters for item in chain(*meta["optimizers"][index]["groups"]))
+            with self._optional(unless=holds_more or self._resharding is not None):
                 self._optimizer(index, optimizer)
         self._gradients()
         for index, scaler in enumerate(state.scalers):
@@ -165,7 +166,12 @@ class _Restore:
             with self._optional():
                 self._generator(index, generator, meta["generators"][index])
         self._match("extra tensors", "extra tensor", dict(meta["extra_tensors"]), state.extra_tensors)
-        self._states()
+        added = dict(meta["states"])
+        if set(added) != set(state.states):
+            self._differs(f"added states captured: {_list_names(added)}; here: {_list_names(state.states)}")
+        for name in filter(added.__contains__, state.states):
+            with self._optional():
+                self._added(name, state.states[name], added[name])
         self._extra_states()
         devices = torch.cuda.device_count() if torch.cuda.is_available() else 0
         if any(index >= devices for index, _ in self._cuda_generators()):
@@ -184,11 +190,11 @@ class _Restore:
             torch.cuda.synchronize(device)
 
     @contextlib.contextmanager
-    def _optional(self) -> Iterator[None]:
+    def _optional(self, *, unless: bool = False) -> Iterator[None]:
         """Leave out the part that is prepared meanwhile if it does not fit, where that is allowed."""
         found, copies, acts = len(self.differences), len(self._into), len(self.then)
         yield
-        if self._left_out is not None and len(self.differences) > found:
+        if not unless and self._left_out is not None and len(self.differences) > found:
             self._left_out.append(f"{self.differences[found]}, so it is not restored")
             del self.differences[found:], self._into[copies:], self._from[copies:], self.then[acts:]
 
@@ -272,10 +278,6 @@ class _Restore:
                 if value is not present:
                     self.then.append(partial(setattr, wrapper, name, value))
 
-    def _is_place_of(self, item: str, tensor: torch.Tensor) -> bool:
-        """Return whether this tensor is another view of the memory that the item is copied to."""
-        return self._targets.get(_memory(core(first_part(tensor, f"'{item}'")))) == item
-
     def _copy_later(self, item: str, into: torch.Tensor, where: str) -> None:
         known = self._targets.setdefault(_memory(into), item) if into.numel() else item
         if known != item:
@@ -294,7 +296,7 @@ class _Restore:
             differs(f"{plural} that are here, but were not captured: {_list_names(added)}")
         for name, item in captured.items():
             if name in here:
-                with contextlib.nullcontext() if what == "parameter" else self._optional():
+                with self._optional(unless=what == "parameter"):
                     self._pair(item, here[name], f"{what} '{name}'")
 
     def _make(self, item: str, near: torch.Tensor | None) -> torch.Tensor:
@@ -320,13 +322,8 @@ class _Restore:
     def _shard(self, made: torch.Tensor, shard: ShardSpec, near: torch.Tensor | None, item: str) -> torch.Tensor:
         """Return a DTensor around a new shard, on the mesh of ``near``."""
         sharded, here = dtensor_class(), None if near is None else spec_of(near)
-        if (
-            sharded is None
-            or near is None
-            or here is None
-            or here["mesh"] != shard["mesh"]
-            or without_replica({**shard, "coordinate": here["coordinate"]}) != without_replica(shard)
-        ):
+        moved: ShardSpec | None = here and {**shard, "mesh": here["mesh"], "coordinate": here["coordinate"]}
+        if sharded is None or near is None or without_replica(moved) != without_replica(shard):
             self.differences.append(f"'{item}' was captured as a shard on mesh {shard['mesh']}, which is missing here")
             return made
         same = without_replica(shard) == without_replica(here)
@@ -361,18 +358,9 @@ class _Restore:
 
     # ---- the parts of a state
 
-    def _root(
-        self, index: int, root: torch.nn.Module, captured: dict[str, Any], shards: Mapping[int, torch.Tensor]
-    ) -> None:
-        parameters: dict[str, torch.Tensor] = {}
-        buffers: dict[str, torch.Tensor] = {}
-        for prefix, module in walk(root):
-            for key, tensor in module._parameters.items():
-                if tensor is not None:
-                    parameters[prefix + key] = shards.get(id(tensor), tensor)
-            for key, tensor in module._buffers.items():
-                if tensor is not None:
-                    buffers[prefix + key] = tensor
+    def _root(self, index: int, root: torch.nn.Module, shards: Mapping[int, torch.Tensor]) -> None:
+        captured = self._meta["roots"][index]
+        parameters, buffers = named_tensors(root, shards)
         items, buffer_items = dict(captured["parameters"]), dict(captured["buffers"])
         is_tolerant = self._left_out is not None or self._resharding is not None
         if is_tolerant and items.keys() != parameters.keys():  # the model may be wrapped in another way
@@ -410,12 +398,12 @@ class _Restore:
                 self.notes.append(f"{what}, group {number}: settings that were not captured keep their values: {text}")
             for position, (item, tensor) in enumerate(zip(items, settings["params"], strict=True)):
                 if not any(tensor is each for each in self._parameters.get(item, ())):
-                    if item in self._parameters and not self._is_place_of(item, tensor):
-                        self.differences.append(
-                            f"{what}: parameter {position} of group {number} should be '{item}', but is another one"
-                        )
+                    where = f"{what}: parameter {position} of group {number}"
+                    # It may be another view of the memory that the item is copied to.
+                    if item in self._parameters and self._targets.get(_memory(core(first_part(tensor, where)))) != item:
+                        self.differences.append(f"{where} should be '{item}', but is another one")
                         continue
-                    self._pair(item, tensor, f"{what}: parameter {position} of group {number}")
+                    self._pair(item, tensor, where)
                     self._remember(item, tensor)
                 present = optimizer.state.get(tensor)
                 value = states.get((number, position))
@@ -470,21 +458,16 @@ class _Restore:
         values = decode(captured["state"], self._getter(near), present)
         if set(values) != {"_scale", "_growth_tracker", "_enabled", *SCALER_VALUES}:
             self.differences.append(f"gradient scaler {index} was captured with other fields: {sorted(values)}")
-            return
-        if values.pop("_enabled") != scaler.is_enabled():
+        elif values.pop("_enabled") != scaler.is_enabled():
             on = "off" if scaler.is_enabled() else "on"
             self.differences.append(f"gradient scaler {index} was captured switched {on}, but here it is not")
-            return
-        for key, value in values.items():
-            if hasattr(scaler, key):
-                self.then.append(partial(setattr, scaler, key, value))
+        else:
+            self.then += [partial(setattr, scaler, key, value) for key, value in values.items() if hasattr(scaler, key)]
 
     def _generator(self, index: int, generator: torch.Generator, captured: list[str]) -> None:
-        kind, item = captured
-        if kind != generator.device.type:
-            self.differences.append(
-                f"generator {index} was captured on {kind}, but here it is on {generator.device.type}"
-            )
+        (kind, item), here = captured, generator.device.type
+        if kind != here:
+            self.differences.append(f"generator {index} was captured on {kind}, but here it is on {here}")
             return
         try:
             torch.Generator(generator.device).set_state(source := self._tensors[item].clone())
@@ -492,14 +475,6 @@ class _Restore:
             self.differences.append(f"generator {index} has no valid state: {problem}")
             return
         self.then.append(lambda: generator.set_state(source))
-
-    def _states(self) -> None:
-        captured, here = dict(self._meta["states"]), self._state.states
-        if set(captured) != set(here):
-            self._differs(f"added states captured: {_list_names(captured)}; here: {_list_names(here)}")
-        for name in filter(captured.__contains__, here):
-            with self._optional():
-                self._added(name, here[name], captured[name])
 
     def _extra_states(self) -> None:
         here = [with_extra_state(root) for root in self._state.roots] if self._meta["extra_states"] else []
@@ -553,9 +528,7 @@ def _set_sparse(parameter: torch.Tensor, indices: torch.Tensor, values: torch.Te
 def _set_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor, values: dict[str, object] | None) -> None:
     if values is None:
         optimizer.state.pop(parameter, None)
-        return
-    present = optimizer.state.get(parameter)
-    if isinstance(present, dict):
+    elif isinstance(present := optimizer.state.get(parameter), dict):
         present.clear()
         present.update(values)
     else:
@@ -563,19 +536,12 @@ def _set_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor, values
 
 
 def _list_names(names: Iterable[str]) -> str:
-    shown = [f"'{name}'" for name in names]
-    return ", ".join(shown[:MAX_DIFFERENCES]) + (f" and {len(shown) - 4} more" if len(shown) > 4 else "") or "none"
+    return first_few((f"'{name}'" for name in names), MAX_DIFFERENCES)
 
 
 def _placements(names: Sequence[str]) -> list[object] | None:
     from torch.distributed.tensor import Replicate, Shard
 
-    result: list[object] = []
-    for name in names:
-        if name == "R":
-            result.append(Replicate())
-        elif name.startswith("S(") and name[2:-1].isdigit():
-            result.append(Shard(int(name[2:-1])))
-        else:
-            return None
-    return result
+    if not all(re.fullmatch(r"R|S\(\d+\)", name) for name in names):
+        return None
+    return [Replicate() if name == "R" else Shard(int(name[2:-1])) for name in names]

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypedDict
 
+import msgspec
 import torch
 
 FORMAT = 11
@@ -22,7 +23,7 @@ class TrainingState:
         roots: The outermost modules.
         generators: The random generators that the program has made.
         extra_tensors: The program's own tensors, such as moving averages and meters.
-        extra: object JSON value.
+        extra: Any JSON value.
         states: What the program has added: tensors, or objects with ``state_dict`` and ``load_state_dict``.
         parts: For some extra tensors, their rows on a device (see ``Item``).
     """
@@ -69,6 +70,28 @@ class ItemNote(TypedDict, total=False):
     stride: list[int]
     device: str
     wrapper: dict[str, Any]
+
+
+class ModelNames(msgspec.Struct):
+    """How the ``state_dict`` of a model differs from its items. A prefix is the path of a module, with a final dot.
+
+    Attributes:
+        kind: The class of the model inside its wrappers.
+        wrapped: Prefixes that end with the ``module.`` of a wrapper such as DDP. A program may use that name too.
+        aliases: For each module that is registered a second time: that prefix, and the first one.
+        transient: Buffers that are not persistent. None in a snapshot that is too old to know.
+        shapes: Of the tensors that repeat their memory (``tensors.core``).
+        files: By prefix, the texts that a framework needs beside the weights of that module, by their file names.
+        remarks: Sentences about what an export may lack.
+    """
+
+    kind: str = msgspec.field(name="class")
+    wrapped: list[str] = []
+    aliases: list[list[str]] = []
+    transient: list[str] | None = None
+    shapes: dict[str, list[int]] = {}
+    files: Mapping[str, Mapping[str, str]] = {}
+    remarks: list[str] = []
 
 
 ItemCopy: TypeAlias = tuple[Item, torch.Tensor]

@@ -11,7 +11,7 @@ import math
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypedDict
 
 import torch
 import xxhash
@@ -20,10 +20,31 @@ from lmres.adapters.capture.layout import parse_header
 from lmres.adapters.capture.shards import Box, held_box, overlap, shape_of, whole_box, within
 from lmres.adapters.capture.state import ShardSpec
 from lmres.adapters.capture.tensors import memory_of, quiet
+from lmres.adapters.capture.values import Json
 from lmres.errors import CaptureError, VaultError
 from lmres.gemini.reading import CheckedReader, StepSource
 
 _LEAST_SLAB_BYTES = 1 << 20
+RootMeta = TypedDict("RootMeta", {"class": str, "parameters": list[list[str]], "buffers": list[list[str]]})
+"""A model, with pairs of a name and its item."""
+ParameterStates = list[tuple[int, int, Json]]
+"""Group and position of each parameter that has a state in an optimizer, and that state."""
+OptimizerMeta = TypedDict("OptimizerMeta", {"class": str, "groups": list[list[str]], "state": ParameterStates})
+
+
+class StoredMeta(TypedDict):
+    """What the headers of all formats say (``collect`` writes it). ``settings`` to ``others``: for each optimizer."""
+
+    format: int
+    roots: list[RootMeta]
+    state_dicts: list[Json]
+    optimizers: list[OptimizerMeta]
+    settings: list[list[Json]]
+    changing: list[ParameterStates]
+    others: list[Json]
+    extra_tensors: list[list[str]]
+    states: list[tuple[str, Json]]
+    extra_states: list[tuple[int, str, Json, str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,9 +80,9 @@ class StoredItem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredHeader:
-    """``meta``: as it was written, in any format, but without the notes of the items. It must not be changed."""
+    """The header of one rank. ``meta`` is shared with other ranks, and must not be changed."""
 
-    meta: Mapping[str, Any]
+    meta: StoredMeta
     entries: Mapping[str, StoredItem]
 
 
@@ -155,7 +176,9 @@ class StoredStep:
         for at in range(0, len(into), count):
             some = slab[: len(into) - at]
             self._reader.read(rank, entry.part, entry.offset + (rows.start + at) * row_bytes, memory_of(some))
-            _as_bytes(into[at : at + count]).copy_(_as_bytes(some[(slice(None), *index[1:])]))
+            # Torch cannot copy all types. So the bytes of an element are one more dimension.
+            source = some[(slice(None), *index[1:])].unsqueeze(-1).view(torch.uint8)
+            into[at : at + count].unsqueeze(-1).view(torch.uint8).copy_(source)
 
     def _read_header(self, rank: int) -> StoredHeader:
         own_bytes, start = self.source.copy(rank).own.length, bytearray(8)
@@ -181,7 +204,8 @@ class StoredStep:
             )
             if entry.nbytes != end - begin:
                 raise ValueError(f"'{name}' has {end - begin} bytes, which does not fit its shape")
-        return StoredHeader(meta={key: self._once(value) for key, value in meta.items()}, entries=entries)
+        kept: Any = {key: self._once(meta[key]) for key in StoredMeta.__annotations__ if key in meta}
+        return StoredHeader(meta=kept, entries=entries)
 
     def _once(self, value: Any) -> Any:
         return value and self._equal.setdefault(xxhash.xxh3_128_hexdigest(json.dumps(value).encode()), value)
@@ -189,8 +213,3 @@ class StoredStep:
 
 def _slab_bytes(entry: StoredItem) -> int:
     return max(_LEAST_SLAB_BYTES, entry.nbytes // 4)
-
-
-def _as_bytes(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the same memory with one more dimension, the bytes of an element. Torch cannot copy all types."""
-    return tensor.unsqueeze(-1).view(torch.uint8)

@@ -110,13 +110,8 @@ def dtensor_class() -> type[torch.Tensor] | None:
     return getattr(module, "DTensor", None)
 
 
-def is_plain(kind: type[torch.Tensor]) -> bool:
-    """Return whether tensors of this class behave like ``torch.Tensor``, as in a subclass that only adds attributes."""
-    function, dispatch = kind.__torch_function__, kind.__torch_dispatch__
-    return getattr(function, "__func__", function) in _PLAIN_FUNCTION and bool(dispatch is _PLAIN_DISPATCH)
-
-
 _plain: dict[type, bool] = {torch.Tensor: True, torch.nn.Parameter: True}
+"""Whether tensors of a class behave like ``torch.Tensor``, as in a subclass that only adds attributes."""
 
 
 def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
@@ -131,7 +126,8 @@ def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
             return local(tensor._local_tensor, where)
         if kind.__name__ == "AsyncCollectiveTensor":  # the output of a parallel layer
             return local(tensor.trigger_wait(), where)
-        plain = _plain[kind] = is_plain(kind)
+        function = getattr(kind.__torch_function__, "__func__", kind.__torch_function__)
+        plain = _plain[kind] = function in _PLAIN_FUNCTION and kind.__torch_dispatch__ is _PLAIN_DISPATCH
     if not plain:
         raise CaptureError(
             f"{where} is a {kind.__module__}.{kind.__qualname__}, a tensor class with its own operations; only "
@@ -206,9 +202,7 @@ def is_zero(tensor: torch.Tensor) -> bool:
         return True
     whole = bits(tensor)
     some = whole[tuple(slice(None, None, size // 32 | 1) for size in whole.shape)]
-    if scalar(some.any()):  # so most gradients need not be read completely
-        return False
-    return not scalar(whole.any())
+    return not scalar(some.any()) and not scalar(whole.any())  # so most gradients need not be read completely
 
 
 def spec_of(tensor: torch.Tensor) -> ShardSpec | None:

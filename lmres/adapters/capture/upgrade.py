@@ -33,13 +33,11 @@ from typing import Any
 import msgspec
 import torch
 
-from lmres.adapters.capture.state import FORMAT
+from lmres.adapters.capture.program import Tensors
+from lmres.adapters.capture.state import FORMAT, ModelNames
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import encode
 from lmres.errors import CaptureError
-
-Meta = dict[str, Any]
-Tensors = dict[str, torch.Tensor]
 
 GENERATORS = "states of the generators"
 FIRST_VALUES = "values when the loop began"
@@ -53,18 +51,28 @@ _PACKED = b"\x95"
 _FIRST_HEADER = struct.Struct("<III?d?iBd")
 _IN_USE, _NOT_IN_USE = 1 << 62, -2
 """Steps of the last use, for objects of which it is not known."""
+_WRAPPERS = dict.fromkeys(("DistributedDataParallel", "DataParallel", "DeepSpeedEngine"), "module.")
+_WRAPPERS["OptimizedModule"] = "_orig_mod.module."
+"""Before format 4 only the outermost class is known. What ``torch.compile`` wraps counts as DDP if it looks so."""
 
 
-def check_format(found: object) -> None:
-    """Raise CaptureError unless this version reads the format."""
-    if found not in range(1, FORMAT + 1):
+def upgrade_header(meta: dict[str, Any]) -> None:
+    """Add what an older header lacks about the models. Raises CaptureError unless this version reads the format."""
+    if meta["format"] not in range(1, FORMAT + 1):
         raise CaptureError(
-            f"the saved state has format {found!r:.40}, and this lmres reads formats 1 to {FORMAT}: use the lmres that"
-            " wrote it, or a newer one"
+            f"the saved state has format {meta['format']!r:.40}, and this lmres reads formats 1 to {FORMAT}: use the"
+            " lmres that wrote it, or a newer one"
         )
+    meta.setdefault("extra_states", [])
+    if meta["format"] < 4:
+        meta["state_dicts"] = []
+        for root in meta["roots"]:
+            prefix, names = _WRAPPERS.get(root["class"]), [name for name, _ in (*root["parameters"], *root["buffers"])]
+            wrapped = [prefix] if prefix and all(name.startswith(prefix) for name in names) else []
+            meta["state_dicts"].append(msgspec.to_builtins(ModelNames(root["class"], wrapped)))
 
 
-def upgrade(meta: Meta, tensors: Tensors) -> None:
+def upgrade(meta: dict[str, Any], tensors: Tensors) -> None:
     """Change the description of a snapshot, and add tensors to it. The memory of the snapshot is only read."""
     if meta["format"] == 1:
         if "cpu" not in meta["rng"]:
@@ -74,14 +82,7 @@ def upgrade(meta: Meta, tensors: Tensors) -> None:
             _set_note(meta, tensors, _SETUP, b'{"built":{},"numbers":{},"shapes":""}')
     if meta["format"] < 5 and FIRST_VALUES in dict(meta["extra_tensors"]):
         _add_notes(meta, tensors)
-    meta["state_dicts"] = state_dicts(meta)
-    meta.setdefault("extra_states", [])
     meta["format"] = FORMAT
-
-
-def state_dicts(meta: Meta) -> list[Meta]:
-    """Return the description of each model (``naming``), from the header of a snapshot of any format."""
-    return list(meta["state_dicts"] if meta["format"] >= 4 else map(_guessed_state_dict, meta["roots"]))
 
 
 def repacked(data: bytes) -> bytes:
@@ -97,7 +98,7 @@ def repacked(data: bytes) -> bytes:
 # -- from f634b89 to c543680 -------------------------------------------------------------------------------------------
 
 
-def _pack_generators(meta: Meta, tensors: Tensors) -> None:
+def _pack_generators(meta: dict[str, Any], tensors: Tensors) -> None:
     """Make one item of the process's generators, which had one each."""
     old = meta["rng"]
     words, version, gauss = old["python"]
@@ -107,16 +108,16 @@ def _pack_generators(meta: Meta, tensors: Tensors) -> None:
     meta["rng"] = {"cpu": "rng.cpu", "cuda": old["cuda"]}
 
 
-def _rewrite_notes(meta: Meta, tensors: Tensors) -> None:
+def _rewrite_notes(meta: dict[str, Any], tensors: Tensors) -> None:
     notes, items = json.loads(meta["extra"]), dict(meta["extra_tensors"])
     first = json.loads(as_bytes(tensors[items[FIRST_VALUES]]))
     generators = _split(as_bytes(tensors[items[GENERATORS]]), notes.pop("initial_rng"), notes.pop("loaders"))
     _set_note(meta, tensors, GENERATORS, msgspec.msgpack.encode(generators))
-    _set_note(meta, tensors, FIRST_VALUES, json.dumps(_values(first)).encode())
+    _set_note(meta, tensors, FIRST_VALUES, json.dumps({path: _value(each) for path, each in first.items()}).encode())
     _set_note(meta, tensors, FIRST_SAMPLES, b"{}")
     others = ("optimizers", "schedulers", "scalers")
     notes |= {
-        "changed": _values(notes["changed"]),
+        "changed": {path: _value(each) for path, each in notes["changed"].items()},
         "python_generators": {path: _generator(state) for path, state in notes["python_generators"].items()},
         "offsets": {},
         "first_generators": {},
@@ -145,7 +146,7 @@ def _split(data: bytes, initial: int, iterators: list[list[int]]) -> tuple[bytes
     return repacked(data[:initial]), notes
 
 
-def _roots(roots: list[Meta]) -> list[tuple[int, int]]:
+def _roots(roots: list[dict[str, Any]]) -> list[tuple[int, int]]:
     """Return number and last use of each root. A part of an earlier root counted as a root too; now it has none."""
     found, count, earlier = [], 0, list[set[str]]()
     for root in roots:
@@ -155,10 +156,6 @@ def _roots(roots: list[Meta]) -> list[tuple[int, int]]:
         found.append((0, _NOT_IN_USE) if is_part else (count, _IN_USE))
         earlier.append(items)
     return found
-
-
-def _values(spelled: dict[str, Any]) -> dict[str, Any]:
-    return {path: _value(value) for path, value in spelled.items()}
 
 
 def _value(spelled: Any) -> Any:
@@ -177,9 +174,7 @@ def _value(spelled: Any) -> Any:
 def _generator(spelled: dict[str, Any]) -> Any:
     """Return the state of a generator that the program has made, as ``rng.state_of`` does."""
     ((kind, state),) = spelled.items()
-    if kind == "python":
-        return {"tuple": [state[0], {"tuple": state[1]}, state[2]]}
-    return _of_numpy(state)
+    return {"tuple": [state[0], {"tuple": state[1]}, state[2]]} if kind == "python" else _of_numpy(state)
 
 
 def _of_numpy(state: Any) -> Any:
@@ -195,25 +190,10 @@ def _of_numpy(state: Any) -> Any:
     return state
 
 
-# -- from format 3 to 4 ------------------------------------------------------------------------------------------------
-
-
-def _guessed_state_dict(root: Meta) -> Meta:
-    """Only the class of the outermost module is known. What ``torch.compile`` wraps counts as DDP if it looks so."""
-    prefix, names = "", [name for name, _ in (*root["parameters"], *root["buffers"])]
-    if root["class"] == "OptimizedModule":
-        prefix = "_orig_mod.module."
-    elif root["class"] in ("DistributedDataParallel", "DataParallel", "DeepSpeedEngine"):
-        prefix = "module."
-    wrapped = [prefix] if prefix and all(name.startswith(prefix) for name in names) else []
-    unknown: Meta = {"aliases": [], "transient": None, "shapes": {}, "files": {}, "remarks": []}
-    return {"class": root["class"], "wrapped": wrapped, **unknown}
-
-
 # -- from format 4 to 5 ------------------------------------------------------------------------------------------------
 
 
-def _add_notes(meta: Meta, tensors: Tensors) -> None:
+def _add_notes(meta: dict[str, Any], tensors: Tensors) -> None:
     notes, items = json.loads(meta["extra"]), dict(meta["extra_tensors"])
     set_up, used = json.loads(as_bytes(tensors[items[_SETUP]])), notes["living"]
     _set_note(meta, tensors, _FIRST_RNG, msgspec.msgpack.decode(as_bytes(tensors[items[GENERATORS]]))[0])
@@ -237,7 +217,7 @@ def _add_notes(meta: Meta, tensors: Tensors) -> None:
 # -- for all steps -----------------------------------------------------------------------------------------------------
 
 
-def _set_note(meta: Meta, tensors: Tensors, name: str, data: bytes) -> None:
+def _set_note(meta: dict[str, Any], tensors: Tensors, name: str, data: bytes) -> None:
     items = dict(meta["extra_tensors"])
     tensors[items.setdefault(name, f"x.{name}")] = _tensor(data)
     meta["extra_tensors"] = list(map(list, items.items()))

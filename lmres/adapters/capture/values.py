@@ -91,7 +91,14 @@ def encode(value: Any, path: Path, put: Put = _no_tensor, depth: int = 0, *, wit
         return {"device": str(value)}
     if with_objects and depth and _plain_class(kind.__module__, kind.__qualname__) is kind:
         return {"object": [kind.__module__, kind.__qualname__, inner(vars(value), path)]}
-    return _encode_numpy(value, path)
+    numpy = sys.modules.get("numpy")
+    if numpy and (kind is numpy.ndarray or isinstance(value, numpy.generic)) and value.dtype.kind in _NUMPY_KINDS:
+        shape = list(value.shape) if kind is numpy.ndarray else None
+        return {"numpy": [value.dtype.str, shape, value.tobytes().hex()]}
+    raise CaptureError(
+        f"{spelled(path)} is a {kind.__module__}.{kind.__qualname__}: only tensors, numbers, text, None and "
+        "lists, tuples, sets and dictionaries of those can be captured"
+    )
 
 
 def _plain_class(module: str, name: str) -> Any:
@@ -102,23 +109,11 @@ def _plain_class(module: str, name: str) -> Any:
     return kind if is_plain and not any(hasattr(kind, each) for each in ("__slots__", "__del__")) else None
 
 
-def _encode_numpy(value: Any, path: Path) -> Json:
-    numpy = sys.modules.get("numpy")
-    if numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in _NUMPY_KINDS:
-        return {"numpy": [value.dtype.str, None, value.tobytes().hex()]}
-    if numpy is not None and type(value) is numpy.ndarray and value.dtype.kind in _NUMPY_KINDS:
-        return {"numpy": [value.dtype.str, list(value.shape), value.tobytes().hex()]}
-    kind = type(value)
-    raise CaptureError(
-        f"{spelled(path)} is a {kind.__module__}.{kind.__qualname__}: only tensors, numbers, text, None and "
-        "lists, tuples, sets and dictionaries of those can be captured"
-    )
-
-
 def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
     """Return the original value. ``get(item, into)`` provides a tensor; ``into`` is the object now in its place."""
     if isinstance(value, list):
-        return [decode(part, get, _at(into, index)) for index, part in enumerate(value)]
+        places = dict(enumerate(into)) if isinstance(into, (list, tuple)) else {}
+        return [decode(part, get, places.get(index)) for index, part in enumerate(value)]
     if not isinstance(value, dict):
         return value
     ((kind, body),) = value.items()
@@ -152,16 +147,8 @@ def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
             vars(made := object.__new__(made)).update(decode(body[2], get, getattr(into, "__dict__", None)))
             return made
         case "numpy":
-            return _decode_numpy(body)
+            import numpy
+
+            array = numpy.frombuffer(bytes.fromhex(body[2]), dtype=body[0])
+            return array[0] if body[1] is None else array.reshape(body[1]).copy()
     raise CaptureError(f"'{kind}' is not a kind of value in this format")
-
-
-def _at(into: object, index: int) -> object:
-    return into[index] if isinstance(into, (list, tuple)) and index < len(into) else None
-
-
-def _decode_numpy(body: list[Any]) -> object:
-    import numpy
-
-    array = numpy.frombuffer(bytes.fromhex(body[2]), dtype=body[0])
-    return array[0] if body[1] is None else array.reshape(body[1]).copy()

@@ -44,7 +44,7 @@ from lmres.gemini.files.damage import Damage, DamagedFile, explain, skipped
 from lmres.gemini.files.job import ENABLED, SnapshotToWrite, WriteJob
 from lmres.gemini.files.place import Place, Url
 from lmres.gemini.files.storage import storage_of
-from lmres.gemini.memory import MemoryRefused, Segment, digest_of, host_room
+from lmres.gemini.memory import Segment, digest_of
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, complete_in_files, donor_of
 from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.reading import FilesSource
@@ -68,8 +68,6 @@ TURN_S = 5.0
 TURN_BYTES_PER_S = 10 << 20
 """A store counts as slow if a state takes longer than ``TURN_S``, and its size at this rate."""
 _FAILED_WRITE_S = 1.0
-MEMORY_FRACTION = 0.5
-"""Of the host's free memory."""
 RESERVE_ROOM = 1.25
 
 
@@ -87,12 +85,8 @@ class FoundState(NamedTuple):
 
 
 def _topology(ranks: int) -> str:
-    return counted(ranks, "rank")
-
-
-def _is_damage(error: LmresError) -> bool:
-    """Return whether the files are proven to be wrong, so that an older step may be taken."""
-    return isinstance(error, (DurableError, StateError)) and not isinstance(error.__cause__, OSError)
+    """Return the shape of the group as it is stored in the manifests."""
+    return "1 rank" if ranks == 1 else f"{ranks} ranks"
 
 
 def complete(copies: Sequence[Copy]) -> list[Key]:
@@ -209,12 +203,19 @@ class StateFiles:
             # hook runs earlier.
             threading._register_atexit(self._wait_at_exit, os.getpid())  # type: ignore[attr-defined]
 
+    def _wait_at_exit(self, pid: int) -> None:
+        if os.getpid() == pid:  # a forked child has no thread that writes
+            self.wait()
+
     def _check_directory(self) -> None:
         """Check that no other program saves its state here, and that all ranks see the same directory."""
-        problem = mark = ""
+        problem, mark, folder = "", "", self._folder
         if self.ranks.rank == 0:
             try:
-                mark = self._claim()
+                if isinstance(folder, Url):
+                    mark = self._claim_url(folder)
+                else:
+                    mark = _in_time(self._directory, lambda: self._claim_folder(folder))
             except BlockingIOError:
                 problem = f"another program saves its state in {self._directory}: give each program its own directory"
             except OSError as error:
@@ -223,25 +224,17 @@ class StateFiles:
         self.ranks.agree(problem)
         self._mark = self.ranks.first(lambda: mark)
         if self._mark and self.ranks.rank:
-            folder = self._folder
             try:
-                if (
-                    _patiently(folder, self._read_mark) if isinstance(folder, Url) else self._read_mark()
-                ) != self._mark:
+                seen = _patiently(folder, self._read_mark) if isinstance(folder, Url) else self._read_mark()
+                if seen != self._mark:
                     problem = f"{self._directory} is not the directory of rank 0: all ranks must share it"
             except OSError as error:
                 problem = f"{self._directory} cannot be read, and all ranks must share it: {error.strerror or error}"
         self.ranks.agree(problem)
 
-    def _claim(self) -> str:
-        """Lock the directory until this process ends, and return a mark that is in the lock's file. Raises OSError."""
-        folder, mark = self._folder, secrets.token_hex(16)
-        if isinstance(folder, Url):
-            return self._claim_url(folder, mark)
-        return _in_time(self._directory, lambda: self._claim_folder(folder, mark))
-
-    def _claim_url(self, folder: Url, mark: str) -> str:
-        """Return no mark if the store can be read but takes no file at present. A full one may not say so."""
+    def _claim_url(self, folder: Url) -> str:
+        """Write a new mark and return it; none if the store takes no file at present. A full one may not say so."""
+        mark = secrets.token_hex(16)
         _patiently(folder, lambda: storage_of(folder).list(folder))  # first: a write may create a mistyped bucket
         try:
             storage_of(folder).put(folder / LOCK_NAME, mark.encode())
@@ -252,30 +245,24 @@ class StateFiles:
             return ""
         return mark
 
-    def _claim_folder(self, folder: Path, mark: str) -> str:
+    def _claim_folder(self, folder: Path) -> str:
+        """Lock the folder until this process ends, and return the new mark in the lock's file. Raises OSError."""
+        mark = secrets.token_hex(16)
         folder.mkdir(parents=True, exist_ok=True)
         try:
-            if not mount.probe(folder).renames:
-                self._claim_bucket(folder, mark)
-            else:
-                self._claim_file(folder, mark)
+            if mount.probe(folder).renames:
+                self._lock = (folder / LOCK_NAME).open("a")
+                self._wait_for(lambda: fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB))
+                self._lock.truncate(0)
+                self._lock.write(mark)
+                self._lock.flush()
+                mount.sync(self._lock.fileno())
+                return mark
         except OSError as error:
             if error.errno not in mount.NOT_OFFERED:
                 raise
-            self._claim_bucket(folder, mark)
-        return mark
-
-    def _claim_file(self, folder: Path, mark: str) -> None:
-        self._lock = (folder / LOCK_NAME).open("a")
-        self._wait_for(lambda: fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB))
-        self._lock.truncate(0)
-        self._lock.write(mark)
-        self._lock.flush()
-        mount.sync(self._lock.fileno())
-
-    def _claim_bucket(self, folder: Path, mark: str) -> None:
-        """A file in a bucket cannot be changed, and others see it only when it is closed. So the lock is on the folder,
-        and holds only on this host."""
+        # A file in a mounted bucket cannot be changed, and others see it only when it is closed. So the lock is on the
+        # folder, and holds only on this host.
         opened = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         held = contextlib.ExitStack()
         held.callback(os.close, opened)
@@ -288,6 +275,7 @@ class StateFiles:
         say(f"{self._directory} cannot be locked for all hosts: take care that no other program saves its state there")
         (folder / LOCK_NAME).unlink(missing_ok=True)
         mount.create(folder / LOCK_NAME, mark.encode())
+        return mark
 
     def _wait_for(self, lock: Callable[[], None]) -> None:
         end_s = time.monotonic() + LOCK_S
@@ -327,35 +315,31 @@ class StateFiles:
         if other is not None:
             raise ConfigError(
                 f"{self._directory} has the state of {other}, which lmres.enable has not written, and this program has"
-                f" {_topology(ranks.count)}: give another directory"
+                f" {counted(ranks.count, 'rank')}: give another directory"
             )
         self.starts = max((copy.origin for copy in copies), default=0)
         self._history = self.starts + 1
         donors = {copy.key: copy for copy in copies if copy.rank == donor_of(ranks.rank, copy.world_size)}
         failed: list[Damage] = []
+        restored = None
         for key in complete(copies):
-            damage = self._restore(donors[key], put)
-            if damage is None:
-                self._say_skipped([*failed, *listed.damage], key.step)
-                self._history = donors[key].root
-                if ranks.rank == 0:
-                    layout.discard_after(self._directory, RUN, donors[key])
-                ranks.gather(None)  # no rank writes before that
-                return key.step
+            if (damage := self._restore(donors[key], put)) is None:
+                restored = donors[key]
+                break
             failed.append(damage)
-        if failed or listed.damaged:
-            problem = (
-                explain(failed, "No older step can be restored")
-                if failed
-                else f"No step can be restored: {listed.damaged}"
-            )
-            raise ConfigError(f"{problem}, {_ANEW}")
-        self._say_skipped(listed.damage, 0)
-        return 0
-
-    def _say_skipped(self, found: Sequence[Damage], restored: int) -> None:
-        for line in skipped(found, restored) if self.ranks.rank == 0 else ():
+        if restored is None and failed:
+            raise ConfigError(f"{explain(failed, 'No older step can be restored')}, {_ANEW}")
+        if restored is None and listed.damaged:
+            raise ConfigError(f"No step can be restored: {listed.damaged}, {_ANEW}")
+        step = 0 if restored is None else restored.step
+        for line in skipped([*failed, *listed.damage], step) if ranks.rank == 0 else ():
             say(line)
+        if restored is not None:
+            self._history = restored.root
+            if ranks.rank == 0:
+                layout.discard_after(self._directory, RUN, restored)
+            ranks.gather(None)  # no rank writes before that
+        return step
 
     def _restore(self, copy: Copy, put: Callable[[FoundState], None]) -> Damage | None:
         """Return the damage that any rank has found. Raises ConfigError if the step fails but may be intact."""
@@ -373,7 +357,8 @@ class StateFiles:
                 mine = Damage(file=str(folder), problem=problem, step=copy.step)
                 if isinstance(error, DamagedFile):
                     mine = error.damage
-                if not _is_damage(error):
+                # An older step is taken only if the files are proven to be wrong.
+                if not isinstance(error, (DurableError, StateError)) or isinstance(error.__cause__, OSError):
                     is_other = found and isinstance(error, CaptureError)
                     remedy = "Start the program" if is_other else "Make it readable, use the lmres"
                     refusal = f"{mine}. No other step is tried. {remedy} that wrote it, {_ANEW}"
@@ -397,12 +382,11 @@ class StateFiles:
         return found
 
     def _read(self, copy: Copy) -> FoundState:
-        lengths = {name: copy.part(name).length for name in ("shared", "own")}
-        parts = self.memory(**lengths)
+        parts = self.memory(copy.shared.length, copy.own.length)
         holders = (each for each in (copy, *self._listed) if (each.key, each.shared) == (copy.key, copy.shared))
         for name, holder in (("shared", next(each for each in holders if "shared" in each.has)), ("own", copy)):
             layout.read_part(self._directory, RUN, holder, name, parts[name])
-        loaded = read(parts["own"][: lengths["own"]], parts["shared"][: lengths["shared"]])
+        loaded = read(parts["own"][: copy.own.length], parts["shared"][: copy.shared.length])
         if copy.world_size == self.ranks.count:
             return FoundState(loaded, None)
         source = FilesSource(self._directory, RUN, copy.key, known=self._listed)
@@ -423,10 +407,6 @@ class StateFiles:
         """Wait until the last state is written."""
         if self._writing is not None:
             self._writing.result()
-
-    def _wait_at_exit(self, pid: int) -> None:
-        if os.getpid() == pid:  # a forked child has no thread that writes
-            self.wait()
 
     def takes_request(self) -> bool:
         """Return whether a step that the program asks for can be saved.
@@ -457,24 +437,19 @@ class StateFiles:
         if not self._problem:
             say(f"{self._directory} is too slow to save each step that checkpoint() asks for; training continues")
 
-    def fits(self, **lengths: int) -> bool:
-        """Return whether the memory is large enough."""
-        return all(name in self._memory and self._memory[name].capacity >= size for name, size in lengths.items())
-
-    def check_room(self, size: int) -> None:
-        """Raise MemoryRefused if the host has too little memory for ``size`` more bytes."""
-        room = host_room(0, MEMORY_FRACTION)
-        if not room.fits(size):
-            raise MemoryRefused(f"a copy of the state needs {size} bytes of memory, and only {room.limit} may be used")
-
-    def memory(self, **lengths: int) -> dict[str, memoryview]:
-        """Return memory for parts of these lengths, or more. Raises VaultError."""
-        if not self.fits(**lengths):
+    def memory(
+        self, shared: int, own: int, before_growing: Callable[[int], None] | None = None
+    ) -> dict[str, memoryview]:
+        """Return memory for parts of these lengths, or more. ``before_growing`` gets their sum. Raises VaultError."""
+        lengths = {"shared": shared, "own": own}
+        if not self._memory or any(self._memory[name].capacity < length for name, length in lengths.items()):
+            if before_growing is not None:
+                before_growing(shared + own)
             for segment in self._memory.values():
                 segment.close()
             self._memory = {name: Segment(int(RESERVE_ROOM * length)) for name, length in lengths.items()}
         self._lengths = lengths
-        return {name: self._memory[name].view() for name in lengths}
+        return {name: segment.view() for name, segment in self._memory.items()}
 
     def write(self, step: int) -> None:
         """Write the state that is in the memory, in the background."""
@@ -500,7 +475,10 @@ class StateFiles:
         self.write_s, self._problem = min(before_s, self._took_s), ""
 
     def _write_files(self, step: int) -> None:
-        parts = {name: _part(segment, self._lengths[name]) for name, segment in self._memory.items()}
+        parts = {}
+        for name, length in self._lengths.items():
+            with self._memory[name].view(0, length) as view:
+                parts[name] = StatePart(digest=digest_of(view), length=length)
         copy = Copy(
             rank=self.ranks.rank,
             step=step,
@@ -521,11 +499,10 @@ class StateFiles:
             manifest = layout.step_folder(self._folder, copy.key) / layout.manifest_name(copy.rank)
             storage_of(manifest).remove(manifest)  # it must not stand beside other bytes
         self._last_written = step
-        snapshots = [SnapshotToWrite(copy, fds, writer)]
-        job = WriteJob(
-            ENABLED, self._directory, RUN, copy.key, snapshots, retention=RETENTION, may_remove=self._may_remove
-        )
-        job.run()
+        to_write = [SnapshotToWrite(copy, fds, writer)]
+        WriteJob(
+            ENABLED, self._directory, RUN, copy.key, to_write, retention=RETENTION, may_remove=self._may_remove
+        ).run()
 
     def _report(self, error: Exception) -> None:
         if not self._problem:
@@ -541,8 +518,3 @@ class StateFiles:
                     say(f"another program now saves its state in {directory} too: give each program its own directory")
                     return False
         return True
-
-
-def _part(segment: Segment, length: int) -> StatePart:
-    with segment.view(0, length) as view:
-        return StatePart(digest=digest_of(view), length=length)

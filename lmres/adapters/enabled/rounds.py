@@ -9,7 +9,7 @@ function shows it: the program jumps back, over its call of the optimizer's step
     for step in range(first, last):     ◀─┐ the round has ended: ``ended`` is called
         batch = next(batches)             │ the next round has begun: tracing stops
         ...                               │
-        optimizer.step()                  │ ``watch`` is called: tracing begins
+        optimizer.step()                  │ ``watch_round``: tracing begins
         schedule.step()                  ─┘
 
 When an outer loop ends its round too (an epoch), ``ended`` is called again, since the program may have done more.
@@ -25,29 +25,12 @@ from types import FrameType
 
 from lmres.adapters.interpose.tracing import OnEvent, Tracing
 
-_PASSED_OVER = ("torch", "lmres")
 
+def watch_round(tracing: Tracing, ended: Callable[[], None]) -> None:
+    """Follow each loop around the current call until its next round begins, and call ``ended`` when this one ends."""
 
-class LoopRounds:
-    """Calls ``ended`` at the end of a round, if ``watch`` was called in this round."""
-
-    def __init__(self, ended: Callable[[], None]) -> None:
-        self._ended = ended
-        self._tracing = Tracing()
-
-    @property
-    def is_watching(self) -> bool:
-        return self._tracing.is_on
-
-    def watch(self) -> None:
-        """Follow each loop around the current call until its next round begins."""
-        self._tracing.start(self._follow)
-
-    def stop(self) -> None:
-        self._tracing.stop()
-
-    def _follow(self, frame: FrameType) -> tuple[OnEvent, bool] | None:
-        if str(frame.f_globals.get("__name__")).partition(".")[0] in _PASSED_OVER:
+    def follow(frame: FrameType) -> tuple[OnEvent, bool] | None:
+        if str(frame.f_globals.get("__name__")).partition(".")[0] in ("torch", "lmres"):
             return None
         call_at, is_after_call = frame.f_lasti, True
 
@@ -56,6 +39,8 @@ class LoopRounds:
             if event == "line":
                 was_after_call, is_after_call = is_after_call, frame.f_lasti > call_at
                 if not is_after_call:
-                    self._ended() if was_after_call else self.stop()
+                    ended() if was_after_call else tracing.stop()
 
         return on_event, False
+
+    tracing.start(follow)

@@ -20,24 +20,27 @@ from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.layout import plan_layout
-from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import CollectedState, TrainingState
 from lmres.adapters.enabled.files import FoundState, Ranks, StateFiles, interval, say
-from lmres.adapters.enabled.rounds import LoopRounds
+from lmres.adapters.enabled.rounds import watch_round
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.patches import untraced
+from lmres.adapters.interpose.tracing import Tracing
 from lmres.adapters.program import generators
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.session import Session, check_addable
 from lmres.errors import CaptureError
 from lmres.gemini.files.place import place_of
+from lmres.gemini.memory import MemoryRefused, host_room
 from lmres.gemini.protocol.inventory import donor_of
 from lmres.policy import paths
 
 T = TypeVar("T")
 _KINDS = ("roots", "optimizers", "schedulers", "scalers", "generators", "extra_tensors", "states")
+MEMORY_FRACTION = 0.5
+"""Of the host's free memory."""
 
 
 def enable(
@@ -47,7 +50,10 @@ def enable(
 ) -> Session:
     """See ``lmres.enable``."""
     models = _all_of(torch.nn.Module, "model", model)
-    optimizers = [_innermost(each) for each in _all_of(torch.optim.Optimizer, "optimizer", optimizer)]
+    optimizers = list(_all_of(torch.optim.Optimizer, "optimizer", optimizer))
+    for index in range(len(optimizers)):
+        while not hasattr(optimizers[index], "_optimizer_step_pre_hooks"):  # Accelerate's wrapper has no hooks
+            optimizers[index] = optimizers[index].optimizer
     worker = attached.current()
     if worker is not None and worker.attachment is not None:
         worker.attachment.start_at_step()
@@ -67,21 +73,6 @@ def _all_of(kind: type[T], name: str, given: object) -> tuple[T, ...]:
     if not found or not all(isinstance(each, kind) for each in found):
         raise TypeError(f"{name}: expected {kind.__name__} or a list of them, found {given!r:.80}")
     return found
-
-
-def _innermost(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-    """Return the optimizer that has hooks. Accelerate's wrapper has none."""
-    while not hasattr(optimizer, "_optimizer_step_pre_hooks"):
-        optimizer = optimizer.optimizer
-    return optimizer
-
-
-def _beginning(models: Sequence[torch.nn.Module], rank: int) -> int:
-    """Return a number that is equal on ranks with the same parameters."""
-    try:
-        return fingerprint(models)
-    except CaptureError:  # the first capture reports it
-        return rank
 
 
 def _with_shared_gradients(snapshot: CollectedState, *, is_ddp: bool) -> CollectedState:
@@ -105,7 +96,7 @@ class EnabledSession(Session):
         self._added: dict[str, object] = {}
         self._files = files
         self._is_ddp = all(any(isinstance(m, DistributedDataParallel) for m in each.modules()) for each in models)
-        self._rounds = LoopRounds(lambda: self._guarded(self._capture))
+        self._tracing = Tracing()
         self._collector, self._copier = Collector(), Copier()
         self._capture_now = self._has_ended = False
         self._pending: PendingCopy | None = None
@@ -114,7 +105,11 @@ class EnabledSession(Session):
         """What sets the random generators that are not restored."""
         self._resume_step = self._step = self._restore()
         if files.ranks.count > 1:
-            files.find_replicas(_beginning(models, files.ranks.rank))
+            try:
+                beginning = fingerprint(models)
+            except CaptureError:  # the first capture reports it
+                beginning = files.ranks.rank
+            files.find_replicas(beginning)
         self._last = (self._step, time.monotonic())
         """The step that was captured last, and when."""
         self._is_on = True
@@ -132,20 +127,17 @@ class EnabledSession(Session):
             return 0
         if ranks.rank == 0:
             say(f"the state of step {step} is restored")
-        if (resharding := self._found.resharding) is not None:
-            self._keep_own_generators(resharding, before)
-            if ranks.rank == 0:
-                say(f"{resharding.meaning()}. The learning rate is not scaled, and follows its schedule")
-        return step
-
-    def _keep_own_generators(self, resharding: Resharding, before: generators.States) -> None:
-        """Let an added rank not repeat the numbers of its donor, unless the program has seeded both alike."""
-        ranks, mine = self._files.ranks, generators.digests(before)
-        if resharding.count > resharding.old_count:
+        resharding = self._found.resharding
+        if resharding is not None and resharding.count > resharding.old_count:
+            # An added rank must not repeat the numbers of its donor, unless the program has seeded both alike.
+            mine = generators.digests(before)
             donors = ranks.gather(mine)[donor_of(ranks.rank, resharding.old_count)]
             self._own = [again for name, (_, again) in before.items() if not generators.began_alike(name, mine, donors)]
             for again in self._own:
                 again()
+        if resharding is not None and ranks.rank == 0:
+            say(f"{resharding.meaning()}. The learning rate is not scaled, and follows its schedule")
+        return step
 
     def _put(self, state: TrainingState) -> None:
         """Restore the objects in ``state``, and the random generators. Raises what ``restore.apply`` does."""
@@ -221,7 +213,7 @@ class EnabledSession(Session):
     def detach(self) -> None:
         """Detach a forked child: it does not train."""
         self._is_on, Session.enabled = False, None
-        self._rounds.stop()
+        self._tracing.stop()
 
     # -- capturing
 
@@ -234,7 +226,7 @@ class EnabledSession(Session):
         except Exception as error:
             pass_on(error)
             self._is_on = False
-            self._rounds.stop()
+            self._tracing.stop()
             say(f"no more states are saved, and training continues: {error}")
 
     def _after_step(self, *_: object) -> None:
@@ -243,14 +235,15 @@ class EnabledSession(Session):
 
     def _watch_if_due(self) -> None:
         self._capture_now = self._capture_now and self._files.takes_request()
-        if self._capture_now or (self._pending is None and not self._files.is_writing and self._is_due()):
-            self._has_ended = False
-            self._rounds.watch()
-
-    def _is_due(self) -> bool:
-        step, at_s = self._last
-        step_s = (time.monotonic() - at_s) / (self._step - step)
-        return self._step % interval(write_s=self._files.write_s, step_s=step_s) == 0
+        if not self._capture_now:
+            if self._pending is not None or self._files.is_writing:
+                return
+            step, at_s = self._last
+            step_s = (time.monotonic() - at_s) / (self._step - step)
+            if self._step % interval(write_s=self._files.write_s, step_s=step_s):
+                return
+        self._has_ended = False
+        watch_round(self._tracing, lambda: self._guarded(self._capture))
 
     def _capture(self) -> None:
         """Begin to copy the state. If an outer loop has ended its round too, begin again."""
@@ -265,11 +258,7 @@ class EnabledSession(Session):
         snapshot = self._collector.collect(replace(self._state, states=self._added))
         snapshot = _with_shared_gradients(snapshot, is_ddp=self._is_ddp)
         layout = plan_layout(snapshot)
-        lengths = {"shared": layout.shared_bytes, "own": layout.own_bytes}
-        if not self._files.fits(**lengths):
-            self._copier.forget()
-            self._files.check_room(sum(lengths.values()))
-        memory = self._files.memory(**lengths)
+        memory = self._files.memory(layout.shared_bytes, layout.own_bytes, before_growing=self._make_room)
         if not self._copier.prepare_for(snapshot, *memory.values(), waits=self._capture_now):
             return
         self._pending = self._copier.start(snapshot, layout, shared=memory["shared"], own=memory["own"])
@@ -278,10 +267,16 @@ class EnabledSession(Session):
             self._capture_now = False
             self._hand_over(waits=True)
 
+    def _make_room(self, size: int) -> None:
+        self._copier.forget()
+        room = host_room(0, MEMORY_FRACTION)
+        if not room.fits(size):
+            raise MemoryRefused(f"a copy of the state needs {size} bytes of memory, and only {room.limit} may be used")
+
     def _before_step(self, optimizer: object, *_: object) -> None:
         self._guarded(self._hand_over)
-        if optimizer is self._state.optimizers[-1] and self._rounds.is_watching:
-            self._rounds.stop()
+        if optimizer is self._state.optimizers[-1] and self._tracing.is_on:
+            self._tracing.stop()
             if not self._has_ended:
                 say("no state is saved: optimizer.step() must be called in a for or while loop with lines of its own")
 

@@ -64,12 +64,10 @@ class SharedParts:
         while not hasattr(sys, "last_value"):  # else an exception has ended the program, and the writer may be dead
             if _exists(self._mark(key, writer)):
                 has_begun = True
-            elif (
-                (found := layout.scan(self._directory, self._run_id, [writer], key)).copies
-                or found.unlisted
-                or has_begun
-            ):
-                return next(iter(found.copies), None)
+            else:
+                found = layout.scan(self._directory, self._run_id, [writer], key)
+                if found.copies or found.unlisted or has_begun:
+                    return next(iter(found.copies), None)
             waited_s = time.monotonic() - began_s
             if waited_s > (within_s if has_begun else BEGIN_S):
                 break

@@ -79,11 +79,8 @@ def only_comparable() -> Iterator[None]:
     # A thread of autograd would get its own workspace of cuBLAS for our stream, and its warnings would be lost.
     with warnings.catch_warnings(), torch.autograd.set_multithreading_enabled(False):
         warnings.filterwarnings("always", f".*{_ALERT}")
-        with (
-            patches.Within(table.REPLAY_WARNINGS, warnings, {"showwarning": note}),
-            deterministic(),
-            _Kernels(is_tuned=is_tuned),
-        ):
+        noting = patches.Within(table.REPLAY_WARNINGS, warnings, {"showwarning": note})
+        with noting, deterministic(), _Kernels(is_tuned=is_tuned):
             yield
     if alerts:
         raise NotComparable(f"{alerts[0].split()[0]} has no deterministic kernel")
@@ -92,7 +89,12 @@ def only_comparable() -> Iterator[None]:
 def check_graph(outputs: Iterable[torch.Tensor]) -> None:
     """Raise NotComparable if an autograd function has computed these outputs. It may start kernels that torch does not
     see."""
-    for node in _nodes_of(outputs):
+    waiting, seen = [tensor.grad_fn for tensor in outputs], {None}
+    while waiting:
+        if (node := waiting.pop()) in seen:
+            continue
+        seen.add(node)
+        waiting += [following for following, _ in node.next_functions]
         function = getattr(node, "_forward_cls", None)
         if function is not None and not function.__module__.startswith(_WITHOUT_KERNELS):
             raise NotComparable(f"{function.__name__} may use kernels that are not deterministic")
@@ -118,23 +120,16 @@ class _Kernels(TorchDispatchMode):  # type: ignore[misc]
         if _waits(func, name, args, kwargs):
             raise NotComparable(f"it makes the host wait for the device ({func})")
         if "attention" in name and name.endswith("backward"):
-            return _instead_of_attention(func, *args[:4])
+            # Tensors of the gradients' shapes, so that the layers before and after are still compared.
+            incoming, query, key, value = args[:4]
+            found = [(incoming if incoming.shape == query.shape else query).clone(), key.clone(), value.clone()]
+            return *found, *[None] * (len(func._schema.returns) - len(found))
         if name == "native_dropout" and args[2] is not False and args[1] < 1:
-            return _dropout(*args[:2])
+            # Torch's fused dropout names no generator. This one draws from the one that the replay seeds and restores.
+            tensor, kept = args[0], 1 - args[1]
+            mask = torch.empty_like(tensor, dtype=torch.bool).bernoulli_(kept)
+            return (tensor * mask).mul_(1 / kept), mask
         return func(*args, **kwargs)
-
-
-def _dropout(tensor: torch.Tensor, share: float) -> tuple[torch.Tensor, torch.Tensor]:
-    """Torch's fused dropout names no generator. This one draws from the one that the replay seeds and restores."""
-    mask = torch.empty_like(tensor, dtype=torch.bool).bernoulli_(1 - share)
-    return (tensor * mask).mul_(1 / (1 - share)), mask
-
-
-def _instead_of_attention(func: OpOverload, *given: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-    """Return tensors of the gradients' shapes, so that the layers before and after are still compared."""
-    incoming, query, key, value = given
-    found = [(incoming if incoming.shape == query.shape else query).clone(), key.clone(), value.clone()]
-    return *found, *[None] * (len(func._schema.returns) - len(found))
 
 
 def _waits(func: OpOverload, name: str, args: Sequence[torch.Tensor], kwargs: dict[str, Any]) -> bool:
@@ -149,15 +144,3 @@ def _waits(func: OpOverload, name: str, args: Sequence[torch.Tensor], kwargs: di
     if _READS.isdisjoint(func.tags) or kwargs.get("output_size") is not None:
         return False
     return any(torch.is_tensor(leaf) and not leaf.is_cpu for leaf in pytree.tree_leaves(args))
-
-
-def _nodes_of(tensors: Iterable[torch.Tensor]) -> Iterator[torch.autograd.graph.Node]:
-    """Yield each node that a backward from these tensors would reach, once."""
-    waiting = [tensor.grad_fn for tensor in tensors]
-    seen = {None}
-    while waiting:
-        node = waiting.pop()
-        if node not in seen:
-            seen.add(node)
-            yield node
-            waiting += [following for following, _ in node.next_functions]

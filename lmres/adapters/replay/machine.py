@@ -7,6 +7,7 @@ not compared: neither their states nor their replays.
 from __future__ import annotations
 
 from functools import lru_cache
+from itertools import takewhile
 
 import torch
 
@@ -15,12 +16,8 @@ from lmres.adapters.runtime.interrupts import pass_on
 
 def kind() -> str:
     """Return a text that is the same on all ranks whose results are equal bit for bit."""
-    names = [
-        torch.__version__,
-        torch.backends.cpu.get_cpu_capability(),
-        _processor(),
-        f"{torch.get_num_threads()} threads",
-    ]
+    names = [torch.__version__, torch.backends.cpu.get_cpu_capability(), _processor()]
+    names.append(f"{torch.get_num_threads()} threads")
     if torch.cuda.is_initialized():  # torch.cuda.is_available() would open the driver
         device = torch.cuda.get_device_properties(torch.cuda.current_device())
         names += [device.name, str(torch.version.cuda), _cudnn()]
@@ -39,16 +36,10 @@ def _cudnn() -> str:
 @lru_cache(maxsize=1)
 def _processor() -> str:
     """Return vendor, family, model and name from ``/proc/cpuinfo``."""
-    names = ("vendor_id", "cpu family", "model", "model name", "stepping")
-    values: dict[str, str] = {}
     try:
         with open("/proc/cpuinfo", encoding="ascii", errors="replace") as lines:
-            for line in lines:
-                name, _, value = line.partition(":")
-                if name.strip() in names:
-                    values.setdefault(name.strip(), value.strip())
-                if not line.strip() and values:
-                    break
+            first = [line.partition(":") for line in takewhile(str.strip, lines)]
     except OSError:
         return "unknown"
-    return " ".join(values.get(name, "") for name in names)
+    values = {name.strip(): value.strip() for name, _, value in first}
+    return " ".join(values.get(name, "") for name in ("vendor_id", "cpu family", "model", "model name", "stepping"))

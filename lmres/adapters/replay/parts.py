@@ -17,6 +17,7 @@ from inspect import getattr_static
 from typing import NamedTuple, TypeAlias
 
 import torch
+import torch.distributed as dist
 from torch.nn import Module
 from torch.utils import _pytree as pytree
 
@@ -37,6 +38,7 @@ _LIBRARIES = frozenset({"deepspeed", "fairscale", "megatron", "apex", "horovod",
 _PIECES = frozenset({"DTensor", "AsyncCollectiveTensor"})
 """What tensor parallelism passes between modules."""
 _SHARDED = ("_handle", "_flat_param", "_fsdp_wrapped_module")
+_GROUPS = (dist.ProcessGroup, dist.DeviceMesh) if dist.is_available() else ()
 
 
 Leaf: TypeAlias = Like | bool | int | float | str | None
@@ -255,27 +257,23 @@ def _parts(index: int, root: Module) -> Iterator[ReplayPart]:
             if is_large or framework.class_of(module).__name__ in _CONTAINERS:
                 continue
         part = ReplayPart(shown, module, framework=framework, is_compiled=is_hidden)
-        if _source(framework, module) is None or (framework is PLAIN and not (is_hidden or stand_ins.is_divided)):
+        source = _source(framework, module)
+        if source is None or (framework is PLAIN and not (is_hidden or stand_ins.is_divided)):
             problem = outer.replay_problem(module) if is_layer else _problem_of(framework, module)
             part.problem = COMPILED if is_hidden else problem
         elif not is_layer and (why := _problem_inside(module, obstacle)):
             part.problem = why
         else:
-            _give_stand_in(part, stand_ins, made)
+            part.stand_ins, part.stand_in = stand_ins, stand_ins.of(source, made if source is module else None)
+            if (like := stand_ins.input_of(source)) is not None:
+                part.has_form = True
+                _see(part, [like], pytree.tree_structure(((0,), {})), 0)
         yield part
 
 
 def _source(framework: Framework, module: Module) -> Module | None:
     """Return the module from which a stand-in is made; None if the framework replays in its own way."""
     return module if framework is PLAIN else framework.stand_in_for(module)
-
-
-def _give_stand_in(part: ReplayPart, stand_ins: StandIns, made: dict[int, Module]) -> None:
-    source = _source(part.framework, part.module)
-    part.stand_ins, part.stand_in = stand_ins, stand_ins.of(source, made if source is part.module else None)
-    if (like := stand_ins.input_of(source)) is not None:
-        part.has_form = True
-        _see(part, [like], pytree.tree_structure(((0,), {})), 0)
 
 
 def _problem_inside(module: Module, obstacle: Callable[[Module], str]) -> str:
@@ -323,15 +321,6 @@ def _wrapped(module: Module) -> str:
             return SHARDED if "Sharded" in base.__name__ else f"{base.__name__} communicates with other ranks"
         if where.partition(".")[0] in _LIBRARIES or (where.startswith("torch.") and not where.startswith(_TORCHS)):
             return f"{base.__name__} is not a plain module"
-    groups = _groups()
-    if groups and any(isinstance(value, groups) for value in own.values()):
+    if any(isinstance(value, _GROUPS) for value in own.values()):
         return "it holds a process group"
     return SHARDED if is_flattened(module) else ""
-
-
-def _groups() -> tuple[type, ...]:
-    if not torch.distributed.is_available():
-        return ()
-    from torch.distributed.device_mesh import DeviceMesh
-
-    return torch.distributed.ProcessGroup, DeviceMesh

@@ -1,20 +1,7 @@
 """Compute one part of the model again at a regular interval, and report a digest of the result.
 
-Rules:
-
-1. It runs at a step boundary, on the program's own modules, parameters and modes. The inputs are generated from the
-   step and the part's name, so all replicas compute the same and none needs another's data.
-2. Nothing is left behind. A copy of the part is computed, which only shares the memory of the parameters (``copies``),
-   and random generators are restored. Gradients are returned by ``torch.autograd.grad``, so none accumulate.
-3. Each part is computed twice, to tell a single wrong result from a permanent fault. A part whose results keep
-   differing, such as one that counts its calls and computes with the count, is no longer covered.
-4. The inputs have the largest shapes seen, with a small batch if the part accepts it. So ranks with different batches
-   compute the same, and it costs less.
-5. A part that fails is skipped and reported. The program never sees the error.
-6. On a device the host never waits: the digests are reported at a later boundary (``digests``). Only kernels that are
-   known to repeat are compared (``kernels``), and the program's peak of memory is not exceeded (``room``).
-7. Where ranks hold different pieces of the model, and in compiled code, the parameters are generated too
-   (``stand_ins``). Such a result does not depend on the state.
+The README has the rules. Nothing is left behind: random generators are restored, and gradients are returned by
+``torch.autograd.grad``, so none accumulate. A part that fails is skipped and reported. The program sees no error.
 
 A hook on the module records its inputs in the step before its turn. In the first step after a worker start, all modules
 have such hooks. Compiled modules get none (``stand_ins.trace_inputs``).
@@ -23,14 +10,15 @@ have such hooks. Compiled modules get none (``stand_ins.trace_inputs``).
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import random
 import sys
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
-from typing import TypeVar
+from dataclasses import dataclass, replace
+from typing import Literal, TypeVar
 
 import torch
 import xxhash
@@ -55,7 +43,6 @@ RUNS, RUNS_IN_DOUBT = 2, 4
 """On a device. A part is in doubt in its first turn, and after two of its results have differed."""
 CHANGING = "repeated computations give different results"
 
-Tell = Callable[..., None]
 _R = TypeVar("_R")
 
 
@@ -69,7 +56,7 @@ class _Queued:
     description: str
     held: LateDigest
     results: list[LateDigest]
-    times: list[torch.cuda.Event] = field(default_factory=list)
+    times: list[torch.cuda.Event]
     doubted: _Queued | None = None
 
     @property
@@ -77,37 +64,32 @@ class _Queued:
         return all(each.is_there for each in (self.held, *self.results)) and bool(self.times[-1].query())
 
 
+@dataclass(eq=False)
 class Player:
     """Replays the parts of the program's models in turn.
 
-    Args:
-        every: The steps between two replays.
+    Attributes:
+        every: The steps between two replays. It may change, but on all ranks at the same step.
         tell: Gets each result, as the keywords of ``WorkerVault.replayed``.
         covered: Gets the number of covered modules, the number of all, and why the rest is not covered.
         learns: First compute each part once, one per step, to learn which ranks compute the same.
         learns_stand_ins: Do that if all parts are stand-ins, which are few.
     """
 
-    def __init__(
-        self,
-        every: int,
-        *,
-        tell: Tell,
-        covered: Callable[[int, int, str], None],
-        learns: bool = True,
-        learns_stand_ins: bool = False,
-    ) -> None:
-        self.every = every
-        """Steps between two replays. It may change, but on all ranks at the same step."""
+    every: int
+    tell: Callable[..., None]
+    covered: Callable[[int, int, str], None]
+    learns: bool = True
+    learns_stand_ins: bool = False
+
+    def __post_init__(self) -> None:
         self.devices: set[torch.device] = set()
         """The CUDA devices that compute parts."""
         self.models = 0
         """The number of models whose parts it holds."""
-        self._learns, self._learns_stand_ins = learns, learns_stand_ins
-        self._tell = tell
-        self._covered = covered
-        self._parts: Parts | None = None
-        self._turn: list[ReplayPart] | None = None
+        self._stage: Literal["new", "recording", "playing"] = "new"
+        self._parts = Parts()
+        self._turn: list[ReplayPart] = []
         self._learning = range(0)
         self._hooks: list[RemovableHandle] = []
         self._queued: deque[_Queued] = deque()
@@ -117,7 +99,7 @@ class Player:
     def forget(self) -> None:
         """Find the parts again, because the program has other models now."""
         self.end_looking()
-        self._parts = self._turn = None
+        self._stage, self._parts, self._turn = "new", Parts(), []
         self._queued.clear()
 
     def note_peak(self) -> None:
@@ -142,7 +124,7 @@ class Player:
     def is_due(self, step: int) -> bool:
         """Return whether there is anything to do at this boundary."""
         has_turn = self._index(step) is not None or self._index(step + 1) is not None
-        return self._turn is None or has_turn or bool(self._queued)
+        return self._stage != "playing" or has_turn or bool(self._queued)
 
     def end_looking(self) -> None:
         """Remove the hooks after the step whose inputs they recorded."""
@@ -152,23 +134,21 @@ class Player:
 
     def at_boundary(self, step: int, roots: list[Module], arguments: Arguments) -> None:
         """Run the work of this boundary. ``arguments``: those of the forward that begins now."""
-        if self._parts is None:
-            self._parts, self.models = Parts.of(roots), len(roots)
+        if self._stage == "new":
+            self._stage, self._parts, self.models = "recording", Parts.of(roots), len(roots)
             self._record_inputs(self._parts.all, arguments)
             self._parts.trace(roots, arguments)
             return
-        if self._turn is None:
-            self._turn = self._parts.covered
+        if self._stage == "recording":
+            self._stage, self._turn = "playing", self._parts.covered
             self._parts.weigh(roots)
             left_out = [part for part in self._parts.all if part not in self._turn]
             problems = [f"{part.name}: {self._parts.problem_of(part)}" for part in left_out]
             more = f"; and {len(problems) - MAX_REASONS} more" if len(problems) > MAX_REASONS else ""
-            self._covered(_count(self._turn), _count(self._parts.all), "; ".join(problems[:MAX_REASONS]) + more)
-            learns = self._learns or (self._learns_stand_ins and all(part.stand_ins for part in self._turn))
+            self.covered(_count(self._turn), _count(self._parts.all), "; ".join(problems[:MAX_REASONS]) + more)
+            learns = self.learns or (self.learns_stand_ins and all(part.stand_ins for part in self._turn))
             self._learning = range(step, step + len(self._turn) * learns)
             self.devices = {part.device for part in self._turn} - {None}
-        if not self._turn:
-            return
         while self._queued and self._queued[0].is_there:
             self._arrived(self._queued.popleft(), roots)
         index = self._index(step)
@@ -188,8 +168,8 @@ class Player:
 
     def _record_inputs(self, parts: list[ReplayPart], arguments: Arguments) -> None:
         """Record the inputs of these parts in the step that begins now."""
-        assert self._parts is not None
-        self._parts.present_batch = _batch(arguments)
+        batches = (len(leaf) for leaf in pytree.tree_leaves(arguments) if torch.is_tensor(leaf) and leaf.dim())
+        self._parts.present_batch = next(batches, 0)
         self._parts.batch = max(self._parts.batch, self._parts.present_batch)
         for part in parts:
             if not part.problem and not part.is_compiled:
@@ -198,14 +178,12 @@ class Player:
 
     def _play(self, step: int, index: int, roots: list[Module], doubted: _Queued | None = None) -> None:
         """Compute a part, and report or queue the result. If it fails, it is no longer covered."""
-        assert self._turn is not None
         part = self._turn[index]
         result, before = ("", "", True), (part.problem, part.lack)
         try:
             part.problem, part.lack = part.problem or part.problem_now(), ""
             if not part.problem and part.device is not None:
-                queued = self._queue(part, step, index, roots, RUNS if part.has_repeated else RUNS_IN_DOUBT)
-                if queued is not None:
+                if (queued := self._queue(part, step, index, roots)) is not None:
                     queued.doubted = doubted
                     self._queued.append(queued)
                     self._report_change(part, before)
@@ -225,25 +203,25 @@ class Player:
         self._report(step, index, *result)
 
     def _report(self, step: int, index: int, what: str = "", digest: str = "", steady: bool = True) -> None:
-        assert self._turn is not None
         part = self._turn[index]
         about = {"parts": len(self._turn), "share": part.share, "is_generated": part.stand_ins is not None}
-        self._tell(step=step, part=index, what=what, digest=digest, steady=steady, **about)
+        self.tell(step=step, part=index, what=what, digest=digest, steady=steady, **about)
 
     def _report_change(self, part: ReplayPart, before: tuple[str, str]) -> None:
         """Report the coverage if this part has left it or is back. ``before``: its ``problem`` and ``lack``."""
-        if self._turn is None or self._parts is None or (part.problem, bool(part.lack)) == (before[0], bool(before[1])):
+        if (part.problem, bool(part.lack)) == (before[0], bool(before[1])):
             return
         out = [each for each in self._turn if each.problem or each.lack]
         shown = [part] if part in out else out[:MAX_REASONS]
         reason = "; ".join(f"{each.name}: {each.problem or each.lack}" for each in shown)
-        self._covered(_count(self._turn) - _count(out), _count(self._parts.all), reason)
+        self.covered(_count(self._turn) - _count(out), _count(self._parts.all), reason)
 
     # -- on a device ---------------------------------------------------------------------------------------------------
 
-    def _queue(self, part: ReplayPart, step: int, index: int, roots: list[Module], runs: int) -> _Queued | None:
+    def _queue(self, part: ReplayPart, step: int, index: int, roots: list[Module]) -> _Queued | None:
         """Let the device compute the part. Return None if this rank has nothing to compute."""
         within = MemoryLimit(self._room.on(part.device, roots))
+        runs = RUNS if part.has_repeated else RUNS_IN_DOUBT
         times = [torch.cuda.Event(enable_timing=True) for _ in range(2)]
         with torch.cuda.device(part.device), kept_rng():
             times[0].record(torch.cuda.current_stream(part.device))
@@ -263,12 +241,13 @@ class Player:
         self, part: ReplayPart, module: Module, leaves: list[Leaf], step: int, within: MemoryLimit | None = None
     ) -> LateDigest:
         with within or contextlib.nullcontext(), kernels.only_comparable(), ReplayGuard(module):
-            results = list(map(_without_gaps, _results(part, module, leaves, step)))
+            # A checksum needs a copy of a tensor with gaps. That is made here, while memory is counted.
+            is_dense = torch.ops.aten.is_non_overlapping_and_dense
+            results = [t if t is None or is_dense(t) else t.contiguous() for t in _results(part, module, leaves, step)]
         return LateDigest(results)
 
     def _arrived(self, queued: _Queued, roots: list[Module]) -> None:
         """Report a replay. If its results differ, more runs first show whether the part repeats at all."""
-        assert self._turn is not None
         part, first = self._turn[queued.index], queued.doubted or queued
         self._device_s += queued.times[0].elapsed_time(queued.times[1]) / 1000
         if len(set(map(str, queued.results))) == 1:
@@ -287,7 +266,6 @@ class Player:
 
     def _compute(self, part: ReplayPart, module: Module, step: int) -> tuple[str, str, bool]:
         """Return what was computed, the digest of the result, and whether the first two results agreed."""
-        assert self._parts is not None
         batch = self._parts.batch if part.stand_ins is None else part.batch
         used, first = _first_run(part, batch, lambda leaves: self._once(part, module, leaves, step))
         results = [first, self._once(part, module, used, step)]
@@ -306,7 +284,8 @@ class Player:
         self, part: ReplayPart, module: Module, leaves: list[Leaf], digest: Callable[[list[torch.Tensor]], str]
     ) -> str:
         """Describe the computation. Only ranks with the same description are compared."""
-        shapes = ", ".join(_shape(leaf) for leaf in leaves if isinstance(leaf, Like))
+        likes = [leaf for leaf in leaves if isinstance(leaf, Like)]
+        shapes = ", ".join(f"{'x'.join(map(str, t.shape))} {str(t.dtype).removeprefix('torch.')}" for t in likes)
         enabled, dtype = part.cast
         buffers = digest(list(_relevant_buffers(module)))
         plain = [leaf for leaf in leaves if not isinstance(leaf, Like)]
@@ -325,7 +304,8 @@ def _first_run(part: ReplayPart, batch: int, run: Callable[[list[Leaf]], _R]) ->
     on all ranks."""
     assert part.seen is not None
     leaves = part.seen.leaves
-    small, single = ([_with_batch(leaf, batch, size) for leaf in leaves] for size in (_smaller(batch), 1))
+    power_of_two = min(LARGEST_BATCH, 1 << max(0, batch.bit_length() - 1))
+    small, single = ([_with_batch(leaf, batch, size) for leaf in leaves] for size in (power_of_two, 1))
     try:
         return small, run(small)
     except kernels.NotComparable:
@@ -336,6 +316,12 @@ def _first_run(part: ReplayPart, batch: int, run: Callable[[list[Leaf]], _R]) ->
         if other == small:
             raise
     return other, run(other)  # the error held the tensors of the first try
+
+
+def _with_batch(leaf: Leaf, batch: int, small: int) -> Leaf:
+    if isinstance(leaf, Like) and leaf.shape and leaf.shape[0] == batch:
+        return replace(leaf, shape=(small, *leaf.shape[1:]))
+    return leaf
 
 
 def _count(parts: list[ReplayPart]) -> int:
@@ -351,43 +337,28 @@ def _results(part: ReplayPart, module: Module, leaves: list[Leaf], step: int) ->
     random.seed(seed)
     if (numpy := sys.modules.get("numpy")) is not None:
         numpy.random.seed(seed % (1 << 32))
+    # Each run generates its own values, so that a wrong one among them is not taken for a fault that repeats.
     generated = _Generated(seed, embedding_size(module))
-    # Each run generates its own, so that one wrong value in them is not taken for a fault that repeats.
     device = next((leaf.device for leaf in leaves if isinstance(leaf, Like)), part.device or "cpu")
     with generated.parameters(module, device):
-        return _computed(part, module, leaves, generated)
-
-
-def _computed(part: ReplayPart, module: Module, leaves: list[Leaf], generated: _Generated) -> list[torch.Tensor | None]:
-    inputs = [generated.like(leaf) if isinstance(leaf, Like) else leaf for leaf in leaves]
-    assert part.seen is not None
-    args, kwargs = pytree.tree_unflatten(inputs, part.seen.tree)
-    enabled, dtype = part.cast
-    cast = torch.autocast(device_of(leaves), enabled=enabled, dtype=dtype, cache_enabled=False)
-    # The program may be in a forward of ``torch.utils.checkpoint``, which counts the tensors that are saved.
-    with torch.enable_grad(), cast, torch.autograd.graph.saved_tensors_hooks(_itself, _itself):
-        result = module(*args, **kwargs)
-    outputs = [leaf for leaf in pytree.tree_leaves(result) if torch.is_tensor(leaf)]
-    if part.device is not None:
-        kernels.check_graph(outputs)
-    differentiable = [leaf for leaf in outputs if leaf.requires_grad and leaf.is_floating_point()]
-    wanted = [leaf for leaf in inputs if isinstance(leaf, torch.Tensor) and leaf.requires_grad]
-    wanted += [parameter for parameter in module.parameters() if parameter.requires_grad]
-    gradients: tuple[torch.Tensor | None, ...] = ()
-    if differentiable and wanted:
-        likes = [Like(tuple(o.shape), o.dtype, o.device, False) for o in differentiable]
-        weights = [generated.like(like, floating=True) for like in likes]
-        gradients = torch.autograd.grad(differentiable, wanted, weights, allow_unused=True)
-    return [*outputs, *gradients]
-
-
-def _without_gaps(tensor: torch.Tensor | None) -> torch.Tensor | None:
-    """Make the copy that a checksum needs of such a tensor, while memory is counted."""
-    return tensor if tensor is None or torch.ops.aten.is_non_overlapping_and_dense(tensor) else tensor.contiguous()
-
-
-def _itself(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor
+        inputs = [generated.like(leaf) if isinstance(leaf, Like) else leaf for leaf in leaves]
+        assert part.seen is not None
+        args, kwargs = pytree.tree_unflatten(inputs, part.seen.tree)
+        enabled, dtype = part.cast
+        cast = torch.autocast(device_of(leaves), enabled=enabled, dtype=dtype, cache_enabled=False)
+        # The program may be in a forward of ``torch.utils.checkpoint``, which counts the tensors that are saved.
+        with torch.enable_grad(), cast, torch.autograd.graph.saved_tensors_hooks(lambda t: t, lambda t: t):
+            result = module(*args, **kwargs)
+        outputs = [leaf for leaf in pytree.tree_leaves(result) if torch.is_tensor(leaf)]
+        if part.device is not None:
+            kernels.check_graph(outputs)
+        differentiable = [leaf for leaf in outputs if leaf.requires_grad and leaf.is_floating_point()]
+        wanted = [leaf for leaf in inputs if isinstance(leaf, torch.Tensor) and leaf.requires_grad]
+        wanted += [parameter for parameter in module.parameters() if parameter.requires_grad]
+        if not differentiable or not wanted:
+            return outputs
+        weights = [generated.floats(each, each.device) for each in differentiable]
+        return [*outputs, *torch.autograd.grad(differentiable, wanted, weights, allow_unused=True)]
 
 
 def _record_next(parts: Parts, part: ReplayPart, module: Module) -> RemovableHandle:
@@ -408,20 +379,18 @@ class _Generated:
     """Generates tensors from a seed, with one random generator per device. ``below``: the limit for integers."""
 
     def __init__(self, seed: int, below: int | None) -> None:
-        self._seed = seed
         self._below = below or 1
-        self._generators: dict[torch.device, torch.Generator] = {}
+        self._generator = functools.cache(lambda device: torch.Generator(device).manual_seed(seed))
 
-    def like(self, like: Like, *, floating: bool = False) -> torch.Tensor:
-        generator = self._generators.get(like.device)
-        if generator is None:
-            generator = self._generators[like.device] = torch.Generator(like.device)
-            generator.manual_seed(self._seed)
-        if not like.grad and not floating:
-            return torch.randint(self._below, like.shape, generator=generator, device=like.device, dtype=like.dtype)
-        wide = torch.float32 if like.dtype.itemsize == 1 else like.dtype
-        tensor = torch.randn(like.shape, generator=generator, device=like.device, dtype=wide).to(like.dtype)
-        return tensor.requires_grad_(like.grad)
+    def like(self, like: Like) -> torch.Tensor:
+        if like.grad:
+            return self.floats(like, like.device).requires_grad_()
+        generator = self._generator(like.device)
+        return torch.randint(self._below, like.shape, generator=generator, device=like.device, dtype=like.dtype)
+
+    def floats(self, form: Like | torch.Tensor, device: torch.device) -> torch.Tensor:
+        wide = torch.float32 if form.dtype.itemsize == 1 else form.dtype
+        return torch.randn(form.shape, generator=self._generator(device), device=device, dtype=wide).to(form.dtype)
 
     @contextlib.contextmanager
     def parameters(self, module: Module, device: torch.device) -> Iterator[None]:
@@ -430,13 +399,20 @@ class _Generated:
         empty = [(table, name, form) for table, name, form in held if form is not None and form.is_meta]
         try:
             for table, name, form in empty:
-                values = self.like(Like(tuple(form.shape), form.dtype, device, False), floating=True)
-                values.mul_(max(1, math.prod(form.shape[1:])) ** -0.5)
+                values = self.floats(form, device).mul_(max(1, math.prod(form.shape[1:])) ** -0.5)
                 table[name] = torch.nn.Parameter(values, form.requires_grad)
             yield
         finally:
             for table, name, form in empty:
                 table[name] = form
+
+
+def _labels(module: Module) -> dict[str, str]:
+    """Return the integers and texts that the modules hold. They may be ranks or sizes, which never change. So only
+    those that have changed since the first turn, such as the length of a batch, keep ranks from being compared."""
+    held = ((f"{path}.{name}", value) for path, each in module.named_modules() for name, value in vars(each).items())
+    leaves = ((name, [leaf for leaf in pytree.tree_leaves(value) if type(leaf) in (int, str)]) for name, value in held)
+    return {name: repr(found) for name, found in leaves if found}
 
 
 def _relevant_buffers(module: Module) -> Iterator[torch.Tensor]:
@@ -452,38 +428,8 @@ def _own(module: Module) -> list[tuple[str, bool | float | torch.Tensor]]:
     where these differ are not compared."""
     values = []
     for each in module.modules():
-        for name in sorted(vars(each)):
-            value = vars(each)[name]
-            if name == "training" or (name.startswith("_") and not isinstance(value, float)):
-                continue
-            for leaf in pytree.tree_leaves(value):
-                if isinstance(leaf, (bool, float)) or torch.is_tensor(leaf):
-                    values.append((name, leaf))
+        for name, value in sorted(vars(each).items()):
+            if name != "training" and (not name.startswith("_") or isinstance(value, float)):
+                leaves = pytree.tree_leaves(value)
+                values += [(name, leaf) for leaf in leaves if isinstance(leaf, (bool, float, torch.Tensor))]
     return values
-
-
-def _labels(module: Module) -> dict[str, str]:
-    """Return the integers and texts that the modules hold. They may be ranks or sizes, which never change. So only
-    those that have changed since the first turn, such as the length of a batch, keep ranks from being compared."""
-    held = ((f"{path}.{name}", value) for path, each in module.named_modules() for name, value in vars(each).items())
-    leaves = ((name, [leaf for leaf in pytree.tree_leaves(value) if type(leaf) in (int, str)]) for name, value in held)
-    return {name: repr(found) for name, found in leaves if found}
-
-
-def _batch(arguments: Arguments) -> int:
-    return next((len(leaf) for leaf in pytree.tree_leaves(arguments) if torch.is_tensor(leaf) and leaf.dim()), 0)
-
-
-def _smaller(batch: int) -> int:
-    """Return the largest power of two up to ``batch``, at most ``LARGEST_BATCH``."""
-    return min(LARGEST_BATCH, 1 << max(0, batch.bit_length() - 1))
-
-
-def _with_batch(leaf: Leaf, batch: int, small: int) -> Leaf:
-    if isinstance(leaf, Like) and leaf.shape and leaf.shape[0] == batch:
-        return Like((small, *leaf.shape[1:]), leaf.dtype, leaf.device, leaf.grad)
-    return leaf
-
-
-def _shape(like: Like) -> str:
-    return "x".join(map(str, like.shape)) + f" {str(like.dtype).removeprefix('torch.')}"

@@ -44,21 +44,16 @@ class Room:
 
     def on(self, device: torch.device, roots: Iterable[Module]) -> int:
         """Return how many bytes a replay may take now."""
-        if not (peak := self.note_peak(device)):
-            return max(LEAST_BYTES, int(USED_SHARE * _missing_gradients(device, roots)))
-        return int(USED_SHARE * (peak - torch.cuda.memory_allocated(device.index)))
-
-
-def _missing_gradients(device: torch.device, roots: Iterable[Module]) -> int:
-    """Return the size of gradients that the step will certainly allocate."""
-    sizes = [0]
-    for root in roots:
-        missing = (each for each in root.parameters() if each.requires_grad and each.grad is None)
-        held = [getattr(each, "_local_tensor", each) for each in missing]
-        found = [each.numel() * each.element_size() for each in held if each.device == device]
-        # DDP may move each one into its bucket at once.
-        sizes.append(max(found, default=0) if getattr(root, "gradient_as_bucket_view", False) else sum(found))
-    return max(sizes)
+        if peak := self.note_peak(device):
+            return int(USED_SHARE * (peak - torch.cuda.memory_allocated(device.index)))
+        sizes = [0]  # of the gradients that the step will certainly allocate
+        for root in roots:
+            missing = (each for each in root.parameters() if each.requires_grad and each.grad is None)
+            held = [getattr(each, "_local_tensor", each) for each in missing]
+            found = [each.numel() * each.element_size() for each in held if each.device == device]
+            # DDP may move each one into its bucket at once.
+            sizes.append(max(found, default=0) if getattr(root, "gradient_as_bucket_view", False) else sum(found))
+        return max(LEAST_BYTES, int(USED_SHARE * max(sizes)))
 
 
 class MemoryLimit(TorchDispatchMode):  # type: ignore[misc]

@@ -1,11 +1,7 @@
 """Compute a module whose parameters no rank holds whole, or that must not be touched because it is compiled.
 
-A *stand-in* is the module as the program has written it, without hooks and wrappers. Its parameters have the forms with
-which this rank computes, but no values: each replay generates them, like the inputs. A device that computes wrongly
-does so with any weights. So nothing is gathered, no collective is added that could hang, and all ranks that have the
-same module can compare, whatever their states are.
-
-Modules with equal stand-ins are *twins*. They are the same computation, so one is computed for all.
+A *stand-in* (see the README) has parameters with the forms that this rank computes with, but without values. A device
+that computes wrongly does so with any weights. Modules with equal stand-ins are *twins*, and one is computed for all.
 """
 
 from __future__ import annotations
@@ -106,21 +102,17 @@ def unwrapped(module: nn.Module) -> nn.Module:
 
 def signature(module: nn.Module) -> Hashable:
     """Return what one module of a stand-in is and holds, without its children. Twins are equal in all their modules."""
-    return type(module), module.training, *map(_told, pytree.tree_leaves(_held(module)))
+    found: list[Hashable] = [type(module), module.training]
+    for value in pytree.tree_leaves([*module._parameters.items(), *module._buffers.items(), *_own(module)]):
+        if isinstance(value, torch.Tensor):
+            found.append((Like.of(value), value.requires_grad))
+        else:
+            found.append(repr(value) if isinstance(value, PLAIN_VALUES) else id(value))
+    return tuple(found)
 
 
 def _own(module: nn.Module) -> Iterator[tuple[str, object]]:
     return ((name, value) for name, value in vars(module).items() if name not in _OF_MODULE)
-
-
-def _held(module: nn.Module) -> list[tuple[str, object]]:
-    return [*module._parameters.items(), *module._buffers.items(), *_own(module)]
-
-
-def _told(value: object) -> Hashable:
-    if isinstance(value, torch.Tensor):
-        return Like.of(value), value.requires_grad
-    return repr(value) if isinstance(value, PLAIN_VALUES) else id(value)
 
 
 def trace_inputs(
@@ -140,9 +132,7 @@ def trace_inputs(
     if why := copies.problem_of(whole):
         return why
     held = [value for each in made.values() for value in (*each._buffers.values(), *vars(each).values())]
-    copied: dict[int, nn.Module] = {
-        id(each): _on_meta(each) for each in pytree.tree_leaves(held) if torch.is_tensor(each)
-    }
+    copied = {id(each): _on_meta(each) for each in pytree.tree_leaves(held) if torch.is_tensor(each)}
     try:
         twin = copy.deepcopy(whole, copied)
         for key, each in made.items():

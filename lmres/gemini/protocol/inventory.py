@@ -209,7 +209,9 @@ def topology_text(*, nodes: int, local_world_size: int) -> str:
 
 
 def topology_words(topology: str) -> str:
-    return re.sub(r"\b(\d+) (rank|node)s\b", lambda found: counted(int(found[1]), found[2]), topology)
+    if (shape := group_shape(topology)) is None:
+        return topology
+    return f"{counted(shape.world_size, 'rank')} as {counted(shape.nodes, 'node')} of {shape.local_world_size}"
 
 
 class GroupShape(NamedTuple):

@@ -489,7 +489,9 @@ def _nothing(stock: Stock, topology: str, refused: list[str]) -> NothingToRestor
     problems = f" ({_first_few(stock.problems)})" if stock.problems else ""
     if others and not refused:
         newest = max(c.key for copies in stock.copies.values() for c in copies)
-        held = f"the newest state that is held, {_key_text(newest)}, is of {topology_words(_first_few(others))}"
+        held = (
+            f"the newest state that is held, {_key_text(newest)}, is of {_first_few(list(map(topology_words, others)))}"
+        )
         reason = f"{held}; this group is of {topology_words(topology)}"
         return NothingToRestore(reason=reason, lost=True, refused=True)
     if not stock.ever:

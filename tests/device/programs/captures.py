@@ -8,7 +8,7 @@ import fakecuda
 import torch
 from torch import nn
 
-from lmres.adapters.capture import fingerprint, reductions
+from lmres.adapters.capture import arriving, fingerprint
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.layout import plan_layout, read
@@ -193,7 +193,7 @@ def untracked_changes_are_found():
 @case
 def values_that_are_not_finite_are_found():
     def found(tensor):
-        return all(is_finite(part.wait()) for part in reductions.largest([tensor.cuda()]))
+        return all(is_finite(part.wait()) for part in arriving.largest([tensor.cuda()]))
 
     for dtype in (torch.float32, torch.bfloat16, torch.complex64):
         for value in (3e38, float("inf"), -float("inf"), float("nan")):
@@ -205,7 +205,7 @@ def values_that_are_not_finite_are_found():
         for bad in set(range(256)) - set(good.tolist()):
             spoilt = torch.cat([good, every[bad : bad + 1]]).view(dtype)
             assert not found(spoilt) and not is_finite(spoilt), (dtype, bad)
-    many = holder(*(torch.ones(3).cuda() for _ in range(reductions.BATCH + 2)))
+    many = holder(*(torch.ones(3).cuda() for _ in range(arriving.BATCH + 2)))
     many[-1].data[1] = float("nan")
     assert not Slot(TrainingState(roots=(many,))).start().finish().finite
 

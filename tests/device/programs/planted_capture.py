@@ -143,7 +143,7 @@ def main(bug):
     first = training.capture_between_steps()  # it has further checks, and makes the copy stream
     fakecuda.settle()
     first.finish()
-    (copy_stream,) = copier._streams.values()
+    copy_stream = copier._stream(torch.device("cuda", 0))
     for order in ORDERS:
         copier.blocking = False
         if not is_right(training, copy_stream, order):

@@ -15,7 +15,7 @@ from torch import nn
 
 from lmres.adapters.capture import copy as under_test
 from lmres.adapters.capture.collect import collect
-from lmres.adapters.capture.copy import FULL_CHECKS_FIRST, Copier, PendingCopy
+from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import TrainingState
 from lmres.errors import CaptureError
@@ -110,7 +110,7 @@ def test_a_change_during_the_copy_tears_it_and_ends_background_copies(slot: Slot
     assert again.finish().torn == ""
 
 
-@pytest.mark.parametrize("earlier", [0, FULL_CHECKS_FIRST - 1])
+@pytest.mark.parametrize("earlier", [0, under_test.FULL_CHECK_EVERY])
 def test_an_untracked_change_is_found_in_the_first_copy(slot: Slot, held: threading.Event, earlier: int) -> None:
     held.set()
     for _ in range(earlier):

@@ -17,7 +17,8 @@ import torch
 import lmres
 from lmres.adapters.enabled import files
 from lmres.adapters.enabled.files import RETENTION, RUN, complete, interval
-from lmres.adapters.enabled.rounds import LoopRounds
+from lmres.adapters.enabled.rounds import watch_round
+from lmres.adapters.interpose.tracing import Tracing
 from lmres.errors import ConfigError
 from lmres.gemini.files import write
 from lmres.gemini.files.layout import run_folder
@@ -243,11 +244,11 @@ class Loops:
 
     def __init__(self) -> None:
         self.log: list[str] = []
-        self.rounds = LoopRounds(lambda: self.log.append("|"))
+        self.rounds = Tracing()
 
     def step(self) -> None:
         self.log.append("s")
-        self.rounds.watch()
+        watch_round(self.rounds, lambda: self.log.append("|"))
 
     def one_round(self) -> None:
         self.log.append("d")
