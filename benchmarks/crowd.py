@@ -64,7 +64,7 @@ from lmres.store.address import StoreAddress
 from lmres.store.api import Range, Store, StoreClient, Txn, TxnResult
 from lmres.store.etcd import changes
 from lmres.store.open import open_store
-from lmres.store.tcp.spawn import bind_endpoint, start_server
+from lmres.store.tcp.server import bind_endpoint, start_server
 
 BEAT_S, LEASE_S = 200.0, 900.0
 """A start is measured without heartbeats, whose number would depend on the speed of the machine."""

@@ -9,8 +9,7 @@ from __future__ import annotations
 import threading
 
 from lmres.errors import StoreUnavailable
-from lmres.store.api import Txn, TxnResult
-from lmres.store.limits import check_wait
+from lmres.store.api import Txn, TxnResult, check_wait
 from lmres.store.tcp.engine import StoreEngine
 
 

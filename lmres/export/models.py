@@ -15,7 +15,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
-from lmres.adapters.capture.naming import WRAPPED
+from lmres.adapters.capture.program import WRAPPED
 from lmres.adapters.capture.state import ModelNames
 from lmres.adapters.capture.stored import RootMeta, StoredMeta
 from lmres.errors import ConfigError

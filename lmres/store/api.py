@@ -21,6 +21,8 @@ from typing import Protocol, TypeAlias
 
 import msgspec
 
+from lmres.errors import StoreError
+
 ROOT = "/lmres"
 """All keys of lmres begin with this."""
 MAX_KEY_BYTES = 1024
@@ -32,6 +34,11 @@ MARKERS = "written"
 """The area in which etcd's client notes the last write to each other area. No read returns its keys."""
 _NOT_FOLLOWED = ("/lease/", "/posted/", "/quorum/", f"/{MARKERS}/")
 """These are read by key or as a whole."""
+MAX_TXN_BYTES = 16 << 20
+"""Keys and values of all operations of a transaction."""
+MAX_STORE_BYTES = 256 << 20
+"""Keys and values of a whole store. These two bound the memory and the traffic that one client can cause."""
+MAX_WAIT_PREFIXES = 128
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True):
@@ -85,7 +92,8 @@ Op: TypeAlias = Put | Delete | DeletePrefix | Range | Get
 class Txn(_Record, frozen=True, kw_only=True):
     """An atomic transaction: run ``success`` if all compares hold, else ``failure``, in order.
 
-    Reads see the earlier writes of the same transaction. One transaction writes a key at most once.
+    Reads see the earlier writes of the same transaction. As in etcd, one transaction writes a key at most once, and a
+    deletion counts as a write, in either order.
     """
 
     compares: tuple[Compare, ...] = ()
@@ -168,3 +176,90 @@ class StoreClient(Store, Protocol):
 
     def local_address(self) -> str | None:
         """Return this host's address on the current connection, or None if there is none."""
+
+
+class TxnRejected(StoreError):
+    """The request breaks a limit of the store and had no effect. Do not repeat it; correct the caller."""
+
+
+def check_txn(txn: Txn) -> None:
+    """Raise TxnRejected if the transaction breaks a limit. All types of store call this, so all accept the same."""
+    counts = {"compares": len(txn.compares), "success": _op_count(txn.success), "failure": _op_count(txn.failure)}
+    for name, count in counts.items():
+        if count > MAX_TXN_OPS:
+            raise TxnRejected(
+                f"the transaction has {count} entries in {name}, at most {MAX_TXN_OPS} are allowed: split it"
+            )
+    size = _branch_bytes(txn.success) + _branch_bytes(txn.failure)
+    for compare in txn.compares:
+        size += _key_bytes(compare.key)
+        _check_revision(compare.mod_revision, f"compare of {compare.key!r}")
+    if size > MAX_TXN_BYTES:
+        raise TxnRejected(f"the transaction has {size} bytes, at most {MAX_TXN_BYTES} are allowed: split it")
+
+
+def check_wait(prefixes: tuple[str, ...]) -> None:
+    """Raise TxnRejected if the store cannot wait for these prefixes."""
+    if not 1 <= len(prefixes) <= MAX_WAIT_PREFIXES:
+        raise TxnRejected(f"cannot wait for {len(prefixes)} prefixes, 1 to {MAX_WAIT_PREFIXES} are allowed")
+    for prefix in prefixes:
+        _text_bytes("prefix", prefix, MAX_KEY_BYTES)
+
+
+def entry_bytes(key: str, value: str) -> int:
+    """Return how many bytes of MAX_STORE_BYTES an entry uses."""
+    return len(key.encode()) + len(value.encode())
+
+
+def _op_count(ops: tuple[Op, ...]) -> int:
+    """Count the operations, with the marker that etcd's client adds for each area."""
+    return len(ops) + (len(followed_areas(ops)) if 2 * len(ops) > MAX_TXN_OPS else 0)
+
+
+def _branch_bytes(ops: tuple[Op, ...]) -> int:
+    size = 0
+    put: set[str] = set()
+    for op in ops:
+        match op:
+            case Put():
+                if op.key in put:
+                    raise TxnRejected(f"key {op.key!r} is put twice in one transaction, once is allowed")
+                put.add(op.key)
+                size += _key_bytes(op.key) + _text_bytes(f"value of key {op.key!r}", op.value, MAX_VALUE_BYTES)
+            case Get() | Delete():
+                size += _key_bytes(op.key)
+            case DeletePrefix():
+                size += _text_bytes("prefix", op.prefix, MAX_KEY_BYTES)
+            case Range():
+                size += _text_bytes("prefix", op.prefix, MAX_KEY_BYTES)
+                _check_revision(op.min_mod_revision, f"range of {op.prefix!r}")
+    for op in ops:
+        if isinstance(op, Delete) and op.key in put:
+            raise TxnRejected(f"key {op.key!r} is put and also deleted in one transaction, only one write is allowed")
+        if isinstance(op, DeletePrefix) and (covered := [key for key in put if key.startswith(op.prefix)]):
+            raise TxnRejected(
+                f"key {min(covered)!r} is put and also deleted (prefix {op.prefix!r}) in one transaction, "
+                "only one write of a key is allowed"
+            )
+    return size
+
+
+def _check_revision(revision: int, where: str) -> None:
+    if not 0 <= revision < 1 << 63:
+        raise TxnRejected(f"{where} has revision {revision}, expected a number from 0 to 2**63 - 1")
+
+
+def _key_bytes(key: str) -> int:
+    if not key:
+        raise TxnRejected("the key is empty, at least one byte is needed")
+    return _text_bytes("key", key, MAX_KEY_BYTES)
+
+
+def _text_bytes(name: str, text: str, most: int) -> int:
+    try:
+        size = len(text.encode())
+    except UnicodeEncodeError as error:
+        raise TxnRejected(f"{name} {text[:80]!r} is not UTF-8 text: {error.reason}") from error
+    if size > most:
+        raise TxnRejected(f"{name} {text[:80]!r}… has {size} bytes, at most {most} are allowed")
+    return size

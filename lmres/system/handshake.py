@@ -29,7 +29,6 @@ import hmac
 import os
 import socket
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from lmres.errors import NotTrusted
@@ -106,21 +105,6 @@ class Handshake:
                 self._read_hello()
         return data
 
-    def run(self, send: Callable[[bytes], None], receive: Callable[[int], bytes]) -> None:
-        """Drive it with blocking calls like ``socket.sendall`` and ``socket.recv``."""
-        try:
-            while True:
-                if output := self.take_output():
-                    send(output)
-                if self.is_done:
-                    return
-                self.feed(receive(self.missing))
-        except NotTrusted:
-            if output := self.take_output():
-                with contextlib.suppress(OSError):  # the refusal says more
-                    send(output)
-            raise
-
     def _read_hello(self) -> None:
         theirs, self._received = self._received[-_FIELD_BYTES:], b""
         if self._listens:
@@ -176,13 +160,21 @@ def shake_hands(
     """Do the handshake on a blocking socket within ``timeout_s``, also if the bytes arrive one by one. Raises
     NotTrusted, TimeoutError, or another OSError."""
     before, end_s = sock.gettimeout(), time.monotonic() + timeout_s
-
-    def receive(count: int) -> bytes:
-        with contextlib.suppress(TimeoutError):
-            if (left_s := end_s - time.monotonic()) > 0:
-                sock.settimeout(left_s)
-                return sock.recv(count)
-        raise TimeoutError(f"no handshake within {timeout_s:g} s")
-
-    Handshake(protocol, secret, listens=listens).run(sock.sendall, receive)
+    handshake = Handshake(protocol, secret, listens=listens)
+    try:
+        while True:
+            if output := handshake.take_output():
+                sock.sendall(output)
+            if handshake.is_done:
+                break
+            if (left_s := end_s - time.monotonic()) <= 0:
+                raise TimeoutError
+            sock.settimeout(left_s)
+            handshake.feed(sock.recv(handshake.missing))
+    except TimeoutError:
+        raise TimeoutError(f"no handshake within {timeout_s:g} s") from None
+    except NotTrusted:
+        with contextlib.suppress(OSError):  # the refusal says more
+            sock.sendall(handshake.take_output())
+        raise
     sock.settimeout(before)

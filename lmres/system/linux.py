@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import os
 import signal
+import time
 
 END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGXCPU)
 """They tell a job to end."""
@@ -28,6 +29,9 @@ _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 _M_MMAP_THRESHOLD = -3
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # calls since Linux 5.1 have one number on all of these processors
 _MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "riscv64": 279, "loongarch64": 279, "ppc64le": 360, "s390x": 350}
+_FILE_CLOCK = 5  # CLOCK_REALTIME_COARSE
+_POLL_S = 0.001
+_MAX_POLLS = 100
 
 
 def memfd_create(name: str, *, may_be_sealed: bool = False) -> int:
@@ -59,6 +63,20 @@ def give_back_blocks(least_bytes: int) -> None:
 
     if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):  # musl has none, and keeps no large block
         mallopt(_M_MMAP_THRESHOLD, least_bytes)
+
+
+def dividing_time() -> float:
+    """Return a time above that of each file written so far, and not above that of a later one. Waits for the clock's
+    next tick, and not much longer if the clock is set back.
+
+    A file gets its time from a clock that moves only every few milliseconds. So the present time does not divide them.
+    """
+    now_ns = time.clock_gettime_ns(time.CLOCK_REALTIME)
+    for _ in range(_MAX_POLLS):
+        if time.clock_gettime_ns(_FILE_CLOCK) > now_ns:
+            break
+        time.sleep(_POLL_S)
+    return time.clock_gettime(_FILE_CLOCK)
 
 
 def _call(number: int, *arguments: int | bytes) -> int:

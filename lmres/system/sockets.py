@@ -197,7 +197,16 @@ def connect_any(
     for index, target in enumerate(targets):
         left_s = deadline.must_left_s(f"no connection to {target}")
         try:
-            return _connect(target, left_s / (len(targets) - index), on_socket)
+            with contextlib.ExitStack() as on_failure:
+                sock = on_failure.enter_context(socket.socket(target.family, socket.SOCK_STREAM))
+                on_socket(sock)
+                sock.settimeout(left_s / (len(targets) - index))
+                sock.connect(target.address)
+                if sock.getsockname() == sock.getpeername():
+                    raise ConnectionRefusedError("connected to itself")
+                keep_alive(sock)
+                on_failure.pop_all()
+                return sock
         except OSError as error:
             errors[target] = error
     text = "; ".join(f"{target}: {error.strerror or error}" for target, error in errors.items()) or "no address"
@@ -221,25 +230,7 @@ def reached(endpoints: Sequence[tuple[str, int]], timeout_ms: int) -> list[bool]
     return [each.done() and each.exception() is None for each in calls]
 
 
-def _connect(target: SocketAddress, timeout_s: float, on_socket: Callable[[socket.socket], None]) -> socket.socket:
-    sock = socket.socket(target.family, socket.SOCK_STREAM)
-    try:
-        on_socket(sock)
-        sock.settimeout(timeout_s)
-        sock.connect(target.address)
-        if sock.getsockname() == sock.getpeername():
-            raise ConnectionRefusedError("connected to itself")
-        keep_alive(sock)
-    except BaseException:
-        sock.close()
-        raise
-    return sock
-
-
 def _getaddrinfo(host: str, port: int, flags: int) -> tuple[SocketAddress, ...]:
     infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
-    return tuple(
-        SocketAddress(family=family, address=tuple(address))
-        for family, _, _, _, address in infos
-        if family in (socket.AF_INET, socket.AF_INET6)
-    )
+    usable = (socket.AF_INET, socket.AF_INET6)
+    return tuple(SocketAddress(family=family, address=address) for family, *_, address in infos if family in usable)

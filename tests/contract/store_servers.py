@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lmres.store.tcp.client import TcpStore
-from lmres.store.tcp.spawn import bind_endpoint, start_server
+from lmres.store.tcp.server import bind_endpoint, start_server
 from lmres.store.tcp.wire import Role
 from lmres.system.auth import Secret
 from lmres.system.handshake import STORE, Handshake

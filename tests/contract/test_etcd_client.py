@@ -20,8 +20,7 @@ from lmres.rendezvous.protocol.records import Keys, RunConfig
 from lmres.store.address import EtcdAccess
 from lmres.store.api import Compare, DeletePrefix, Get, Put, Range, Txn
 from lmres.store.etcd.client import EtcdStore
-from lmres.store.etcd.http import MemberConnection
-from lmres.store.etcd.login import Login, ask_for_logins
+from lmres.store.etcd.http import Login, MemberConnection, ask_for_logins
 from lmres.store.etcd.members import NAME
 from lmres.store.signed import FOREIGN
 from lmres.system.auth import Secret

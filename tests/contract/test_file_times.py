@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from lmres.system.file_times import dividing_time
+from lmres.system.linux import dividing_time
 
 
 def test_a_moment_divides_the_files(tmp_path: Path) -> None:

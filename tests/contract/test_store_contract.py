@@ -10,6 +10,7 @@ import pytest
 from lmres.errors import StoreUnavailable
 from lmres.store.api import (
     MAX_KEY_BYTES,
+    MAX_TXN_BYTES,
     MAX_TXN_OPS,
     MAX_VALUE_BYTES,
     Compare,
@@ -22,9 +23,9 @@ from lmres.store.api import (
     Store,
     StoreEntry,
     Txn,
+    TxnRejected,
     TxnResult,
 )
-from lmres.store.limits import MAX_TXN_BYTES, TxnRejected
 from tests.contract.etcd_members import client_of, running_etcd
 from tests.contract.store_servers import LONG_MS, run_python, running_server
 from tests.memory_store import MemoryStore

@@ -16,7 +16,7 @@ from lmres.errors import ConfigError, StoreProtocolError, StoreRefused, StoreUna
 from lmres.store.api import Range, Txn
 from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
-from lmres.store.tcp.spawn import bind_endpoint, start_server
+from lmres.store.tcp.server import bind_endpoint, start_server
 from lmres.system.handshake import WireProtocol
 from tests.contract.store_servers import LONG_MS, OPENING, RunningServer, read_to_end, running_server
 

@@ -15,8 +15,7 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
-from lmres.store.api import Get, Put, Range, Txn
-from lmres.store.limits import TxnRejected
+from lmres.store.api import Get, Put, Range, Txn, TxnRejected
 from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
 from lmres.system.handshake import STORE, WireProtocol
@@ -117,7 +116,7 @@ def test_the_server_ignores_signals_to_end(server: RunningServer) -> None:
 _PARENT = """
 import os, sys, time
 from pathlib import Path
-from lmres.store.tcp.spawn import bind_endpoint, start_server
+from lmres.store.tcp.server import bind_endpoint, start_server
 listener = bind_endpoint(["127.0.0.1"], 0)
 port = listener.getsockname()[1]
 process = start_server(listener, log_path=Path(sys.argv[1]))

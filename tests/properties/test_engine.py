@@ -5,8 +5,20 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from lmres.store.api import Compare, Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
-from lmres.store.limits import TxnRejected, check_txn
+from lmres.store.api import (
+    Compare,
+    Delete,
+    DeletePrefix,
+    Get,
+    Op,
+    Put,
+    Range,
+    StoreEntry,
+    Txn,
+    TxnRejected,
+    TxnResult,
+    check_txn,
+)
 from lmres.store.tcp.engine import StoreEngine
 
 KEYS = ("a", "a/b", "a/b/c", "a/ü", "b", "b/\U0001f600", "/lmres/r/a/1", "/lmres/r/a/12", "/lmres/r/b/1")

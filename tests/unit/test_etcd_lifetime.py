@@ -1,6 +1,6 @@
 """How long an etcd member lives that agents have started."""
 
-from lmres.store.etcd.embedded.lifetime import SETTLE_MS, MemberLifetime
+from lmres.store.etcd.embedded.sidecar import SETTLE_MS, MemberLifetime
 from tests.messages import mentions
 
 

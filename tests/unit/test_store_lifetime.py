@@ -2,7 +2,7 @@
 
 import pytest
 
-from lmres.store.tcp.lifetime import Lifetime
+from lmres.store.tcp.server import Lifetime
 
 LONG = 10**9
 # What happens, in order: a call with the name of an agent, milliseconds that pass, or whether the server has ended.

@@ -71,6 +71,23 @@ class Guess:
         return is_right
 
 
+class LateDigest:
+    """The ``checksum`` of tensors of which some may be on a device. ``str`` waits for it. None is left out."""
+
+    def __init__(self, tensors: Iterable[torch.Tensor | None]) -> None:
+        found = [each.detach() for each in tensors if each is not None]
+        self._known = checksum.on_host([each for each in found if each.is_cpu])
+        devices = dict.fromkeys(each.device for each in found if not each.is_cpu)
+        self._sums = [Arriving(checksum.on_device([each for each in found if each.device == at])) for at in devices]
+
+    @property
+    def is_there(self) -> bool:
+        return all(each.is_there for each in self._sums)
+
+    def __str__(self) -> str:
+        return checksum.text(self._known, [each.wait() for each in self._sums])
+
+
 def largest(tensors: Iterable[torch.Tensor]) -> list[Arriving]:
     """Return values that are all finite if, and only if, all values of the tensors are."""
     floats = [stored(tensor) for tensor in tensors if tensor.is_floating_point() or tensor.is_complex()]

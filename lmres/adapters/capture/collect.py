@@ -21,11 +21,12 @@ from operator import is_
 
 import torch
 
-from lmres.adapters.capture import naming, subclasses
+from lmres.adapters.capture import subclasses
 from lmres.adapters.capture.arriving import Guess, any_bits
 from lmres.adapters.capture.program import (
     class_name,
     is_code,
+    model_names,
     named_tensors,
     sharded_parameters,
     walk,
@@ -237,7 +238,7 @@ class _Fixed:
         self._steady: list[dict[str, object]] = []
         shards = sharded_parameters(state.roots)
         self.roots = [self._root(index, root, shards) for index, root in enumerate(state.roots)]
-        self.state_dicts = list(map(naming.describe, state.roots))
+        self.state_dicts = list(map(model_names, state.roots))
         optimizers = list(enumerate(state.optimizers))
         groups = [self._groups(index, optimizer) for index, optimizer in optimizers]  # before any state
         self.optimizers = [

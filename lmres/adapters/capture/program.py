@@ -7,15 +7,23 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
+import msgspec
 import torch
+from torch.nn import Module
 
-from lmres.adapters.spi.registry import framework_of
+from lmres.adapters.capture.state import ModelNames
+from lmres.adapters.capture.values import Json
+from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.spi.registry import framework_of, model_files
 
 Tensors = dict[str, torch.Tensor]
 _CODE = (types.FunctionType, types.MethodType, types.BuiltinFunctionType, types.MethodWrapperType, partial, type)
+WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
+"""What ``torch.compile``, activation checkpointing and Lightning Fabric call the module that they wrap."""
+_OWN_STATE = ("state_dict", "_save_to_state_dict", "get_extra_state")
 
 
-def walk(root: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module]]:
+def walk(root: Module) -> Iterator[tuple[str, Module]]:
     """Return every module of a tree once, with its dotted prefix. Does not call methods that frameworks replace."""
     seen = set()
     waiting = [("", root)]
@@ -30,13 +38,13 @@ def walk(root: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module]]:
         )
 
 
-def sharded_parameters(roots: Iterable[torch.nn.Module]) -> dict[int, torch.Tensor]:
+def sharded_parameters(roots: Iterable[Module]) -> dict[int, torch.Tensor]:
     """Return the shards of parameters that are gathered at the moment, by the id of the gathered parameter."""
     modules = (module for root in roots for _, module in walk(root))
     return {id(gathered): shard for m in modules for gathered, shard in framework_of(m).shards(m)}
 
 
-def named_tensors(root: torch.nn.Module, shards: Mapping[int, torch.Tensor]) -> tuple[Tensors, Tensors]:
+def named_tensors(root: Module, shards: Mapping[int, torch.Tensor]) -> tuple[Tensors, Tensors]:
     """Return the parameters and the buffers by name, tied ones under each. ``shards``: see ``sharded_parameters``."""
     parameters, buffers = {}, {}
     for prefix, module in walk(root):
@@ -45,9 +53,9 @@ def named_tensors(root: torch.nn.Module, shards: Mapping[int, torch.Tensor]) -> 
     return parameters, buffers
 
 
-def with_extra_state(root: torch.nn.Module) -> dict[str, torch.nn.Module]:
+def with_extra_state(root: Module) -> dict[str, Module]:
     """Return the modules that load an extra state with their ``state_dict``, by prefix."""
-    plain = torch.nn.Module.set_extra_state
+    plain = Module.set_extra_state
     return {prefix: module for prefix, module in walk(root) if type(module).set_extra_state is not plain}
 
 
@@ -69,3 +77,66 @@ def without_code(state: Any) -> Any:
     if type(state) in (list, tuple):
         return type(state)(without_code(part) for part in state)
     return state
+
+
+def model_names(root: Module) -> Json:
+    """Return the ``ModelNames`` of a model, so that an export needs no code of the program. They go into every header.
+
+    ``state_dict`` itself is never called: its hooks may run collectives, or change the model.
+    """
+    transient: list[str] = []
+    found = ModelNames(class_name(root), transient=transient)
+    prefixes: dict[int, str] = {}
+    custom: dict[str, None] = {}
+    try:
+        found.aliases = list(_aliases(root, "", prefixes))
+        for prefix, module in walk(root):
+            if _wraps(module):
+                found.wrapped.append(f"{prefix}module.")
+            elif _has_own_state(module):
+                custom[class_name(module)] = None
+            transient += sorted(prefix + name for name in module._non_persistent_buffers_set)
+            for name, tensor in (*module._parameters.items(), *module._buffers.items()):
+                if tensor is not None and tensor.layout is torch.strided and 0 in tensor.stride():
+                    found.shapes[prefix + name] = list(tensor.shape)
+        if custom:
+            found.remarks.append(f"code of {', '.join(custom)} changes the state_dict, and the export does not run it")
+        found.kind = _inner_class(root)
+        found.files = {prefixes[id(module)]: files for module, files in model_files(root)}
+    except Exception as error:  # only an export needs it, so the snapshot is still taken
+        pass_on(error)
+        found.remarks.append(f"names or the configuration of the model may be missing: {error!r:.200}")
+    described: Json = msgspec.to_builtins(found)
+    return described
+
+
+def _aliases(module: Module, prefix: str, seen: dict[int, str]) -> Iterator[list[str]]:
+    """Yield them in the order of ``walk``, so those inside a module come before a second name of it."""
+    seen[id(module)] = prefix
+    for name, child in module._modules.items():
+        if child is not None and id(child) in seen:
+            yield [f"{prefix}{name}.", seen[id(child)]]
+        elif child is not None:
+            yield from _aliases(child, f"{prefix}{name}.", seen)
+
+
+def _inner_class(module: Module) -> str:
+    name = "module" if _wraps(module) else next(filter(module._modules.__contains__, WRAPPED), None)
+    return _inner_class(module._modules[name]) if name else framework_of(module).class_of(module).__name__
+
+
+def _wraps(module: Module) -> bool:
+    """Return whether the child ``module`` is the program's model, or another wrapper of it."""
+    if "module" not in module._modules:
+        return False
+    if isinstance(module, (torch.nn.parallel.DistributedDataParallel, torch.nn.DataParallel)):
+        return True
+    forwards = len(module._modules) == 1 and type(module).state_dict is not Module.state_dict
+    return forwards or framework_of(module).inner(module) is not module
+
+
+def _has_own_state(module: Module) -> bool:
+    if isinstance(module, torch.jit.ScriptModule) or any(name in module._modules for name in WRAPPED):
+        return False
+    kind = type(module)
+    return bool(module._state_dict_hooks) or any(getattr(kind, n) is not getattr(Module, n) for n in _OWN_STATE)

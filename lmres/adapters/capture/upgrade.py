@@ -6,7 +6,7 @@ format release     differs from the next line in
 1      ``f634b89`` the packing of random generators and of plain values; fewer notes, and fewer of the program's tensors
 1      ``c543680`` no notes about the set-up
 2      0.2.0       its log
-3      0.4.0       no description of the models' ``state_dict`` (``naming``)
+3      0.4.0       no description of the models' ``state_dict`` (``ModelNames``)
 4                  values and tensors by path, at a forward; no graph of the variables, and no route to the loop
 5                  no extra state of modules, and no tensor subclasses (``subclasses``)
 6                  the parts of Grain's iterators, not their states

@@ -12,7 +12,7 @@ Rules:
 6. A store that is slow or absent does not hold up the training. A step that finds it so is not saved.
 7. A URL cannot be locked. The program that starts last owns it, and an earlier one then removes no more steps.
 8. A step of another number of ranks is resharded (``capture.reshard``), and its history is continued.
-9. What replicas have in common is written once (``sharing``).
+9. What replicas have in common is written once (``SharedParts``).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import secrets
 import sys
 import threading
 import time
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -37,15 +37,14 @@ import torch.distributed as dist
 
 from lmres.adapters.capture.layout import LoadedSnapshot, read
 from lmres.adapters.capture.reshard import Resharding
-from lmres.adapters.enabled.sharing import SharedParts
 from lmres.errors import CaptureError, ConfigError, DurableError, LmresError, ReshardRefused, StateError
-from lmres.gemini.files import layout, mount
+from lmres.gemini.files import layout, mount, write
 from lmres.gemini.files.damage import Damage, DamagedFile, explain, skipped
 from lmres.gemini.files.job import ENABLED, SnapshotToWrite, WriteJob
 from lmres.gemini.files.place import Place, Url
 from lmres.gemini.files.storage import storage_of
 from lmres.gemini.memory import Segment, digest_of
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, complete_in_files, donor_of
+from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, complete_in_files, donor_of, sharing_ranks
 from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.reading import FilesSource
 from lmres.gemini.wire.loop import lower_priority
@@ -69,6 +68,11 @@ TURN_BYTES_PER_S = 10 << 20
 """A store counts as slow if a state takes longer than ``TURN_S``, and its size at this rate."""
 _FAILED_WRITE_S = 1.0
 RESERVE_ROOM = 1.25
+LEAST_BYTES = 64 << 10
+"""A smaller part is written sooner than it is waited for."""
+BEGIN_S = 2.0
+"""A writer that has not begun by then is not saving this step."""
+_LEAST_PAUSE_S = 0.005
 
 
 @functools.cache
@@ -173,6 +177,72 @@ class Ranks:
             raise ConfigError(found[0])
 
 
+class SharedParts:
+    """Lets replicas write their shared part once, without a message. ``beginnings``: by rank, equal on replicas.
+
+    Ranks that began with the same parameters are taken for replicas, and the lowest is their *writer*. It keeps a
+    hidden mark in the folder of a step while it writes. The thread of each other rank waits for the end of that, and
+    leaves out its shared part only if the writer's manifest has the same digest. Otherwise it writes all parts.
+    """
+
+    def __init__(self, directory: Place, rank: int, beginnings: Sequence[Hashable]) -> None:
+        sharing = sharing_ranks(dict(enumerate(beginnings)))
+        self._directory, self._rank = directory, rank
+        self._writer, self._is_writer = sharing.get(rank), rank in sharing.values()
+
+    @contextlib.contextmanager
+    def writing(self, key: Key, shared_bytes: int) -> Iterator[None]:
+        """Let the replicas of this rank wait meanwhile."""
+        path, is_marked = self._mark(key, self._rank), False
+        if self._is_writer and shared_bytes >= LEAST_BYTES:
+            with contextlib.suppress(DurableError):  # the write of the state reports it
+                write.mark(self._directory, RUN, key, path.name)
+                is_marked = True
+        try:
+            yield
+        finally:
+            if is_marked:
+                storage_of(path).remove(path)
+
+    def writer_of(self, copy: Copy, within_s: float) -> int | None:
+        """Return the rank whose files have the shared part of this snapshot. None: this rank must write it."""
+        if self._writer is None or copy.shared.length < LEAST_BYTES:
+            return None
+        theirs = self._wait_for(copy.key, self._writer, within_s)
+        if theirs is not None and theirs.shared != copy.shared:
+            self._writer = None  # as with ZeRO or local SGD: waiting would only delay each step's files
+        return None if theirs is None else self._writer
+
+    def _wait_for(self, key: Key, writer: int, within_s: float) -> Copy | None:
+        began_s, has_begun = time.monotonic(), False
+        while not hasattr(sys, "last_value"):  # else an exception has ended the program, and the writer may be dead
+            if _exists(self._mark(key, writer)):
+                has_begun = True
+            else:
+                found = layout.scan(self._directory, RUN, [writer], key)
+                if found.copies or found.unlisted or has_begun:
+                    return next(iter(found.copies), None)
+            waited_s = time.monotonic() - began_s
+            if waited_s > (within_s if has_begun else BEGIN_S):
+                break
+            time.sleep(max(waited_s / 8, _LEAST_PAUSE_S))
+        return None
+
+    def _mark(self, key: Key, rank: int) -> Place:
+        return layout.step_folder(layout.run_folder(self._directory, RUN), key) / f".writing-{rank:06d}"
+
+
+def _exists(path: Place) -> bool:
+    try:
+        if isinstance(path, Path):  # NFS remembers that a name was missing, until its folder is opened
+            for folder in (path.parent.parent, path.parent):
+                os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        storage_of(path).look(path)
+    except OSError:
+        return False
+    return True
+
+
 class StateFiles:
     """Reads and writes the states of this rank."""
 
@@ -196,7 +266,7 @@ class StateFiles:
         self._turn_ends_s = 0.0
         self._asked_s = -math.inf
         self._listed: Sequence[Copy] = ()
-        self._shared = SharedParts(directory, RUN, ranks.rank, ())
+        self._shared = SharedParts(directory, ranks.rank, ())
         self._check_directory()
         if isinstance(directory, Url):
             # The back ends need thread pools, and Python closes those before it waits for the last state. Only this
@@ -397,7 +467,7 @@ class StateFiles:
 
     def find_replicas(self, beginning: Hashable) -> None:
         """Call it on all ranks, with a value that is equal on replicas."""
-        self._shared = SharedParts(self._directory, RUN, self.ranks.rank, self.ranks.gather(beginning))
+        self._shared = SharedParts(self._directory, self.ranks.rank, self.ranks.gather(beginning))
 
     @property
     def is_writing(self) -> bool:

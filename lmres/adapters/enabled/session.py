@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from types import FrameType
 from typing import Any, TypeVar
 
 import torch
@@ -22,11 +23,10 @@ from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState, TrainingState
 from lmres.adapters.enabled.files import FoundState, Ranks, StateFiles, interval, say
-from lmres.adapters.enabled.rounds import watch_round
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.patches import untraced
-from lmres.adapters.interpose.tracing import Tracing
+from lmres.adapters.interpose.tracing import OnEvent, Tracing
 from lmres.adapters.program import generators
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.runtime.interrupts import pass_on
@@ -83,6 +83,40 @@ def _with_shared_gradients(snapshot: CollectedState, *, is_ddp: bool) -> Collect
     moved = {name for name in names if is_ddp or "shard" in notes.get(name, ())}
     shared = (*snapshot.shared, *(replace(item, is_fleeting=True) for item in snapshot.own if item.name in moved))
     return replace(snapshot, shared=shared, own=tuple(item for item in snapshot.own if item.name not in moved))
+
+
+def watch_round(tracing: Tracing, ended: Callable[[], None]) -> None:
+    """Follow each loop around the current call until its next round begins, and call ``ended`` when this one ends.
+
+    A state is exact only if it is captured between two rounds. Before that moment a schedule may not have advanced yet.
+    After it, the program has already drawn the next batch. No function is called at this moment, but Python's trace
+    function shows it: the program jumps back, over its call of the optimizer's step::
+
+        for step in range(first, last):     ◀─┐ the round has ended: ``ended`` is called
+            batch = next(batches)             │ the next round has begun: tracing stops
+            optimizer.step()                  │ this function is called: tracing begins
+            schedule.step()                  ─┘
+
+    When an outer loop ends its round too (an epoch), ``ended`` is called again, since the program may have done more.
+    Python evaluates the condition of a ``while`` loop before it jumps back. So there ``ended`` is called after that,
+    and not at all in the last round. It is not called after ``break`` either.
+    """
+
+    def follow(frame: FrameType) -> tuple[OnEvent, bool] | None:
+        if str(frame.f_globals.get("__name__")).partition(".")[0] in ("torch", "lmres"):
+            return None
+        call_at, is_after_call = frame.f_lasti, True
+
+        def on_event(frame: FrameType, event: str) -> None:
+            nonlocal is_after_call
+            if event == "line":
+                was_after_call, is_after_call = is_after_call, frame.f_lasti > call_at
+                if not is_after_call:
+                    ended() if was_after_call else tracing.stop()
+
+        return on_event, False
+
+    tracing.start(follow)
 
 
 class EnabledSession(Session):

@@ -26,11 +26,11 @@ from torch.nn import Module
 from torch.utils import _pytree as pytree
 from torch.utils.hooks import RemovableHandle
 
+from lmres.adapters.capture.arriving import LateDigest
 from lmres.adapters.capture.rng import kept_rng
 from lmres.adapters.replay import kernels, machine
-from lmres.adapters.replay.digests import LateDigest, digest_of
+from lmres.adapters.replay.kernels import MemoryLimit, NoRoom, Room
 from lmres.adapters.replay.parts import Leaf, Parts, ReplayPart, device_of, embedding_size
-from lmres.adapters.replay.room import MemoryLimit, NoRoom, Room
 from lmres.adapters.replay.stand_ins import Arguments
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.copies import ReplayGuard
@@ -229,12 +229,12 @@ class Player:
                 module = part.to_compute()
             if module is None:
                 return None
-            held = LateDigest([*_relevant_buffers(module), *(t for _, t in _own(module) if torch.is_tensor(t))])
+            held = _held(module)
             used, first = _first_run(part, part.batch, lambda leaves: self._run(part, module, leaves, step, within))
             # The others need the same memory as the first.
             results = [first, *(self._run(part, module, used, step) for _ in range(runs - 1))]
             times[1].record(torch.cuda.current_stream(part.device))
-        description = self._what(part, module, used, lambda tensors: "")
+        description = _description(part, module, used)
         return _Queued(step=step, index=index, description=description, held=held, results=results, times=times)
 
     def _run(
@@ -275,28 +275,10 @@ class Player:
             if results[2] != results[3] or results[2] not in results[:2]:
                 part.problem = CHANGING
                 return "", "", True
-        return self._what(part, module, used, digest_of), results[-1], steady
+        return f"{_description(part, module, used)}{_held(module)}", results[-1], steady
 
     def _once(self, part: ReplayPart, module: Module, leaves: list[Leaf], step: int) -> str:
-        return digest_of(_results(part, module, leaves, step))
-
-    def _what(
-        self, part: ReplayPart, module: Module, leaves: list[Leaf], digest: Callable[[list[torch.Tensor]], str]
-    ) -> str:
-        """Describe the computation. Only ranks with the same description are compared."""
-        likes = [leaf for leaf in leaves if isinstance(leaf, Like)]
-        shapes = ", ".join(f"{'x'.join(map(str, t.shape))} {str(t.dtype).removeprefix('torch.')}" for t in likes)
-        enabled, dtype = part.cast
-        buffers = digest(list(_relevant_buffers(module)))
-        plain = [leaf for leaf in leaves if not isinstance(leaf, Like)]
-        own = [(name, digest([leaf]) if torch.is_tensor(leaf) else repr(leaf)) for name, leaf in _own(module)]
-        forms = [(tuple(each.shape), each.dtype, each.requires_grad) for each in module.parameters() if each.is_meta]
-        labels = _labels(module)
-        part.first_labels = labels if part.first_labels is None else part.first_labels
-        own += [(name, text) for name, text in labels.items() if part.first_labels.get(name) != text]
-        rest = repr((plain, module.training, str(enabled and dtype), buffers, own, forms))
-        kind = xxhash.xxh3_64_hexdigest(f"{rest} {machine.kind()}".encode())
-        return f"{part.name} ({type(module).__name__}) of {shapes or 'nothing'}|{kind}"
+        return str(LateDigest(_results(part, module, leaves, step)))
 
 
 def _first_run(part: ReplayPart, batch: int, run: Callable[[list[Leaf]], _R]) -> tuple[list[Leaf], _R]:
@@ -415,12 +397,28 @@ def _labels(module: Module) -> dict[str, str]:
     return {name: repr(found) for name, found in leaves if found}
 
 
-def _relevant_buffers(module: Module) -> Iterator[torch.Tensor]:
-    """Yield the buffers that affect the result. Ranks whose buffers differ are not compared. The running statistics of
-    a normalization differ between ranks, but do not affect the result in training."""
-    for each in module.modules():
-        if not (each.training and isinstance(each, torch.nn.modules.batchnorm._NormBase)):
-            yield from (buffer for buffer in each._buffers.values() if buffer is not None)
+def _description(part: ReplayPart, module: Module, leaves: list[Leaf]) -> str:
+    """Describe the computation. Only ranks with the same description, and the same ``_held``, are compared."""
+    likes = [leaf for leaf in leaves if isinstance(leaf, Like)]
+    shapes = ", ".join(f"{'x'.join(map(str, t.shape))} {str(t.dtype).removeprefix('torch.')}" for t in likes)
+    enabled, dtype = part.cast
+    plain = [leaf for leaf in leaves if not isinstance(leaf, Like)]
+    own = [(name, "" if torch.is_tensor(leaf) else repr(leaf)) for name, leaf in _own(module)]
+    forms = [(tuple(each.shape), each.dtype, each.requires_grad) for each in module.parameters() if each.is_meta]
+    labels = _labels(module)
+    part.first_labels = labels if part.first_labels is None else part.first_labels
+    own += [(name, text) for name, text in labels.items() if part.first_labels.get(name) != text]
+    rest = repr((plain, module.training, str(enabled and dtype), own, forms))
+    kind = xxhash.xxh3_64_hexdigest(f"{rest} {machine.kind()}".encode())
+    return f"{part.name} ({type(module).__name__}) of {shapes or 'nothing'}|{kind}"
+
+
+def _held(module: Module) -> LateDigest:
+    """Return the digest of the buffers and other tensors that affect the result. The running statistics of a
+    normalization differ between ranks, but do not affect it in training."""
+    used = [m for m in module.modules() if not (m.training and isinstance(m, torch.nn.modules.batchnorm._NormBase))]
+    buffers = [buffer for each in used for buffer in each._buffers.values()]
+    return LateDigest([*buffers, *(leaf for _, leaf in _own(module) if torch.is_tensor(leaf))])
 
 
 def _own(module: Module) -> list[tuple[str, bool | float | torch.Tensor]]:

@@ -11,12 +11,12 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture import checksum
+from lmres.adapters.capture.arriving import LateDigest
 from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.layout import equals
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import bytes_of, memory_of, quiet
 from lmres.adapters.replay import machine
-from lmres.adapters.replay.digests import LateDigest
 from lmres.adapters.replay.player import Player
 from lmres.gemini.memory import digest_of
 

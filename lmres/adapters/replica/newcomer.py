@@ -45,7 +45,7 @@ from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.scopes import scopes
 from lmres.errors import ResumeError, StateError
 from lmres.gemini.client.mapped import Restored
-from lmres.system.file_times import dividing_time
+from lmres.system.linux import dividing_time
 from lmres.system.torch_names import describe
 
 log = logging.getLogger("lmres")

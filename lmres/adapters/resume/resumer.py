@@ -58,7 +58,7 @@ from lmres.adapters.variables.write import TooShort
 from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch
 from lmres.gemini.client.mapped import Restored
 from lmres.link.settings import ResumeSettings
-from lmres.system.file_times import dividing_time
+from lmres.system.linux import dividing_time
 from lmres.system.log_output import say
 from lmres.system.torch_names import describe
 

@@ -42,7 +42,7 @@ from lmres.adapters.variables import frames
 from lmres.adapters.variables.bytecode import flow_of
 from lmres.adapters.variables.names import is_walked
 from lmres.adapters.variables.scopes import is_program, module_of, stack
-from lmres.system.file_times import dividing_time
+from lmres.system.linux import dividing_time
 
 _CACHES = re.compile(
     r"__pycache__|/\.cache/(torch|huggingface|triton|flashinfer|matplotlib)|torchinductor|/\.triton/|\.lock$"

@@ -11,8 +11,7 @@ from typing import TypeVar
 import torch.distributed as dist
 
 from lmres.errors import StoreError
-from lmres.store.api import MAX_TXN_OPS, Compare, Get, Put, Store, StoreEntry, Txn
-from lmres.store.limits import MAX_WAIT_PREFIXES
+from lmres.store.api import MAX_TXN_OPS, MAX_WAIT_PREFIXES, Compare, Get, Put, Store, StoreEntry, Txn
 from lmres.system.time_limit import TimeLimit
 
 _REQUEST_MS = 10_000

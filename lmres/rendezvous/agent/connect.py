@@ -29,7 +29,7 @@ from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.supervisor import MemberSupervisor
 from lmres.store.signed import is_signed
 from lmres.store.tcp.client import TcpStore
-from lmres.store.tcp.spawn import bind_endpoint, start_server
+from lmres.store.tcp.server import bind_endpoint, start_server
 from lmres.system.addresses import (
     advertised_address,
     current_addresses,

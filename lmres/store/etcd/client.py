@@ -27,13 +27,11 @@ import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreLost, StoreProtocolError, StoreUnavailable
 from lmres.store.address import StoreAddress
-from lmres.store.api import ROOT, Get, Range, StoreEntry, Txn, TxnResult
+from lmres.store.api import ROOT, Get, Range, StoreEntry, Txn, TxnRejected, TxnResult, check_txn, check_wait
 from lmres.store.etcd import messages
 from lmres.store.etcd.changes import ChangeReader
-from lmres.store.etcd.http import MemberConnection
-from lmres.store.etcd.login import Login
+from lmres.store.etcd.http import Login, MemberConnection
 from lmres.store.etcd.members import KnownMember, is_started_by_agents
-from lmres.store.limits import TxnRejected, check_txn, check_wait
 from lmres.store.signed import Signer
 from lmres.store.tcp.wire import Role
 from lmres.system.auth import Secret
@@ -73,7 +71,7 @@ class EtcdStore:
         self._renew_at_s = 0.0
         self._connection: MemberConnection | None = None
         self._watch: _Watch | None = None
-        self._opening: MemberConnection | None = None
+        self._newest: MemberConnection | None = None  # ``close`` must end it even before it is in use
         self._closed = threading.Event()
         self._calls = threading.Lock()
         self._changes = ChangeReader(
@@ -106,7 +104,6 @@ class EtcdStore:
             if watch is None or prefixes != watch.prefixes or after < watch.after:
                 self._drop_watch()
                 watch = self._watch = _Watch(self._start_watch(prefixes, after, deadline), prefixes, after)
-                self._check_open()
             try:
                 changed = watch.wait(after, deadline)
             except messages.TokenExpired as error:
@@ -164,8 +161,8 @@ class EtcdStore:
 
     def close(self) -> None:
         self._closed.set()
-        watch = self._watch.connection if self._watch is not None else None
-        for connection in (self._opening, self._connection, watch, *self._changes.watches()):
+        newest, watch = self._newest, self._watch
+        for connection in (newest, self._connection, watch and watch.connection, *self._changes.watches()):
             if connection is not None:
                 connection.abort()  # a call in another thread ends now and releases the lock
         with self._calls:
@@ -230,7 +227,7 @@ class EtcdStore:
         for tried in range(len(endpoints)):
             host, port = self.endpoint
             share_s = deadline.must_left_s(f"{self._name}: no connection") / (len(endpoints) - tried)
-            connection = self._opening = MemberConnection(host, port, self.address.etcd)
+            connection = self._newest = MemberConnection(host, port, self.address.etcd)
             try:
                 self._check_open()
                 connection.open(Deadline(max(1, int(share_s * 1000))), self._closed)
@@ -239,8 +236,6 @@ class EtcdStore:
                 connection.close()
                 errors.append(error)
                 self._member += 1
-            finally:
-                self._opening = None
         text = "; ".join(dict.fromkeys(map(str, errors)))
         # Records in etcd outlive its members. So a refused connection does not mean here that they are lost.
         denied = any(isinstance(error, StoreDenied) for error in errors)
@@ -315,15 +310,12 @@ class EtcdStore:
         """Return a new connection that watches these prefixes for changes after the revision."""
         token = self._login.token(lambda: self._connected(deadline), deadline)
         body = messages.watch_request(tuple(self._prefix + prefix for prefix in prefixes), first_revision=after + 1)
-        connection = self._opening = self._connect(deadline)
+        connection = self._connect(deadline)
         try:
-            self._check_open()
             connection.watch("/v3/watch", body, deadline, token=token)
         except BaseException:
             connection.close()
             raise
-        finally:
-            self._opening = None
         return connection
 
     def _events_in(self, line: bytes) -> tuple[StoreEntry, ...]:

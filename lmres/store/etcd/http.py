@@ -1,4 +1,4 @@
-"""A connection to one etcd member: requests to its JSON gateway, and watches.
+"""A connection to one etcd member: requests to its JSON gateway, watches, and the login.
 
 It uses ``http.client`` alone: ``etcd3gw`` knows one endpoint only, has no time limit for a whole call, and needs a
 thread for each watch.
@@ -17,17 +17,24 @@ import select
 import socket
 import ssl
 import threading
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any, cast
+
+import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreProtocolError, StoreUnavailable
 from lmres.store.address import EtcdAccess, joined
-from lmres.store.etcd.messages import check_status
+from lmres.store.etcd import messages
+from lmres.system.auth import Secret
 from lmres.system.sockets import Connection, Deadline, connect_any, lookup
 
 _MAX_ANSWER_BYTES = 256 << 20
 _MAX_LINE_BYTES = 64 << 20
 _CHUNK_BYTES = 1 << 16
 _PROBE_MS = 1_000
+_ROOT = "root"
+"""etcd can not ask for logins without this user and this role."""
 
 
 class MemberConnection(Connection):
@@ -98,26 +105,24 @@ class MemberConnection(Connection):
     def next_line(self, deadline: Deadline) -> bytes | None:
         """Return the next line of a watch that is not empty, None if there is none in time."""
         while True:
-            if (end := self._received.find(b"\n")) >= 0:
-                line = bytes(self._received[:end])
-                del self._received[: end + 1]
-                if line.strip():
-                    return line
-                continue
-            if len(self._received) > _MAX_LINE_BYTES:
-                raise self._foreign(f"a line of more than {_MAX_LINE_BYTES} bytes")
-            try:
-                self._receive(deadline)
-            except StoreUnavailable:
-                if deadline.left_s() > 0:
-                    raise
-                return None
+            while (end := self._received.find(b"\n")) < 0:
+                if len(self._received) > _MAX_LINE_BYTES:
+                    raise self._foreign(f"a line of more than {_MAX_LINE_BYTES} bytes")
+                try:
+                    self._receive(deadline)
+                except StoreUnavailable:
+                    if deadline.left_s() > 0:
+                        raise
+                    return None
+            line = bytes(self._received[:end])
+            del self._received[: end + 1]
+            if line.strip():
+                return line
 
     def has_news(self) -> bool:
         """Return whether a watch has received something that ``next_line`` has not returned, or has ended."""
-        if b"\n" in self._received or (isinstance(self._sock, ssl.SSLSocket) and self._sock.pending()):
-            return True
-        return not self._is_silent()
+        is_decrypted = isinstance(self._sock, ssl.SSLSocket) and self._sock.pending() > 0
+        return b"\n" in self._received or is_decrypted or not self._is_silent()
 
     def _is_silent(self) -> bool:
         assert self._sock is not None
@@ -139,7 +144,7 @@ class MemberConnection(Connection):
 
     def _check(self, status: int, answer: bytes) -> None:
         try:
-            check_status(status, answer)
+            messages.check_status(status, answer)
         except StoreError as error:
             raise type(error)(f"{self._name}: {error}") from error
 
@@ -160,11 +165,11 @@ class MemberConnection(Connection):
 
     def _receive(self, deadline: Deadline) -> None:
         self._deadline = deadline
-        buffer = bytearray(_CHUNK_BYTES)
-        count = self.receive_into(buffer)
-        if not count:
+        with self._within(deadline, "no answer") as sock:
+            data = sock.recv(_CHUNK_BYTES)
+        if not data:
             raise self._closed()
-        self._received += memoryview(buffer)[:count]
+        self._received += data
 
     def _failed(self, error: OSError, failure: str) -> StoreUnavailable:
         if isinstance(error, ssl.SSLCertVerificationError):
@@ -224,6 +229,71 @@ class _Answer(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         return self._connection.receive_into(buffer)
+
+
+class Login:
+    """The login of a client and its clones. If the access names no user, the password is derived from ``secret``.
+
+    etcd forgets logins after some minutes without a request and when a member restarts. A request that is refused for
+    that has had no effect. So it is sent once more after a new login.
+    """
+
+    def __init__(self, access: EtcdAccess, secret: Secret | None) -> None:
+        self._access = access
+        self._secret = secret
+        self._token: str | None = None  # "" if the cluster asks for no login
+
+    def post(self, connected: Callable[[], MemberConnection], path: str, body: bytes, deadline: Deadline) -> bytes:
+        """Send a request and return the reply. ``connected`` returns a connection that can be used."""
+        for is_last in (False, True):
+            token = self.token(connected, deadline)
+            try:
+                return connected().post(f"/v3/{path}", body, deadline, token=token)
+            except (messages.TokenExpired, messages.LoginNeeded):
+                self.forget()
+                if is_last:
+                    raise
+        raise AssertionError("unreachable")
+
+    def token(self, connected: Callable[[], MemberConnection], deadline: Deadline) -> str | None:
+        """Return what the cluster has given for the password, None if there is no need for it."""
+        user = self._access.user
+        if self._token is None and (user is not None or self._secret is not None):
+            body = msgspec.json.encode({"name": _ROOT if user is None else user, "password": self._password()})
+            try:
+                reply = connected().post("/v3/auth/authenticate", body, deadline)
+                self._token = messages.decode(reply, messages.LoginReply).token
+            except messages.AuthDisabled:
+                self._token = ""
+        return self._token or None
+
+    def forget(self) -> None:
+        """Log in again before the next request."""
+        self._token = None
+
+    def _password(self) -> str:
+        if self._access.user is None and self._secret is not None:
+            return password_of(self._secret)
+        try:
+            return Path(self._access.password_file or "").read_text().rstrip("\r\n")
+        except (OSError, UnicodeDecodeError) as error:
+            raise StoreDenied(f"etcd_password_file={self._access.password_file}: {error}") from error
+
+
+def password_of(secret: Secret) -> str:
+    return secret.digest(b"etcd").hex()
+
+
+def ask_for_logins(post: Callable[[str, bytes], object], secret: Secret) -> None:
+    """Let a cluster answer only clients that know the secret. Doing it again has no effect."""
+    for path, message in (
+        ("auth/user/add", {"name": _ROOT, "password": password_of(secret)}),
+        ("auth/role/add", {"name": _ROOT}),
+        ("auth/user/grant", {"user": _ROOT, "role": _ROOT}),
+        ("auth/enable", {}),
+    ):
+        with contextlib.suppress(messages.AlreadyExists):  # another agent was faster
+            post(path, msgspec.json.encode(message))
 
 
 def tls_context(access: EtcdAccess) -> ssl.SSLContext:

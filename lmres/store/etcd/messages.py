@@ -13,9 +13,8 @@ from typing import TypeVar
 import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreProtocolError, StoreUnavailable
-from lmres.store.api import Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn
+from lmres.store.api import Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnRejected
 from lmres.store.etcd.members import KnownMember
-from lmres.store.limits import TxnRejected
 
 T = TypeVar("T")
 
@@ -131,10 +130,8 @@ def txn_request(txn: Txn, *, prefix: str, lease: int) -> bytes:
 
 def watch_request(prefixes: tuple[str, ...], *, first_revision: int) -> bytes:
     """Return the body that watches these prefixes in one stream."""
-    return b"\n".join(
-        msgspec.json.encode({"create_request": {**_keys_with(prefix), "start_revision": first_revision}})
-        for prefix in prefixes
-    )
+    requests = [{"create_request": {**_keys_with(prefix), "start_revision": first_revision}} for prefix in prefixes]
+    return b"\n".join(map(msgspec.json.encode, requests))
 
 
 def range_request(op: Range, *, prefix: str, revision: int) -> bytes:
@@ -220,32 +217,29 @@ def check_status(status: int, body: bytes) -> None:
     except ValueError:
         raise _foreign(status, body) from None
     text = (failure.message or failure.error).removeprefix("etcdserver: ")
-    match failure.code:
-        case _ if "invalid auth token" in text or "revision of auth store is old" in text:
-            raise TokenExpired(text)
-        case _ if "user name is empty" in text:
-            raise LoginNeeded(
-                "it needs a login: give etcd_user and etcd_password_file, or secret_file if agents have started it"
-            )
-        case _ if "authentication failed" in text:
-            raise StoreDenied("it does not accept the login: check etcd_user and etcd_password_file")
-        case _ if "authentication is not enabled" in text:
-            raise AuthDisabled(text)
-        case _ if "lease not found" in text:
-            raise LeaseMissing(text)
-        case _ if "already exists" in text:
-            raise AlreadyExists(text)
-        case 7:
-            raise StoreDenied(f"{text} for the keys below etcd_prefix: check etcd_user and etcd_password_file")
-        case _ if "space exceeded" in text:
-            raise StoreUnavailable(
-                f"etcd has no space left ({text}): compact and defragment it, or raise its --quota-backend-bytes; then"
-                " run: etcdctl alarm disarm"
-            )
-        case code if code == 3 or "larger than max" in text:
-            raise TxnRejected(f"etcd rejects the request: {text}")
-        case _:
-            raise StoreUnavailable(f"etcd can not answer now: {text}")
+    if "invalid auth token" in text or "revision of auth store is old" in text:
+        raise TokenExpired(text)
+    if "authentication is not enabled" in text:
+        raise AuthDisabled(text)
+    if "lease not found" in text:
+        raise LeaseMissing(text)
+    if "already exists" in text:
+        raise AlreadyExists(text)
+    if "user name is empty" in text:
+        advice = "give etcd_user and etcd_password_file, or secret_file if agents have started it"
+        raise LoginNeeded(f"it needs a login: {advice}")
+    if "authentication failed" in text:
+        raise StoreDenied("it does not accept the login: check etcd_user and etcd_password_file")
+    if failure.code == 7:
+        raise StoreDenied(f"{text} for the keys below etcd_prefix: check etcd_user and etcd_password_file")
+    if "space exceeded" in text:
+        raise StoreUnavailable(
+            f"etcd has no space left ({text}): compact and defragment it, or raise its --quota-backend-bytes; then"
+            " run: etcdctl alarm disarm"
+        )
+    if failure.code == 3 or "larger than max" in text:
+        raise TxnRejected(f"etcd rejects the request: {text}")
+    raise StoreUnavailable(f"etcd can not answer now: {text}")
 
 
 def _foreign(status: int, body: bytes) -> StoreError:

@@ -17,16 +17,14 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Sequence
-from functools import partial
 from typing import TypeVar
 
 from lmres.errors import NotTrusted, RecordError, StoreError, StoreLost, StoreProtocolError, StoreUnavailable
-from lmres.store.api import Txn, TxnResult
-from lmres.store.limits import TxnRejected, check_txn, check_wait
+from lmres.store.api import Txn, TxnRejected, TxnResult, check_txn, check_wait
 from lmres.store.tcp import wire
 from lmres.system.auth import Secret
 from lmres.system.framing import FrameReader
-from lmres.system.handshake import STORE, ForeignService, Handshake
+from lmres.system.handshake import STORE, ForeignService, shake_hands
 from lmres.system.sockets import Connection, Deadline, SocketAddress, lookup, reached
 
 _MAX_WAIT_SLACK_MS = 250
@@ -127,15 +125,14 @@ class TcpStore:
                 raise
 
     def _connected(self, deadline: Deadline) -> StoreChannel:
-        if self._closed.is_set():
+        is_new = self._channel is None
+        channel = self._channel = self._channel or StoreChannel(self._name, self._secret)
+        if self._closed.is_set():  # only now, because close() may have run just before the line above
             raise StoreUnavailable(f"{self._name}: this connection is closed")
-        if self._channel is not None:
-            return self._channel
+        if not is_new:
+            return channel
         hosts = self.addresses or (self._host,)
         targets = [target for host in hosts for target in lookup(host, self._port, deadline, self._closed)]
-        channel = self._channel = StoreChannel(self._name, self._secret)
-        if self._closed.is_set():  # close() may have run just before the line above
-            raise StoreUnavailable(f"{self._name}: this connection is closed")
         store_id = channel.open(targets, self._hello, deadline)
         if self.store_id is not None and self.store_id != store_id:
             raise StoreLost(
@@ -163,14 +160,13 @@ class StoreChannel(Connection):
         """Connect and send the hello. Return the id of the store that answers."""
         self._connect(targets, deadline)
         try:
-            handshake = Handshake(STORE, self._secret, listens=False)
-            handshake.run(partial(self._send, deadline), partial(self._receive, deadline))
+            with self._within(deadline, "no answer") as sock:
+                shake_hands(sock, STORE, self._secret, timeout_s=deadline.left_s())
         except ForeignService as error:
             raise self._foreign(str(error)) from error
         except NotTrusted as error:
             raise StoreProtocolError(f"{self._name}: {error}") from error
-        self._send(deadline, wire.encode_frame(hello))
-        return self._read_frame(deadline, wire.StoreWelcome).store_id
+        return self._exchange(wire.encode_frame(hello), wire.StoreWelcome, deadline).store_id
 
     def request(self, request: wire.Request, deadline: Deadline) -> TxnResult | bool | None:
         """Send a request and return the result in its reply. The channel can still be used after TxnRejected."""
@@ -179,33 +175,32 @@ class StoreChannel(Connection):
             raise TxnRejected(
                 f"the request has {len(frame)} bytes, at most {wire.MAX_FRAME_BYTES} are allowed: split it"
             )
-        self._send(deadline, frame)
-        reply = self._read_frame(deadline, wire.Reply)
+        reply = self._exchange(frame, wire.Reply, deadline)
         if reply.id != request.id or not self._frames.is_empty:
             raise self._foreign(f"it sent a reply that is not that of request {request.id}")
         if reply.rejected is not None:
             raise TxnRejected(f"{self._name}: {reply.rejected}")
         return reply.ok
 
-    def _send(self, deadline: Deadline, data: bytes) -> None:
-        with self._within(deadline, "request not sent") as sock:
-            sock.sendall(data)
+    def _exchange(self, frame: bytes, kind: type[_T], deadline: Deadline) -> _T:
+        def receive(_: int) -> bytes:
+            with self._within(deadline, "no answer") as sock:
+                if data := sock.recv(_CHUNK_BYTES):
+                    return data
+                raise ConnectionError
 
-    def _read_frame(self, deadline: Deadline, kind: type[_T]) -> _T:
+        with self._within(deadline, "request not sent") as sock:
+            sock.sendall(frame)
         try:
-            return wire.decode_body(self._frames.read(lambda _: self._receive(deadline)), kind)
+            return wire.decode_body(self._frames.read(receive), kind)
         except RecordError as error:
             raise self._foreign(str(error)) from error
 
-    def _receive(self, deadline: Deadline, count: int = _CHUNK_BYTES) -> bytes:
-        with self._within(deadline, "no answer") as sock:
-            data = sock.recv(count)
-        if not data:
-            raise StoreUnavailable(
-                f"{self._name}: the connection was closed before an answer: the store has ended, or another service "
-                "uses this port"
-            )
-        return data
+    def _failed(self, error: OSError, failure: str) -> StoreUnavailable:
+        if not isinstance(error, ConnectionError):
+            return super()._failed(error, failure)
+        why = "the store has ended, or another service uses this port"
+        return StoreUnavailable(f"{self._name}: the connection was closed before an answer: {why}")
 
     def _foreign(self, observed: str) -> StoreProtocolError:
         return StoreProtocolError(

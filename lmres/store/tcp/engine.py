@@ -23,8 +23,22 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import takewhile
 
-from lmres.store.api import Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult, area_of
-from lmres.store.limits import MAX_STORE_BYTES, TxnRejected, check_txn, entry_bytes
+from lmres.store.api import (
+    MAX_STORE_BYTES,
+    Delete,
+    DeletePrefix,
+    Get,
+    Op,
+    Put,
+    Range,
+    StoreEntry,
+    Txn,
+    TxnRejected,
+    TxnResult,
+    area_of,
+    check_txn,
+    entry_bytes,
+)
 
 REMEMBERED_DELETIONS = 1024
 

@@ -4,38 +4,42 @@ It is a separate process, so that it outlives the agent that started it. It is t
 
 Rules:
 
-1. It inherits a listening socket. So its parent notices a port conflict, and clients that connect early wait in the
-   listen queue.
-2. It ends by itself when no agent needs it (``lifetime``). It ignores the signals that ask all processes of a terminal
+1. The agent that binds the port hosts the store, and the process inherits the socket. So if two agents of one host both
+   try, one of them fails at once, and clients that connect early wait in the listen queue.
+2. It ends by itself when no agent needs it (``Lifetime``). It ignores the signals that ask all processes of a terminal
    or a job to end: the agents get them too and must still be able to commit their last plan. SIGKILL always works.
 3. A faulty client affects only its own connection. Frames and output are bounded. A client that sends invalid data is
    disconnected with one line in the log; a client that does not read its replies is disconnected after a while.
 4. Time is counted in ticks during which the process ran (``_TICK_S``). After a stop of the whole process (SIGSTOP, a
    suspended machine) it first reads all waiting data, and only then checks for late clients.
 5. If the run has a secret, only clients that know it are served.
-
-    python -m lmres.store.tcp.server FD OPTIONS    (started by ``spawn.start_server``)
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import ipaddress
 import json
 import os
 import socket
+import subprocess
 import sys
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
-from lmres.errors import NotTrusted, RecordError
-from lmres.store.api import Delete, DeletePrefix, Op, Put, TxnResult, area_of
-from lmres.store.limits import TxnRejected, check_wait
+import msgspec
+
+from lmres.errors import ConfigError, NotTrusted, RecordError
+from lmres.store.api import Delete, DeletePrefix, Op, Put, TxnRejected, TxnResult, area_of, check_wait
 from lmres.store.tcp import wire
 from lmres.store.tcp.engine import StoreEngine
-from lmres.store.tcp.lifetime import Lifetime
+from lmres.system import oom_score
 from lmres.system.auth import read_secret
-from lmres.system.daemon import begin, log
+from lmres.system.daemon import begin, log, start_detached
 from lmres.system.framing import FrameReader
 from lmres.system.handshake import STORE, Handshake
 from lmres.system.sockets import LISTEN_BACKLOG, keep_alive
@@ -46,17 +50,71 @@ _CALM_TICK_S = 0.5
 """The tick while all agents are connected. It is longer because each tick takes processor time from the training."""
 _STOPPED_S = 1.0
 _HELLO_MS = 5_000
+SETTLE_MS = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    """``linger_ms`` and ``first_agent_ms``: see ``lifetime``. ``stall_ms``: how long a client may leave a reply
+    """``linger_ms`` and ``first_agent_ms``: see ``Lifetime``. ``stall_ms``: how long a client may leave a reply
     unread. ``secret_file``: clients must know what it contains. None: every process may connect."""
 
     linger_ms: int = 5_000
     first_agent_ms: int = 60_000
     stall_ms: int = 10_000
     secret_file: str | None = None
+
+
+class Lifetime:
+    """Decides how long the process must live: a table of its agents. Observers (command line tools) do not count.
+
+    An agent, known by its client id, is present while it has a connection. Without a bye it may reconnect, so the
+    server waits ``linger_ms`` for it. After a bye it waits only ``SETTLE_MS``, because the hello of another agent may
+    already be in the listen queue. At the start it waits ``first_agent_ms``. Time advances only through ``passed``.
+    """
+
+    def __init__(self, *, linger_ms: int, first_agent_ms: int) -> None:
+        self._linger_ms = linger_ms
+        self._first_agent_ms = first_agent_ms  # 0 once an agent has come
+        self._connections = Counter[str]()
+        self._bye: set[str] = set()
+        self._expected_ms: dict[str, int] = {}  # the remaining wait for each agent that left
+
+    def joined(self, client_id: str) -> None:
+        """Record that a connection of this agent sent its hello."""
+        self._first_agent_ms = 0
+        self._connections[client_id] += 1
+        self._bye.discard(client_id)
+        self._expected_ms.pop(client_id, None)
+
+    def said_bye(self, client_id: str) -> None:
+        """Record that this agent will not return after its connections are closed."""
+        self._bye.add(client_id)
+
+    def left(self, client_id: str) -> None:
+        """Record that a connection of this agent was closed. It must have joined before."""
+        self._connections[client_id] -= 1
+        if self._connections[client_id]:
+            return
+        del self._connections[client_id]
+        self._expected_ms[client_id] = SETTLE_MS if client_id in self._bye else self._linger_ms
+        self._bye.discard(client_id)
+
+    def passed(self, ran_ms: int) -> None:
+        """Record that the server ran for this long and could have received messages."""
+        self._first_agent_ms = max(0, self._first_agent_ms - ran_ms)
+        self._expected_ms = {
+            client_id: left_ms - ran_ms for client_id, left_ms in self._expected_ms.items() if left_ms > ran_ms
+        }
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether agents are present and no other agent is expected back."""
+        return bool(self._connections) and not self._expected_ms
+
+    @property
+    def over(self) -> bool:
+        """Whether no agent is present or expected."""
+        return not (self._connections or self._expected_ms or self._first_agent_ms)
 
 
 class StoreServer:
@@ -256,10 +314,9 @@ class ClientConnection(asyncio.Protocol):
                 self._end_wait(True)
 
     def _end_wait(self, changed: bool) -> None:
-        if self._wait is not None:
-            request_id = self._wait.id
-            self._unpark()
-            self._reply(request_id, changed)
+        assert self._wait is not None
+        self._reply(self._wait.id, changed)
+        self._unpark()
 
     def _unpark(self) -> None:
         parked = self._server.parked
@@ -290,8 +347,53 @@ class ClientConnection(asyncio.Protocol):
             self.transport.abort()
 
 
+def bind_endpoint(addresses: Sequence[str], port: int, *, is_public: bool = False) -> socket.socket | None:
+    """Return a listening socket for the endpoint, or None if the port is in use.
+
+    ``addresses`` are the IP addresses of the endpoint's host name. ``is_public``: other hosts may resolve the name
+    differently. Otherwise, if all are loopback addresses, the socket listens only on loopback. IPv4 is preferred, so
+    that every process of this host chooses the same loopback address. Raises ConfigError if the port cannot be used at
+    all.
+    """
+    parsed = [] if is_public else [ipaddress.ip_address(address.partition("%")[0]) for address in addresses]
+    try:
+        if parsed and all(address.is_loopback for address in parsed):
+            first = min(parsed, key=lambda address: (address.version, address))
+            family = socket.AF_INET if first.version == 4 else socket.AF_INET6
+            return socket.create_server((str(first), port), family=family, backlog=LISTEN_BACKLOG)
+        if socket.has_dualstack_ipv6():
+            return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=LISTEN_BACKLOG)
+        return socket.create_server(("", port), backlog=LISTEN_BACKLOG)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            return None
+        raise ConfigError(
+            f"cannot listen on port {port} for addresses {', '.join(addresses)}: {error.strerror or error}; "
+            "choose another port in the rendezvous endpoint"
+        ) from error
+
+
+def start_server(listener: socket.socket, *, log_path: Path, **options: int | str | None) -> subprocess.Popen[bytes]:
+    """Start the store process on a socket from ``bind_endpoint``, and close the socket here.
+
+    ``options``: see ``ServerOptions``. The caller keeps the Popen and polls it, so that no zombie remains if the
+    server ends first. The caller never has to end the server.
+    """
+    try:
+        return start_detached(
+            "lmres.store.tcp.server",
+            [str(listener.fileno()), json.dumps(options)],
+            libraries=[msgspec],
+            listener=listener,
+            log_path=log_path,
+            oom_score=oom_score.VITAL,
+        )
+    except OSError as error:
+        raise ConfigError(f"cannot start the store process ({error}); its log is {log_path}") from error
+
+
 def main(argv: list[str]) -> None:
-    """Run the server. ``argv``: the listening socket, and the options as JSON (see ``spawn.start_server``)."""
+    """Run the server. ``argv``: the listening socket, and the options as JSON (see ``start_server``)."""
     listener = begin(int(argv[0]), files=MAX_CONNECTIONS + 64)
     asyncio.run(StoreServer(ServerOptions(**json.loads(argv[1]))).serve(listener))
 

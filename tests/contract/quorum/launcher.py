@@ -40,7 +40,7 @@ from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.worker import set_up_log
 from lmres.rendezvous.protocol.records import Keys
 from lmres.store.tcp.client import TcpStore
-from lmres.store.tcp.spawn import bind_endpoint, start_server
+from lmres.store.tcp.server import bind_endpoint, start_server
 from lmres.system import linux
 from tests.contract.quorum import managed, sampled, trouble
 from tests.contract.quorum.communicator import CpuCommunicator

@@ -22,7 +22,7 @@ from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.epoch import HeldState
 from lmres.rendezvous.protocol.records import Keys
 from lmres.store.tcp.client import TcpStore
-from lmres.store.tcp.spawn import bind_endpoint, start_server
+from lmres.store.tcp.server import bind_endpoint, start_server
 
 HOST, ROOT = "127.0.0.1", "/lmres/test/"
 LIMIT_S = 5.0

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from lmres.adapters.capture.arriving import LateDigest
 from lmres.adapters.replay import kernels
-from lmres.adapters.replay.digests import LateDigest
 from lmres.adapters.replay.player import Player
 
 

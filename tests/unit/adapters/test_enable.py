@@ -17,7 +17,7 @@ import torch
 import lmres
 from lmres.adapters.enabled import files
 from lmres.adapters.enabled.files import RETENTION, RUN, complete, interval
-from lmres.adapters.enabled.rounds import watch_round
+from lmres.adapters.enabled.session import watch_round
 from lmres.adapters.interpose.tracing import Tracing
 from lmres.errors import ConfigError
 from lmres.gemini.files import write

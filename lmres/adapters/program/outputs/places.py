@@ -30,7 +30,7 @@ from lmres.adapters.program.outputs import copying, tensorboard
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables.nodes import Graph
 from lmres.adapters.variables.scopes import is_program, stack
-from lmres.system.file_times import dividing_time
+from lmres.system.linux import dividing_time
 from lmres.system.log_output import say
 
 LOOP_BEGAN = "time at which the loop first began"

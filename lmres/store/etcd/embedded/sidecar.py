@@ -18,15 +18,14 @@ import sys
 import threading
 import time
 from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
 
 from lmres.errors import StoreError
 from lmres.store.address import EtcdAccess
-from lmres.store.etcd.embedded.lifetime import MemberLifetime
-from lmres.store.etcd.http import MemberConnection
-from lmres.store.etcd.login import Login
+from lmres.store.etcd.http import Login, MemberConnection
 from lmres.store.etcd.messages import RangeReply, decode, newest_request
 from lmres.system.auth import read_secret
 from lmres.system.daemon import begin, log, trim_log
@@ -38,6 +37,63 @@ _STOP_S = 2.0
 _MOST_STARTS = 20
 _MAX_FILES = 65_536
 _PR_SET_PDEATHSIG = 1
+SETTLE_MS = 1_000
+
+
+@dataclass(kw_only=True)
+class MemberLifetime:
+    """Decides how long a member must live. ``end`` is the reason to end, empty while it must live.
+
+    1. It lives while the records of a run change, because agents send heartbeats.
+    2. It ends when the records are deleted, which the last agent of a run does. It also ends when nothing changes for
+       ``silent_ms``: then all agents were killed.
+    3. It waits ``SETTLE_MS`` before it ends, so that the other members see the same before the majority is gone.
+    4. If it can not read, it is cut off from the others, or they have ended. It then waits ``cut_off_ms``, which is
+       longer than agents live without their store.
+    5. Replicas that use ``lmres.quorum`` without agents send no heartbeats (``has_heartbeats``). When all have ended,
+       the lease of their records expires, and etcd deletes them.
+    6. The first members wait for each other and for the first record, as long as their agents live (``founds``).
+
+    Time advances only through ``passed_ms``. So a time in which the process was stopped does not count.
+    """
+
+    founds: bool
+    silent_ms: int
+    cut_off_ms: int
+    has_heartbeats: bool = True
+
+    def __post_init__(self) -> None:
+        self._wait_ms, self._reason = 0 if self.founds else self.silent_ms, "its agent ended before the run began"
+        self._has_begun = not self.founds
+        self._newest = self._unchanged_ms = self._unread_ms = 0
+        self.end = ""
+
+    def observe(self, newest: int | None, passed_ms: int, *, has_agent: bool) -> None:
+        """``newest``: the newest revision of a record, 0 if there is no record, None if it can not be read.
+        ``passed_ms``: the time since the last observation. ``has_agent``: the agent that has started the member still
+        runs."""
+        if not newest and not self._has_begun and has_agent:
+            self._unchanged_ms = self._unread_ms = 0
+            return
+        self._has_begun = True
+        if newest is None:
+            self._unread_ms += passed_ms
+            if self._unread_ms >= self.cut_off_ms:
+                self.end = f"the other members were out of reach for {self._unread_ms // 1000} s"
+            if self._unchanged_ms < self._wait_ms:
+                return
+        else:
+            self._unread_ms = 0
+        if newest is not None and newest != self._newest:
+            if newest:
+                self._wait_ms, self._reason = self.silent_ms, f"no agent was heard for {self.silent_ms // 1000} s"
+            else:
+                self._wait_ms, self._reason = 0, "the run is over"
+            self._newest, self._unchanged_ms = newest, 0
+        if self.has_heartbeats or not newest:
+            self._unchanged_ms += passed_ms
+        if self._unchanged_ms >= self._wait_ms + SETTLE_MS:
+            self.end = self._reason
 
 
 class SidecarSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,13 +144,12 @@ def _run(settings: SidecarSettings, signals: list[int]) -> bool:
         if signals:  # it would take seconds to end by itself, and is needed at once
             signals.clear()
             member.kill()
-        if member.poll() is None:
-            member.terminate()
-            try:
-                member.wait(_STOP_S)
-            except subprocess.TimeoutExpired:
-                member.kill()
-                member.wait()
+        member.terminate()
+        try:
+            member.wait(_STOP_S)
+        except subprocess.TimeoutExpired:
+            member.kill()
+            member.wait()
 
 
 def member_environment(environ: Mapping[str, str]) -> dict[str, str]:

@@ -16,7 +16,7 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -24,12 +24,11 @@ from pathlib import Path
 import msgspec
 
 from lmres.errors import ConfigError, LmresError, StoreError, StoreProtocolError, StoreRefused, StoreUnavailable
-from lmres.store.address import EtcdAccess
+from lmres.store.address import EtcdAccess, joined
+from lmres.store.api import MAX_TXN_BYTES
 from lmres.store.etcd.client import EtcdStore
-from lmres.store.etcd.embedded.lifetime import MemberLifetime
-from lmres.store.etcd.embedded.sidecar import SidecarSettings
-from lmres.store.etcd.http import MemberConnection
-from lmres.store.etcd.login import Login, ask_for_logins
+from lmres.store.etcd.embedded.sidecar import MemberLifetime, SidecarSettings
+from lmres.store.etcd.http import Login, MemberConnection, ask_for_logins
 from lmres.store.etcd.members import (
     KnownMember,
     MemberAddress,
@@ -42,7 +41,6 @@ from lmres.store.etcd.members import (
     next_step,
 )
 from lmres.store.etcd.messages import AlreadyExists, MembersReply, decode
-from lmres.store.limits import MAX_TXN_BYTES
 from lmres.system import oom_score
 from lmres.system.addresses import current_addresses, is_local_endpoint, parse_address
 from lmres.system.auth import Secret
@@ -184,36 +182,30 @@ class MemberSupervisor:
         for index, (host, port) in enumerate(endpoints):
             share = Deadline(max(1, int(deadline.left_s() * 1000 / (len(endpoints) - index))))
             try:
-                with self._asking(host, port, share) as post:
-                    found = post(LIST, b"{}", share)
+                with contextlib.closing(MemberConnection(host, port, EtcdAccess())) as member:
+                    found = self._post(member, LIST, b"{}", share)
                     if self.store.cluster not in ("", decode(found, MembersReply).header.cluster_id):
                         # Of another run, on a host that was lost.
                         raise StoreUnavailable(f"etcd at {host} port {port} belongs to another cluster than before")
-                    return found if path == LIST else post(path, body, share)
+                    return found if path == LIST else self._post(member, path, body, share)
             except AlreadyExists:
                 raise
             except StoreError as error:
                 problem = str(error)
         raise StoreUnavailable(problem)
 
-    @contextlib.contextmanager
-    def _asking(self, host: str, port: int, deadline: Deadline) -> Iterator[Callable[[str, bytes, Deadline], bytes]]:
-        """Yield a function that sends a request to one member."""
-        member = MemberConnection(host, port, EtcdAccess())
-        try:
-            yield partial(self._login.post, partial(member.opened, deadline, self._over))
-        finally:
-            member.close()
+    def _post(self, member: MemberConnection, path: str, body: bytes, deadline: Deadline) -> bytes:
+        return self._login.post(partial(member.opened, deadline, self._over), path, body, deadline)
 
     def _probe_lost(self, member: KnownMember) -> bool:
         """Ask a member, and note its silence. Return whether its process has ended, or it is silent for SILENT_S."""
         now = time.monotonic()
         for host, port in member.endpoints:
-            deadline = Deadline(ASK_MS // 2)
             try:
-                with self._asking(host, port, deadline) as post:
-                    if decode(post(LIST, b"{}", deadline), MembersReply).header.member_id != member.id:
-                        return True
+                with contextlib.closing(MemberConnection(host, port, EtcdAccess())) as connection:
+                    reply = self._post(connection, LIST, b"{}", Deadline(ASK_MS // 2))
+                if decode(reply, MembersReply).header.member_id != member.id:
+                    return True
                 self._silent_since.pop(member.id, None)
                 return False
             except (StoreRefused, StoreProtocolError):  # no process has its port, or another one
@@ -250,13 +242,17 @@ class MemberSupervisor:
     ) -> subprocess.Popen[bytes]:
         address, store = step.address, self.store.address
         data = self.state_dir / f"etcd-{address.port}"  # an earlier agent's member may still use this folder
-        listen = _listen_host(address.host)
+        # The name of a host may lead to loopback on that host, but not on others. So only an endpoint that is loopback
+        # everywhere limits the member to it.
+        local = parse_address("127.0.0.1" if address.host == "localhost" else address.host)
+        loopback = str(local) if local is not None and local.is_loopback else None
+        listen = loopback or ("::" if socket.has_dualstack_ipv6() else "0.0.0.0")
         flags = {
             "name": address.name,
             "data-dir": data,
-            "listen-client-urls": f"http://{listen}:{address.port}",
+            "listen-client-urls": f"http://{joined(listen, address.port)}",
             "advertise-client-urls": address.client_url,
-            "listen-peer-urls": f"http://{listen}:{address.peer_port}",
+            "listen-peer-urls": f"http://{joined(listen, address.peer_port)}",
             "initial-advertise-peer-urls": address.peer_url,
             "initial-cluster": initial_cluster(address, members),
             "initial-cluster-state": "new" if step.founds else "existing",
@@ -282,7 +278,7 @@ class MemberSupervisor:
             agent=os.getpid(),
             command=(*binary, *(f"--{name}={value}" for name, value in flags.items())),
             data=str(data),
-            host="127.0.0.1" if listen in ("0.0.0.0", "[::]") else listen.strip("[]"),
+            host=loopback or "127.0.0.1",
             port=address.port,
             prefix=f"{store.etcd.prefix}/",
             secret_file=store.secret_file,
@@ -316,12 +312,10 @@ def _binary(path: str | None) -> tuple[str, ...]:
             done = subprocess.run([*command, "--version"], capture_output=True, text=True, timeout=20, check=False)
         except (OSError, subprocess.TimeoutExpired) as error:
             raise ConfigError(f"etcd_binary: {found} can not be run: {error}") from error
-        version = re.search(r"etcd Version: (\d+)\.(\d+)", done.stdout)
+        version = re.search(r"etcd Version: (\d+\.\d+)", done.stdout)
         if done.returncode == 0 and version is not None:
-            if (int(version[1]), int(version[2])) < MIN_VERSION:
-                raise ConfigError(
-                    f"etcd_binary: found etcd {version[1]}.{version[2]} at {found}; 3.4 or newer is needed"
-                )
+            if tuple(map(int, version[1].split("."))) < MIN_VERSION:
+                raise ConfigError(f"etcd_binary: found etcd {version[1]} at {found}; 3.4 or newer is needed")
             return command
     raise ConfigError(f"etcd_binary: {found} is not etcd: {(done.stderr or done.stdout)[:200]!r}")
 
@@ -363,12 +357,3 @@ def _is_free(port: int) -> bool:
         except OSError:
             return False
     return True
-
-
-def _listen_host(host: str) -> str:
-    """Return where a member listens. The name of a host may lead to loopback on that host, but not on others. So only
-    an endpoint that is loopback everywhere limits the member to it."""
-    address = parse_address("127.0.0.1" if host == "localhost" else host)
-    if address is not None and address.is_loopback:
-        return f"[{address}]" if address.version == 6 else str(address)
-    return "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
