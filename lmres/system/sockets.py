@@ -155,7 +155,7 @@ def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event)
         pass
     with _lookups_lock:
         if (host, port) not in _lookups:
-            _lookups[host, port] = _in_thread(partial(_getaddrinfo, host, port, 0))
+            _lookups[host, port] = in_thread(partial(_getaddrinfo, host, port, 0))
         answer = _lookups[host, port]
     while not cancelled.is_set() and not answer.done():
         wait([answer], min(deadline.must_left_s(f"name {host!r} was not resolved"), _LOOKUP_POLL_S))
@@ -170,8 +170,8 @@ def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event)
         raise StoreUnavailable(f"name {host!r} cannot be resolved ({error}): check the rendezvous endpoint") from error
 
 
-def _in_thread(call: Callable[[], _T]) -> Future[_T]:
-    """Start a call that the process does not wait for when it ends."""
+def in_thread(call: Callable[[], _T]) -> Future[_T]:
+    """Start a call to the network that may never return. The process does not wait for it when it ends."""
     answer: Future[_T] = Future()
 
     def run() -> None:
@@ -225,7 +225,7 @@ def reached(endpoints: Sequence[tuple[str, int]], timeout_ms: int) -> list[bool]
         with contextlib.suppress(StoreRefused):
             connect_any(lookup(host, port, deadline, never), deadline, lambda _: None).close()
 
-    calls = [_in_thread(partial(call, *endpoint)) for endpoint in endpoints]
+    calls = [in_thread(partial(call, *endpoint)) for endpoint in endpoints]
     wait(calls, max(0.0, deadline.left_s()))
     return [each.done() and each.exception() is None for each in calls]
 

@@ -3,20 +3,33 @@
 import shutil
 import subprocess
 import sys
+from dataclasses import dataclass
+from unittest.mock import Mock
 
 import pytest
 
 from lmres.errors import ConfigError
-from lmres.system.container import (
-    LEAVE_VARIABLE,
-    STORE_VARIABLE,
-    Ancestor,
-    is_main_process,
-    leave_code,
-    store_ends_with_agent,
-)
+from lmres.system import container
+from lmres.system.container import LEAVE_VARIABLE, STORE_VARIABLE, is_main_process, leave_code, store_ends_with_agent
 
 ASK = f'{sys.executable} -c "import lmres.system.container as c; print(c.store_ends_with_agent({{}}))"'
+
+
+@dataclass
+class Ancestor:
+    """A process above the agent. It may have an older child, one of the same name, or the jobs of a terminal."""
+
+    pid: int
+    name: str
+    has_older: bool = False
+    has_twin: bool = False
+    has_jobs: bool = False
+
+
+def process(pid: int, name: str, parent: int = 0, created: int = 1) -> Mock:
+    found = Mock(pid=pid, ppid=lambda: parent, cmdline=lambda: [name], create_time=lambda: created)
+    found.name = lambda: name
+    return found
 
 
 @pytest.mark.parametrize(
@@ -34,8 +47,19 @@ ASK = f'{sys.executable} -c "import lmres.system.container as c; print(c.store_e
         (7, [Ancestor(pid=1, name="bash", has_jobs=True)], False),
     ],
 )
-def test_the_main_process_of_a_container(pid: int, ancestors: list[Ancestor], expected: bool) -> None:
-    assert is_main_process(pid, ancestors) == expected
+def test_the_main_process_of_a_container(pid: int, ancestors: list[Ancestor], expected: bool, monkeypatch) -> None:
+    parents = [*(each.pid for each in ancestors), 0]
+    child = process(pid, "python", parents[0])
+    found = {pid: child}
+    for each, above in zip(ancestors, parents[1:], strict=True):
+        others = [process(98, "sleep", created=0)] * each.has_older + [process(99, child.name())] * each.has_twin
+        parent = found[each.pid] = process(each.pid, each.name, above)
+        parent.children.return_value = [child, *others]
+        parent.terminal.return_value = "/dev/pts/0" if each.has_jobs else None
+        child = parent
+    monkeypatch.setattr(container, "psutil", Mock(Process=found.get, Error=LookupError))
+    monkeypatch.setattr(container, "os", Mock(getpgid=lambda pid: pid, getsid=lambda _: 1))
+    assert is_main_process(found[pid]) == expected
 
 
 @pytest.mark.parametrize(

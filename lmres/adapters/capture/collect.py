@@ -21,18 +21,9 @@ from operator import is_
 
 import torch
 
-from lmres.adapters.capture import subclasses
+from lmres.adapters.capture import program, subclasses
 from lmres.adapters.capture.arriving import Guess, any_bits
-from lmres.adapters.capture.program import (
-    class_name,
-    is_code,
-    model_names,
-    named_tensors,
-    sharded_parameters,
-    walk,
-    with_extra_state,
-    without_code,
-)
+from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
 from lmres.adapters.capture.state import FORMAT, CollectedState, Item, ItemNote, TrainingState
 from lmres.adapters.capture.subclasses import first_part, wrapper_in
@@ -42,6 +33,7 @@ from lmres.adapters.runtime.interrupts import pass_on
 from lmres.errors import CaptureError
 
 SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_backoff_factor", "_growth_interval")
+SCALER_TENSORS = ("_scale", "_growth_tracker")
 _STEADY = (type(None), bool, str, torch.Tensor)
 
 
@@ -81,7 +73,11 @@ class Collector:
                 if fixed is None or not fixed.holders.are_unchanged(state):
                     fixed = self._fixed = None
                     fixed = _Fixed(state)
-                    self._fixed = fixed if self._may_keep(fixed) else None
+                    # A weak reference to a parameter would keep ``Module.to`` from swapping it.
+                    on_device = (tensor for tensor, source in fixed.holders.sources if source.is_cuda)
+                    tensors = [tensor for tensor in on_device if not isinstance(tensor, torch.nn.Parameter)]
+                    before, self._found = self._found, list(map(weakref.ref, tensors))
+                    self._fixed = fixed if not tensors or _are(before, tensors) else None
                 are_zero = None if are_spent else lambda gradients: self._are_zero(gradients, guesses)
                 return _Changing(state, fixed, are_zero).collected()
         except CaptureError:
@@ -89,12 +85,6 @@ class Collector:
         except Exception as problem:
             text = f"the training state cannot be captured: {type(problem).__name__}: {problem}"
             raise CaptureError(text) from problem
-
-    def _may_keep(self, fixed: _Fixed) -> bool:
-        # A weak reference to a parameter would keep ``Module.to`` from swapping it.
-        tensors = [t for t, source in fixed.holders.sources if source.is_cuda and not isinstance(t, torch.nn.Parameter)]
-        before, self._found = self._found, list(map(weakref.ref, tensors))
-        return not tensors or _are(before, tensors)
 
     def _are_zero(self, gradients: list[torch.Tensor], guesses: list[Guess] | None) -> bool:
         """Return whether these gradients on a device are all zero. A program leaves them so at each boundary or at
@@ -183,7 +173,7 @@ class _Holders:
         self._roots = list(map(weakref.ref, state.roots))
         self._optimizers = list(map(weakref.ref, state.optimizers))
         roots = set(map(id, state.roots))
-        self._inner = [module for root in state.roots for _, module in walk(root) if id(module) not in roots]
+        self._inner = [module for root in state.roots for _, module in program.walk(root) if id(module) not in roots]
         self._steady = steady
         self._kept = self._held(state)  # they are kept alive, so that no id is reused
         self._ids = list(map(id, self._kept))
@@ -236,9 +226,9 @@ class _Fixed:
         """For each optimizer, the state that belongs to no parameter."""
         self._by_parameter: dict[int, str] = {}
         self._steady: list[dict[str, object]] = []
-        shards = sharded_parameters(state.roots)
+        shards = program.sharded_parameters(state.roots)
         self.roots = [self._root(index, root, shards) for index, root in enumerate(state.roots)]
-        self.state_dicts = list(map(model_names, state.roots))
+        self.state_dicts = list(map(program.model_names, state.roots))
         optimizers = list(enumerate(state.optimizers))
         groups = [self._groups(index, optimizer) for index, optimizer in optimizers]  # before any state
         self.optimizers = [
@@ -250,21 +240,19 @@ class _Fixed:
         self.with_extra_state = [
             (index, prefix, weakref.ref(module))
             for index, root in enumerate(state.roots)
-            for prefix, module in with_extra_state(root).items()
+            for prefix, module in program.with_extra_state(root).items()
         ]
         self.holders = _Holders(state, self._steady, self.shared, self.buffers)
 
     def _parameter(self, name: str, tensor: torch.Tensor, where: str) -> str:
-        item = self._by_parameter.get(id(tensor))
-        if item is None:
-            item = self.shared.put(name, tensor, where, parameter=True)
-            self._by_parameter[id(tensor)] = item
+        if id(tensor) not in self._by_parameter:
+            self._by_parameter[id(tensor)] = item = self.shared.put(name, tensor, where, parameter=True)
             self.parameters.append((item, tensor))
-        return item
+        return self._by_parameter[id(tensor)]
 
     def _root(self, index: int, root: torch.nn.Module, shards: dict[int, torch.Tensor]) -> Json:
         parameters, buffers = [], []
-        its_parameters, its_buffers = named_tensors(root, shards)
+        its_parameters, its_buffers = program.named_tensors(root, shards)
         for name, tensor in its_parameters.items():
             item = self._parameter(f"r{index}.p.{name}", tensor, f"parameter '{name}' of root {index}")
             parameters.append([name, item])
@@ -295,10 +283,9 @@ class _Fixed:
                 self._steady.append(values)
             else:
                 changing.append((group, position, tensor))
-        others = {key: value for key, value in optimizer.state.items() if id(key) not in known}
-        for key in [key for key, value in others.items() if isinstance(key, torch.Tensor)]:
-            left = others.pop(key)
-            if not isinstance(left, dict) or left:
+        others = {key: value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)}
+        for key, value in optimizer.state.items():
+            if isinstance(key, torch.Tensor) and id(key) not in known and (not isinstance(value, dict) or value):
                 raise CaptureError(f"{where} has state for a tensor of shape {list(key.shape)} that is in no group")
         self.changing.append(changing)
         self.others.append(others)
@@ -373,23 +360,18 @@ class _Changing:
         return CollectedState(meta=meta, shared=shared, own=own)
 
     def _settings(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
-        return [
-            self._own.value(
-                f"o{index}.g{group}",
-                {key: value for key, value in settings.items() if key != "params" and not is_code(value)},
-                (_name_of(index, optimizer), f"group {group}"),
-            )
-            for group, settings in enumerate(optimizer.param_groups)
-        ]
+        result = []
+        for group, settings in enumerate(optimizer.param_groups):
+            values = {key: value for key, value in settings.items() if key != "params" and not program.is_code(value)}
+            result.append(self._own.value(f"o{index}.g{group}", values, (_name_of(index, optimizer), f"group {group}")))
+        return result
 
     def _changing(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         result = []
-        for group, position, tensor in self._fixed.changing[index]:
-            path = (_name_of(index, optimizer), f"group {group}", f"state of parameter {position}")
-            value = self._shared.value(
-                f"o{index}.g{group}.{position}", optimizer.state[tensor], path, with_objects=True
-            )
-            result.append([group, position, value])
+        for group, at, tensor in self._fixed.changing[index]:
+            path = (_name_of(index, optimizer), f"group {group}", f"state of parameter {at}")
+            value = self._shared.value(f"o{index}.g{group}.{at}", optimizer.state[tensor], path, with_objects=True)
+            result.append([group, at, value])
         return result
 
     def _gradients(self) -> Json:
@@ -422,7 +404,7 @@ class _Changing:
 
     def _scheduler(self, index: int, scheduler: torch.optim.lr_scheduler.LRScheduler) -> Json:
         what = f"scheduler {index} ({class_name(scheduler)})"
-        state = without_code(scheduler.state_dict())
+        state = program.without_code(scheduler.state_dict())
         return {"class": class_name(scheduler), "state": self._own.value(f"s{index}", state, (what,))}
 
     def _scaler(self, index: int, scaler: torch.amp.GradScaler) -> Json:
@@ -431,7 +413,7 @@ class _Changing:
             stage = getattr(stages.get("stage"), "name", "READY")
             if stage != "READY" or stages.get("found_inf_per_device"):
                 raise CaptureError(f"{what} is between 'unscale_' and 'update' ({stage}); capture after 'update'")
-        values = {key: getattr(scaler, key, None) for key in (*SCALER_VALUES, "_scale", "_growth_tracker")}
+        values = {key: getattr(scaler, key, None) for key in (*SCALER_VALUES, *SCALER_TENSORS)}
         values["_enabled"] = scaler.is_enabled()
         return {"class": class_name(scaler), "state": self._own.value(f"a{index}", values, (what,))}
 
@@ -462,8 +444,6 @@ class _Changing:
             raise CaptureError("NumPy's global generator cannot be captured: only the type MT19937 is supported")
         packed = torch.frombuffer(bytearray(pack(state)), dtype=torch.uint8)
         devices = devices_in_use(item.tensor for item in self._fixed.items)
-        cuda = [(index, torch.cuda.default_generators[index].get_state()) for index in devices]
-        return {
-            "cpu": self._own.put("rng.cpu", packed, "rng"),
-            "cuda": [[index, self._own.put(f"rng.cuda{index}", value, "rng")] for index, value in cuda],
-        }
+        cpu, states = self._own.put("rng.cpu", packed, "rng"), torch.cuda.default_generators
+        cuda = [[index, self._own.put(f"rng.cuda{index}", states[index].get_state(), "rng")] for index in devices]
+        return {"cpu": cpu, "cuda": cuda}

@@ -23,18 +23,11 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture import subclasses
-from lmres.adapters.capture.collect import SCALER_VALUES
+from lmres.adapters.capture import program, subclasses
+from lmres.adapters.capture.collect import SCALER_TENSORS, SCALER_VALUES
 from lmres.adapters.capture.copy import contiguous
 from lmres.adapters.capture.layout import LoadedSnapshot
-from lmres.adapters.capture.program import (
-    class_name,
-    is_code,
-    named_tensors,
-    sharded_parameters,
-    walk,
-    with_extra_state,
-)
+from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.rng import devices_in_use, set_rng, unpack
 from lmres.adapters.capture.state import ItemNote, ShardSpec, TrainingState
@@ -110,7 +103,7 @@ def with_code(state: object, current: object) -> Any:
     """Return a scheduler's captured state with the functions that ``current`` has, which are not captured."""
     if type(state) is dict and isinstance(current, Mapping):
         result = {key: with_code(value, current.get(key)) for key, value in state.items()}
-        return result | {key: value for key, value in current.items() if key not in state and is_code(value)}
+        return result | {key: value for key, value in current.items() if key not in state and program.is_code(value)}
     if type(state) is list and isinstance(current, (list, tuple)) and len(state) == len(current):
         return [with_code(part, here) for part, here in zip(state, current, strict=True)]
     return state
@@ -134,7 +127,7 @@ class _Restore:
         self._from: list[torch.Tensor] = []
         self._targets: dict[Hashable, str] = {}
         self._made: dict[tuple[str, torch.device | None], torch.Tensor] = {}
-        self._parameters: dict[str, list[torch.Tensor]] = {}
+        self._parameters: dict[str, dict[int, torch.Tensor]] = {}  # by item and id
         self.differences: list[str] = []
         self.notes: list[str] = []
         self.then: list[Callable[[], object]] = []
@@ -147,7 +140,7 @@ class _Restore:
                 self.differences.append(f"the number of {what} was {then}, but is {now} here")
         if self.differences:
             return
-        shards = sharded_parameters(state.roots)
+        shards = program.sharded_parameters(state.roots)
         for index, root in enumerate(state.roots):
             self._root(index, root, shards)
         for index, scheduler in enumerate(state.schedulers):
@@ -180,7 +173,7 @@ class _Restore:
     def _cuda_generators(self) -> list[tuple[int, str]]:
         """Return the item for the generator of each device. This rank may have another device than it had before."""
         captured = self._meta["rng"]["cuda"]
-        here = devices_in_use(tensor for tensors in self._parameters.values() for tensor in tensors)
+        here = devices_in_use(tensor for tensors in self._parameters.values() for tensor in tensors.values())
         indices = here if len(here) == len(captured) else [index for index, _ in captured]
         return [(index, item) for index, (_, item) in zip(indices, captured, strict=True)]
 
@@ -210,7 +203,7 @@ class _Restore:
             with torch.inference_mode() if is_inference else contextlib.nullcontext():
                 copy_all([self._into[index] for index in chosen], [self._from[index] for index in chosen])
         for root in self._state.roots:
-            for _, module in walk(root):
+            for _, module in program.walk(root):
                 # Gathered parameters would be used instead of the restored shards.
                 self.then.append(partial(framework_of(module).release, module))
 
@@ -360,21 +353,15 @@ class _Restore:
 
     def _root(self, index: int, root: torch.nn.Module, shards: Mapping[int, torch.Tensor]) -> None:
         captured = self._meta["roots"][index]
-        parameters, buffers = named_tensors(root, shards)
+        parameters, buffers = program.named_tensors(root, shards)
         items, buffer_items = dict(captured["parameters"]), dict(captured["buffers"])
         is_tolerant = self._left_out is not None or self._resharding is not None
         if is_tolerant and items.keys() != parameters.keys():  # the model may be wrapped in another way
             items, buffer_items = _renamed(items, parameters), _renamed(buffer_items, buffers)
         self._match(f"parameters of root {index}", "parameter", items, parameters)
         self._match(f"buffers of root {index}", "buffer", buffer_items, buffers)
-        for name, tensor in parameters.items():
-            self._remember(items.get(name), tensor)
-
-    def _remember(self, item: str | None, tensor: torch.Tensor) -> None:
-        if item is not None:
-            known = self._parameters.setdefault(item, [])
-            if not any(tensor is each for each in known):
-                known.append(tensor)
+        for name in filter(items.__contains__, parameters):
+            self._parameters.setdefault(items[name], {})[id(parameters[name])] = parameters[name]
 
     def _optimizer(self, index: int, optimizer: torch.optim.Optimizer) -> None:
         what = f"optimizer {index}"
@@ -397,14 +384,14 @@ class _Restore:
                 text = ", ".join(f"{key}={settings[key]!r}" for key in kept)
                 self.notes.append(f"{what}, group {number}: settings that were not captured keep their values: {text}")
             for position, (item, tensor) in enumerate(zip(items, settings["params"], strict=True)):
-                if not any(tensor is each for each in self._parameters.get(item, ())):
+                if id(tensor) not in self._parameters.get(item, ()):
                     where = f"{what}: parameter {position} of group {number}"
                     # It may be another view of the memory that the item is copied to.
                     if item in self._parameters and self._targets.get(_memory(core(first_part(tensor, where)))) != item:
                         self.differences.append(f"{where} should be '{item}', but is another one")
                         continue
                     self._pair(item, tensor, where)
-                    self._remember(item, tensor)
+                    self._parameters.setdefault(item, {})[id(tensor)] = tensor
                 present = optimizer.state.get(tensor)
                 value = states.get((number, position))
                 restored = None if value is None else decode(value, self._getter(tensor), present)
@@ -416,28 +403,24 @@ class _Restore:
     def _gradients(self) -> None:
         grads = self._meta["grads"]
         for item, tensors in self._parameters.items():
-            for tensor in tensors:
-                if not tensor.is_leaf:
-                    continue
-                if item not in grads:
-                    self.then.append(partial(setattr, tensor, "grad", None))
-                    continue
-                present, source = tensor.grad, grads[item]
-                if source is None and self._resharding is not None:
+            for tensor in (each for each in tensors.values() if each.is_leaf):
+                present, source = tensor.grad, grads.get(item)
+                if item in grads and source is None and self._resharding is not None:
                     source = self._resharding.gradient_of(item, tensor)
                 if isinstance(source, list):
                     indices, values = (self._getter(tensor)(name, None) for name in source[:2])
                     self.then.append(partial(_set_sparse, tensor, indices, values, source[2]))
                     continue
-                if source is not None:
+                if item not in grads:
+                    gradient = None
+                elif source is not None:
                     gradient = self._getter(tensor)(source, present)
                 elif present is not None and present.layout is torch.strided and spec_of(present) == spec_of(tensor):
                     gradient = present
                     self.then.append(first_part(present, "gradient").zero_)
                 else:
-                    gradient = torch.zeros_like(first_part(tensor, "parameter"))
-                    spec = spec_of(tensor)
-                    gradient = gradient if spec is None else self._shard(gradient, spec, tensor, item)
+                    zeros, spec = torch.zeros_like(first_part(tensor, "parameter")), spec_of(tensor)
+                    gradient = zeros if spec is None else self._shard(zeros, spec, tensor, item)
                 self.then.append(partial(setattr, tensor, "grad", gradient))
 
     def _is_of_class(self, what: str, thing: object, captured: str) -> bool:
@@ -451,12 +434,12 @@ class _Restore:
             self.then.append(lambda: scheduler.load_state_dict(with_code(restored, scheduler.state_dict())))
 
     def _scaler(self, index: int, scaler: torch.amp.GradScaler, captured: dict[str, Any]) -> None:
-        present = {key: getattr(scaler, key, None) for key in ("_scale", "_growth_tracker")}
+        present = {key: getattr(scaler, key, None) for key in SCALER_TENSORS}
         near = present["_scale"]
         if near is None and scaler.is_enabled():
             near = torch.empty((), device=getattr(scaler, "_device", "cuda"))
         values = decode(captured["state"], self._getter(near), present)
-        if set(values) != {"_scale", "_growth_tracker", "_enabled", *SCALER_VALUES}:
+        if set(values) != {"_enabled", *SCALER_TENSORS, *SCALER_VALUES}:
             self.differences.append(f"gradient scaler {index} was captured with other fields: {sorted(values)}")
         elif values.pop("_enabled") != scaler.is_enabled():
             on = "off" if scaler.is_enabled() else "on"
@@ -477,7 +460,7 @@ class _Restore:
         self.then.append(lambda: generator.set_state(source))
 
     def _extra_states(self) -> None:
-        here = [with_extra_state(root) for root in self._state.roots] if self._meta["extra_states"] else []
+        here = [program.with_extra_state(root) for root in self._state.roots] if self._meta["extra_states"] else []
         here = [{unwrapped(prefix): module for prefix, module in found.items()} | found for found in here]
         for index, prefix, value, problem in self._meta["extra_states"]:
             module = here[index].get(prefix, here[index].get(unwrapped(prefix)))

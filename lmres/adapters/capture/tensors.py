@@ -101,7 +101,8 @@ def _address(tensor: torch.Tensor) -> int:
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     """Return the contents as a flat tensor of bytes: the same memory, unless the tensor is not contiguous."""
-    return bits(tensor).contiguous().view(-1).view(torch.uint8)
+    whole = bits(tensor).contiguous()
+    return whole.as_strided((whole.numel(),), (1,)).view(torch.uint8)  # ``view`` keeps any stride of a single element
 
 
 def dtensor_class() -> type[torch.Tensor] | None:

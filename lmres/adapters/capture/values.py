@@ -43,6 +43,7 @@ _AS_IS = (type(None), bool, int, str)
 _SEQUENCES: dict[type, str] = {tuple: "tuple", frozenset: "frozenset", set: "set", torch.Size: "size"}
 _MAPPINGS: dict[type, str] = {dict: "dict", OrderedDict: "ordered", Counter: "counter"}
 _MAKE = {name: made for made, name in (_SEQUENCES | _MAPPINGS).items()}
+_FROM_TEXT = {"float": float, "bytes": bytes.fromhex, "bytearray": bytearray.fromhex, "device": torch.device}
 _NUMPY_KINDS = "biufc"
 
 
@@ -120,8 +121,8 @@ def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
     match kind:
         case "tensor":
             return get(body, into)
-        case "float":
-            return float(body)
+        case _ if kind in _FROM_TEXT:
+            return _FROM_TEXT[kind](body)
         case "tuple" | "set" | "frozenset" | "size":
             return _MAKE[kind](decode(body, get, into if kind == "tuple" else None))
         case "dict" | "ordered" | "counter":
@@ -131,16 +132,10 @@ def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
             return _MAKE[kind](items)
         case "deque":
             return deque(decode(body[1], get), maxlen=body[0])
-        case "bytes":
-            return bytes.fromhex(body)
-        case "bytearray":
-            return bytearray.fromhex(body)
         case "buffer":
             return io.BytesIO(bytes.fromhex(body))
         case "dtype":
             return DTYPES[body] if body in DTYPES else getattr(torch, body)
-        case "device":
-            return torch.device(body)
         case "object":
             if (made := _plain_class(*body[:2])) is None:
                 raise CaptureError(f"the state has a {body[1]} of the module {body[0]}, which is not imported")

@@ -48,6 +48,7 @@ from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, co
 from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.reading import FilesSource
 from lmres.gemini.wire.loop import lower_priority
+from lmres.system.sockets import in_thread
 from lmres.system.words import counted
 
 T = TypeVar("T")
@@ -105,15 +106,7 @@ def interval(*, write_s: float, step_s: float) -> int:
 
 def _in_time(directory: Place, work: Callable[[], T]) -> T:
     """Return the result of work in a directory that may never answer. Raises TimeoutError then."""
-    result: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            result.set_result(work())
-        except Exception as error:
-            result.set_exception(error)
-
-    threading.Thread(target=run, name="lmres-directory", daemon=True).start()
+    result = in_thread(work)
     if not wait([result], min(_SLOW_S, ANSWER_S)).done:
         say(f"waiting up to {ANSWER_S:g} s for {directory}")
     if not wait([result], max(ANSWER_S - _SLOW_S, 0)).done:
