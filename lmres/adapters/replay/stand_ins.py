@@ -102,7 +102,7 @@ def unwrapped(module: nn.Module) -> nn.Module:
 
 def signature(module: nn.Module) -> Hashable:
     """Return what one module of a stand-in is and holds, without its children. Twins are equal in all their modules."""
-    found: list[Hashable] = [type(module), module.training]
+    found: list[object] = [type(module), module.training]
     for value in pytree.tree_leaves([*module._parameters.items(), *module._buffers.items(), *_own(module)]):
         if isinstance(value, torch.Tensor):
             found.append((Like.of(value), value.requires_grad))

@@ -162,7 +162,7 @@ class EtcdStore:
     def close(self) -> None:
         self._closed.set()
         newest, watch = self._newest, self._watch
-        for connection in (newest, self._connection, watch and watch.connection, *self._changes.watches()):
+        for connection in (newest, self._connection, watch.connection if watch else None, *self._changes.watches()):
             if connection is not None:
                 connection.abort()  # a call in another thread ends now and releases the lock
         with self._calls:
