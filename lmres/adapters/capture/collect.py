@@ -444,6 +444,8 @@ class _Changing:
             raise CaptureError("NumPy's global generator cannot be captured: only the type MT19937 is supported")
         packed = torch.frombuffer(bytearray(pack(state)), dtype=torch.uint8)
         devices = devices_in_use(item.tensor for item in self._fixed.items)
-        cpu, states = self._own.put("rng.cpu", packed, "rng"), torch.cuda.default_generators
-        cuda = [[index, self._own.put(f"rng.cuda{index}", states[index].get_state(), "rng")] for index in devices]
-        return {"cpu": cpu, "cuda": cuda}
+        cuda = [(index, torch.cuda.default_generators[index].get_state()) for index in devices]
+        return {
+            "cpu": self._own.put("rng.cpu", packed, "rng"),
+            "cuda": [[index, self._own.put(f"rng.cuda{index}", value, "rng")] for index, value in cuda],
+        }
