@@ -159,13 +159,13 @@ class StoreChannel(Connection):
     def open(self, targets: Sequence[SocketAddress], hello: wire.StoreHello, deadline: Deadline) -> str:
         """Connect and send the hello. Return the id of the store that answers."""
         self._connect(targets, deadline)
-        try:
-            with self._within(deadline, "no answer") as sock:
+        with self._within(deadline, "no answer") as sock:
+            try:
                 shake_hands(sock, STORE, self._secret, timeout_s=deadline.left_s())
-        except ForeignService as error:
-            raise self._foreign(str(error)) from error
-        except NotTrusted as error:
-            raise StoreProtocolError(f"{self._name}: {error}") from error
+            except ForeignService as error:
+                raise self._foreign(str(error)) from error
+            except NotTrusted as error:
+                raise StoreProtocolError(f"{self._name}: {error}") from error
         return self._exchange(wire.encode_frame(hello), wire.StoreWelcome, deadline).store_id
 
     def request(self, request: wire.Request, deadline: Deadline) -> TxnResult | bool | None:
