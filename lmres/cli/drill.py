@@ -13,11 +13,10 @@ from statistics import median
 
 from lmres.cli.command import CommandOutput, new_folder, up_to
 from lmres.cli.text import columns, seconds, table, wrap
-from lmres.drill.campaign import SHIPPED, Campaign, load_campaign
+from lmres.drill.campaign import SHIPPED, Campaign, due_faults, load_campaign
 from lmres.drill.cluster import exit_on_signals
 from lmres.drill.conduct import DrillResult, carry_out
 from lmres.drill.outages import length_days
-from lmres.drill.schedule import due_faults
 from lmres.drill.score import BurstScore, Effectiveness, effectiveness
 from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError, ExitCode

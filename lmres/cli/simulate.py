@@ -5,12 +5,12 @@ from __future__ import annotations
 import argparse
 import math
 from collections.abc import Callable, Mapping, Sequence
+from html import escape
 from pathlib import Path
 from random import Random
 
 import msgspec
 
-from lmres.cli.bars import Bar, bars
 from lmres.cli.command import CommandOutput, between, file_to_read, write_file
 from lmres.cli.text import columns, table, wrap
 from lmres.drill.outages import DAYS, SERVERS
@@ -30,6 +30,11 @@ LEAST_RUNS, MOST_RUNS = 10, 200
 FAULTS = 10_000
 """In all random runs together, if their number allows it. Runs with many faults differ less, so fewer are enough."""
 MAX_FAULTS = 2_000_000
+COLORS = ("#bbbbbb", "#0072b2", "#e69f00", "#d55e00", "#cc79a7", "#009e73", "#56b4e9", "#f0e442", "#000000")
+"""Colors that stay apart for color-blind readers (Okabe and Ito)."""
+HEIGHT, LEFT, TOP, STEP = 320, 60, 50, 70
+HIGHEST = 3.0
+"""A bar that is more times higher than the lowest one is cut, so that the others can be compared."""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -119,8 +124,9 @@ def _drawing(arguments: argparse.Namespace, rates: Mapping[str, float]) -> Calla
     return draw
 
 
-def _planned(arguments: argparse.Namespace) -> tuple[PlannedRun, dict[str, float]]:
-    """Return the run and its fault rates. Raises ConfigError."""
+def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
+    if arguments.plot and not arguments.plot.endswith(".svg"):
+        raise ConfigError(f"--plot: found {shown(arguments.plot)}; give a file that ends in .svg")
     rates, restart = parse_rates(arguments.rates), arguments.restart_s
     if arguments.events:
         known, span_s = measured(read_events(arguments.events)[0])
@@ -136,22 +142,9 @@ def _planned(arguments: argparse.Namespace) -> tuple[PlannedRun, dict[str, float
         policy=read_policy(arguments.policy),
         replicas=arguments.nodes // arguments.replica_nodes if arguments.replica_nodes else 0,
     )
-    return run, rates
-
-
-def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    if arguments.plot and not arguments.plot.endswith(".svg"):
-        raise ConfigError(f"--plot: found {shown(arguments.plot)}; give a file that ends in .svg")
-    run, rates = _planned(arguments)
     advice = advise(run, _drawing(arguments, rates), arguments.standbys)
     if arguments.plot:
-        title = f"Time of all hosts that is not used for training, {counted(run.nodes, 'node')}"
-        found = []
-        for row in advice.rows:
-            active = run.nodes / (run.nodes + row.standbys)
-            parts = {"idle standbys": 1 - active, **{source: active * share for source, share in _losses(row).items()}}
-            found.append(Bar(label=str(row.standbys), parts=parts, is_best=row is advice.best))
-        write_file("--plot", arguments.plot, bars(title, "standbys (bold: recommended)", found))
+        write_file("--plot", arguments.plot, _plot(run, advice))
     plain = {"restart_s": run.restart_s, "rates": rates, **msgspec.to_builtins(advice)}
     output.emit(plain, render(run, advice, width=columns()))
     return 0
@@ -189,3 +182,45 @@ def render(run: PlannedRun, advice: Advice, *, width: int) -> str:
     )
     below = [line for text in notes for line in wrap(text, width=width)]
     return "\n".join([*wrap(head, width=width), "", *table(rows, width=width), "", *below])
+
+
+# -- the picture: stacked bars as SVG, which any browser shows --------------------------------------------------------
+
+
+def _plot(run: PlannedRun, advice: Advice) -> str:
+    """Draw a bar for each number of standbys. Above each is its sum in percent, with an arrow if the bar is cut."""
+    found = []
+    for row in advice.rows:
+        active = run.nodes / (run.nodes + row.standbys)
+        found.append({"idle standbys": 1 - active, **{name: active * share for name, share in _losses(row).items()}})
+    sources = list(dict.fromkeys(source for parts in found for source in parts))
+    colors = dict(zip(sources, COLORS, strict=False))
+    totals = [sum(parts.values()) for parts in found]
+    top = min(max(totals), HIGHEST * min(totals)) or 1.0
+    width, bottom = LEFT + STEP * len(found) + 190, TOP + HEIGHT
+    lines = [_text(LEFT, 24, f"Time of all hosts that is not used for training, {counted(run.nodes, 'node')}", size=15)]
+    for number, (row, parts, total) in enumerate(zip(advice.rows, found, totals, strict=True)):
+        x, y, weight = LEFT + STEP * number, float(bottom), "bold" if row is advice.best else "normal"
+        for source, share in parts.items():
+            height = min(HEIGHT * share / top, y - TOP)
+            y -= height
+            lines.append(f'<rect x="{x}" y="{y:.1f}" width="46" height="{height:.1f}" fill="{colors[source]}"/>')
+        more = " ↑" if total > top * 1.001 else ""
+        lines.append(_text(x + 23, y - 6, f"{100 * total:.1f} %{more}", weight=weight, anchor="middle"))
+        lines.append(_text(x + 23, bottom + 18, str(row.standbys), weight=weight, anchor="middle"))
+    lines.append(_text(LEFT + STEP * len(found) / 2 - 12, bottom + 38, "standbys (bold: recommended)", anchor="middle"))
+    for number, source in enumerate(reversed(sources)):
+        x, y = LEFT + STEP * len(found) + 10, TOP + 22 * number
+        lines.append(f'<rect x="{x}" y="{y}" width="14" height="14" fill="{colors[source]}"/>')
+        lines.append(_text(x + 20, y + 12, source))
+    size = f'width="{width}" height="{bottom + 50}"'
+    body = "\n".join(lines)
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif">\n'
+        f'<rect width="100%" height="100%" fill="white"/>\n{body}\n</svg>\n'
+    )
+
+
+def _text(x: float, y: float, words: str, *, size: int = 12, weight: str = "normal", anchor: str = "start") -> str:
+    style = f'font-size="{size}" font-weight="{weight}" text-anchor="{anchor}"'
+    return f'<text x="{x:.1f}" y="{y:.1f}" {style}>{escape(words)}</text>'

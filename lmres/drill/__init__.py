@@ -7,6 +7,6 @@ r"""Start a run on this host, cause faults, and read what happened.
 
 ``lmres drill``, ``lmres bench``, the demonstration, the benchmarks and the end-to-end tests use the same ``Cluster``.
 
-A drill: ``campaign`` is read from a file, ``schedule`` says when which fault is due, ``nodes`` causes and repairs it,
+A drill: ``campaign`` is read from a file and says when which fault is due, ``nodes`` causes and repairs it,
 ``score`` compares it with the events of the agents. ``conduct`` brings these together.
 """

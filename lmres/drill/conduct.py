@@ -11,11 +11,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from lmres.drill.campaign import Campaign
+from lmres.drill.campaign import Campaign, Due
 from lmres.drill.cluster import C10D, Cluster, ClusterError, wait_until
 from lmres.drill.faults import KINDS
 from lmres.drill.nodes import START_S, DrillNodes, RunFailed, health_command, replace_text
-from lmres.drill.schedule import Due
 from lmres.drill.score import LEAST_VOTERS, BurstScore, Planted, Rules, StepSeen, score, step_problems
 from lmres.errors import LmresError
 from lmres.observer.client import Observer, RunAddress
@@ -129,7 +128,6 @@ class Conductor:
         self._until("the next fault", lambda: time.monotonic() >= due_s)
 
     def _recover(self) -> None:
-        """Wait for the recovery from the newest faults."""
         self._until("the recovery", lambda: self._has_recovered, RECOVERY_S)
         self.nodes.repair_quarantined()
 

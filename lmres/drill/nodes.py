@@ -83,8 +83,6 @@ class DrillNodes:
         conf = {"is_host": "false" if self.agents else "true", "state_dir": state_dir}
         self.agents[name] = self.cluster.start(name, conf=conf)
 
-    # -- reading ------------------------------------------------------------------------------------------------------
-
     def read(self) -> None:
         """Add the new events and steps."""
         for node in self.cluster.nodes.values():
@@ -131,8 +129,6 @@ class DrillNodes:
         is_warm = all(e.lease is not None and e.lease.warm != 0 for e in snapshot.leases.values())
         return is_warm and all(role.name in ("active", "standby") and not role.reason for role in roles.values())
 
-    # -- repairs ------------------------------------------------------------------------------------------------------
-
     def tend(self, *, has_recovered: bool) -> bool:
         """Repair what is due. Return False if the run has ended well. Raises RunFailed."""
         self._ticks += 1
@@ -178,8 +174,6 @@ class DrillNodes:
             hold_node(self.observer, name, "readmit", "repaired by lmres drill")
         if not self.agents[name].is_alive:
             self._start_node(name)
-
-    # -- faults -------------------------------------------------------------------------------------------------------
 
     def plant(self, kind: str, burst: int, back_s: float) -> Planted | None:
         """Cause a fault on a random node, to be repaired after ``back_s``. Returns None if no node is suitable."""

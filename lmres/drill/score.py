@@ -20,7 +20,6 @@ STEADY_S = 2.0
 """A step this long after a fault shows that training was not interrupted."""
 LEAST_VOTERS = 3
 """With fewer ranks, two that differ can not be told apart."""
-DAY_S = 86_400.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -227,7 +226,6 @@ def _problems(found: FaultScore, rules: Rules) -> Iterator[str]:
 
 
 def _named(events: list[EventFields], name: str) -> dict[int, EventFields]:
-    """Return the events with this name by generation."""
     return {event["generation"]: event for event in events if event["event"] == name}
 
 
@@ -253,7 +251,7 @@ class Effectiveness:
 
     @property
     def fraction(self) -> float:
-        return max(0.0, 1 - self.faults_per_day * self.lost_s_per_fault / DAY_S)
+        return max(0.0, 1 - self.faults_per_day * self.lost_s_per_fault / 86_400)
 
 
 def effectiveness(

@@ -97,19 +97,9 @@ def go_wrong(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         model.module.outer.register_forward_hook(a_little_wrong)
 
 
-def digest(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
+def state_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     held = [tensor for state in optimizer.state.values() for tensor in state.values()]
-    found = hashlib.sha256()
-    for tensor in [torch.get_rng_state(), *model.parameters(), *held]:
-        found.update(bytes(tensor.detach().reshape(-1).view(torch.uint8).tolist()))  # works without NumPy
-    return found.hexdigest()[:16]
-
-
-def short_digest(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
-    """Return a sum of the bits of parameters and moments. It is cheap enough for each step."""
-    held = [tensor for state in optimizer.state.values() for tensor in state.values()]
-    bits = torch.cat([tensor.detach().reshape(-1) for tensor in [*model.parameters(), *held]]).view(torch.int32)
-    return f"{(bits * torch.arange(1, len(bits) + 1)).sum().item() % 2**64:016x}"
+    return [tensor.detach().reshape(-1) for tensor in [*model.parameters(), *held]]
 
 
 def main() -> None:
@@ -133,7 +123,9 @@ def main() -> None:
             schedule.step()
             step += 1
             if IS_QUORUM:  # one write, because the workers of a node share their output
-                print(f"step {step} {time.time()} {os.getpid()} {short_digest(model, optimizer)}\n", end="", flush=True)
+                bits = torch.cat(state_of(model, optimizer)).view(torch.int32)
+                checksum = (bits * torch.arange(1, len(bits) + 1)).sum().item() % 2**64  # cheap enough for each step
+                print(f"step {step} {time.time()} {os.getpid()} {checksum:016x}\n", end="", flush=True)
             elif rank == 0:
                 print("step", step, time.time(), flush=True)
             go_wrong(model, optimizer)
@@ -142,7 +134,10 @@ def main() -> None:
                 break
         epoch += 1
     if rank == 0:
-        print("digest", digest(model, optimizer), flush=True)
+        digest = hashlib.sha256()
+        for tensor in [torch.get_rng_state(), *state_of(model, optimizer)]:
+            digest.update(bytes(tensor.view(torch.uint8).tolist()))  # works without NumPy
+        print("digest", digest.hexdigest()[:16], flush=True)
     dist.barrier()  # otherwise a rank that ends early breaks the connections of the others
     dist.destroy_process_group()
 

@@ -153,7 +153,6 @@ class Observer:
             return self._store.wait(prefixes, after_revision=self._revision, timeout_ms=timeout_ms)
 
     def get(self, key: str) -> StoreEntry | None:
-        """Read one record of any kind."""
         (found,) = self._transact(Txn(success=(Get(key=key),))).reads
         return found[0] if found else None
 

@@ -31,7 +31,6 @@ if TYPE_CHECKING:  # they are optional, or slow to import
     from http.server import HTTPServer
 
     from opentelemetry.sdk.metrics import MeterProvider
-    from prometheus_client import CollectorRegistry
     from prometheus_client import Metric as MetricFamily
 
 log = logging.getLogger("lmres")
@@ -103,28 +102,38 @@ class AgentMetrics:
             self._server.shutdown()
             self._server.server_close()
 
-    # -- Prometheus ---------------------------------------------------------------------------------------------------
-
     def _serve(self) -> None:
         """Answer requests for ``/metrics`` in another thread, one after the other."""
         if not self._port:
             return
+        from http.server import HTTPServer
+
         try:
-            from prometheus_client import CollectorRegistry
+            from prometheus_client import CollectorRegistry, MetricsHandler
         except ImportError:
-            log.warning(
-                "observe.prometheus_port: there are no metrics, because prometheus-client is not installed. To have "
-                "them, run: pip install prometheus-client"
-            )
+            why = "prometheus-client is not installed. To have them, run: pip install prometheus-client"
+            log.warning("observe.prometheus_port: there are no metrics, because %s", why)
             return
         try:
             listener = listen_for_prometheus(self._address, self._port, self._ports)
         except OSError as error:
             log.warning("observe.prometheus_port: there are no metrics, because no port can be used: %s", error)
             return
-        registry = CollectorRegistry()
-        registry.register(self)
-        self._server = _server(listener, registry)
+
+        class ScrapeHandler(MetricsHandler):
+            timeout = CLIENT_S
+
+        class ScrapeServer(HTTPServer):
+            """It has one thread, so that many clients can not use up the memory of the agent."""
+
+            def handle_error(self, request: object, client: object) -> None:
+                log.debug("a request for metrics of %s has failed", client, exc_info=True)
+
+        ScrapeHandler.registry = CollectorRegistry()
+        ScrapeHandler.registry.register(self)
+        self._server = ScrapeServer(listener.getsockname()[:2], ScrapeHandler, bind_and_activate=False)
+        self._server.socket.close()
+        self._server.socket = listener
         threading.Thread(target=self._server.serve_forever, name="lmres-prometheus", daemon=True).start()
         port = listener.getsockname()[1]
         why = f" ({self._port} is taken)" if port != self._port else ""
@@ -143,8 +152,6 @@ class AgentMetrics:
                 found.add_metric((*common, *labels), value)
             if found.samples:
                 yield found
-
-    # -- OpenTelemetry ------------------------------------------------------------------------------------------------
 
     def _send(self) -> None:
         """Send the metrics from time to time, in a thread of the library. Its variables say where and how often."""
@@ -199,23 +206,3 @@ def listen_for_prometheus(address: str, port: int, ports: Ports) -> socket.socke
             if error.errno != errno.EADDRINUSE:
                 raise
     raise OSError(errno.EADDRINUSE, f"{port} and {first} to {last} are taken")
-
-
-def _server(listener: socket.socket, registry: CollectorRegistry) -> HTTPServer:
-    """Return a server with one thread, so that many clients can not use up the memory of the agent."""
-    from http.server import HTTPServer
-
-    from prometheus_client import MetricsHandler
-
-    class ScrapeHandler(MetricsHandler):
-        timeout = CLIENT_S
-
-    class ScrapeServer(HTTPServer):
-        def handle_error(self, request: object, client: object) -> None:
-            log.debug("a request for metrics of %s has failed", client, exc_info=True)
-
-    ScrapeHandler.registry = registry
-    server = ScrapeServer(listener.getsockname()[:2], ScrapeHandler, bind_and_activate=False)
-    server.socket.close()
-    server.socket = listener
-    return server

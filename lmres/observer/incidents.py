@@ -344,29 +344,26 @@ def _from_records(
     # Times are those of the first reporter's host. Clocks of other hosts can not be compared with it.
     boot = evidence[0][1].boot_id if evidence else ""
     start_ms = min((e.at_ms for _, e in evidence if e.boot_id == boot), default=0)
-    found = []
+    found: list[tuple[int, Observation]] = []
+
+    def add(revision: int, seen: Cause, reporter: str, weight: str, *, first: bool, at_s: float | None = None) -> None:
+        named = {"failure_class": seen.failure_class, "headline": seen.headline(), "node_id": seen.node_id}
+        fields = {**evidence_fields(seen, weight, reporter), **named, "rank": seen.rank, "first": first, "at_s": at_s}
+        found.append((revision, msgspec.convert(fields, Observation)))
+
     for stored, e in evidence:
         at_s = min(e.at_ms - start_ms, MAX_MS) / 1000 if boot and e.boot_id == boot else None
-        seen = _observation(e.cause, e.reporter, e.weight, first=e.cause == cause, at_s=at_s)
-        found.append((stored.created, seen))
+        add(stored.created, e.cause, e.reporter, e.weight, first=e.cause == cause, at_s=at_s)
     for node in plan.active if (plan := view.get(Plan, generation)) is not None else ():
         gone = view.get(Gone, node.node_id)
         revision = view.revision_of(Gone, node.node_id)
         if gone is not None and gone.incarnation == node.incarnation and revision <= until:
-            lost = view.gone_cause(gone)
             first = cause is not None and cause.rank is None and cause.incarnation == node.incarnation
-            found.append((revision, _observation(lost, gone.by, "primary", first=first)))
+            add(revision, view.gone_cause(gone), gone.by, "primary", first=first)
     if cause is not None and not any(o.first for _, o in found):
         # The record was overwritten, because the node came back and left again. The plan still has the cause.
-        found.append((until, _observation(cause, "", "primary", first=True)))
+        add(until, cause, "", "primary", first=True)
     observations = tuple(o for _, o in sorted(found, key=lambda item: item[0]))
     sights = ((r.node_id, worker) for r in view.by_node(HangReport, generation).values() for worker in r.workers)
     output = next((each.lines for each in view.by_node(LastOutput, generation).values()), ())
     return pending_incident(number, reason, observations, sights, output, replica)
-
-
-def _observation(cause: Cause, reporter: str, weight: str, *, first: bool, at_s: float | None = None) -> Observation:
-    """Return a cause as evidence, with the fields that it has in a ``fault_detected`` event."""
-    named = {"failure_class": cause.failure_class, "headline": cause.headline(), "node_id": cause.node_id}
-    fields = {**evidence_fields(cause, weight, reporter), **named, "rank": cause.rank, "first": first, "at_s": at_s}
-    return msgspec.convert(fields, Observation)

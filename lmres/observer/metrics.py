@@ -183,15 +183,17 @@ class Figures:
 
     def add_event(self, event: EventFields) -> None:
         """Count an event of this agent."""
+        known: str = event.get("failure_class", "")  # another version of this package may report others
+        failure_class = known if known in CLASSES else "unknown"
         match event["event"]:
             case "training_resumed":
                 self._steps.resume(event["generation"], event["step"])
             case "fault_detected":
-                self._count("lmres_faults_total", _known(event["failure_class"]), event["verdict"])
+                self._count("lmres_faults_total", failure_class, event["verdict"])
             case "plan_committed" if event.get("rehearsal") or event.get("rollback") or event.get("newcomers"):
                 self._requested.add(event["to_generation"])
             case "plan_committed" if event["action"] in ACTIONS:
-                failure_class = self._classes[event["to_generation"]] = _known(event["failure_class"])
+                self._classes[event["to_generation"]] = failure_class
                 self._count("lmres_recoveries_total", failure_class, event["action"])
             case "recovery_completed" if event["generation"] not in self._requested:
                 failure_class = self._classes.get(event["generation"], "unknown")
@@ -252,11 +254,6 @@ class Figures:
 
     def _count(self, name: str, *labels: str, by: float = 1.0) -> None:
         self._counts[name][labels] += by
-
-
-def _known(failure_class: str) -> str:
-    """Return the class, or ``unknown`` for one that another version of this package has reported."""
-    return failure_class if failure_class in CLASSES else "unknown"
 
 
 def _chosen(value: str, among: Iterable[str]) -> dict[tuple[str, ...], float]:

@@ -155,14 +155,14 @@ def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
         return f"nothing to do: {node_id} is {now}, neither drained nor quarantined"
     is_late = was_asked(group_view(view, group_of(view, node_id)))
     late = "; its replica was asked to leave already, and starts again" if is_late else ""
-    takes = "".join(
-        f"may be used again, and takes slot {slot}" for slot, heir in _heirs(view).items() if heir == node_id
-    )
+    slots = [slot for slot, heir in _heirs(view).items() if heir == node_id]
     return {
         "active": f"{node_id} keeps slot {role.slot} and is no longer drained{late}",
         "gone": f"{node_id} has left the run; it may join again when its agent is started",
         "dismissed": f"{node_id} may be used again, but its agent is ending: {role.reason}",
-    }.get(role.name, f"{node_id} {takes}" if takes else f"{node_id} is {now} again")
+    }.get(
+        role.name, f"{node_id} may be used again, and takes slot {slots[0]}" if slots else f"{node_id} is {now} again"
+    )
 
 
 def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopResult:

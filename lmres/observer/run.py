@@ -16,18 +16,7 @@ from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Deci
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
 from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run, was_asked
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import (
-    Done,
-    Epoch,
-    Finished,
-    Gone,
-    Lease,
-    Member,
-    Ready,
-    Recovered,
-    RunConfig,
-    Stepped,
-)
+from lmres.rendezvous.protocol.records import Done, Epoch, Gone, Lease, Member, Ready, Recovered, RunConfig, Stepped
 from lmres.rendezvous.protocol.view import View
 
 State = Literal["forming", "running", "recovering", "waiting_for_standby", "succeeded", "stopped", "failed"]
@@ -139,7 +128,7 @@ def run_state(view: View) -> RunState:
     if plan is not None and plan.action == "stop":
         return _ended(view, plan.exit_code, plan.reason)
     decision = next_decisions(view)[None]
-    if isinstance(decision, Finished):
+    if not isinstance(decision, Commit | Wait):
         return _ended(view, decision.exit_code, decision.reason)
     if isinstance(decision, Commit):
         return RunState(name="forming" if plan is None else "recovering", reason=decision.plan.reason)

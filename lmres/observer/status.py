@@ -212,7 +212,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     status = RunStatus(
         state=state.name,
         reason=state.reason,
-        advice=_advice(view, state, nodes) or _growth_advice(view, state, policy),
+        advice=_advice(view, state, nodes, policy),
         generation=view.generation,
         plan=plan,
         world_size=len(plan.active_map() if is_dynamic else plan.active) * size if plan and size else None,
@@ -261,7 +261,12 @@ def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[
     if is_running and policy is not None:
         is_resuming = status.generation > 1 and not status.replicas and not run.recoveries(view, status.generation)
         yield "the new workers have not made a step yet" * is_resuming
-        yield from _missing_state(status, policy) if Checkpointing.of(policy).enabled else ()
+        active = (
+            n for n in nodes if n.role == "active" and not n.unprotected and n.replica_state in (None, "training")
+        )
+        others = max(0, sum(r.state == "training" for r in status.replicas) - 1)
+        if Checkpointing.of(policy).enabled:
+            yield from _named([(n.node_id, lack) for n in active if (lack := _lack(n.state, others, policy))])
     absent = [r for r in status.replicas if r.state not in ("training", "finished")]
     yield from _named([(f"replica {r.replica}", f"does not train ({r.state.replace('_', ' ')})") for r in absent])
     if plan is not None and (lacking := growth.lacking(view, plan)):
@@ -283,21 +288,14 @@ def heartbeat_interval_s(view: View) -> float:
     return min(60_000, max(0, interval_ms)) / 1000
 
 
-def _missing_state(status: RunStatus, policy: Policy) -> list[str]:
-    """Return on which active nodes the state has too few copies. Each other replica that trains has one too."""
-    others, found = max(0, sum(r.state == "training" for r in status.replicas) - 1), []
-    for node in status.nodes:
-        if node.role != "active" or node.unprotected or node.replica_state not in (None, "training"):
-            continue
-        if node.state is None or node.state.safe_step is None:
-            found.append((node.node_id, "no step can be restored yet"))
-            continue
-        held, wanted = node.state.copies + others, max(node.state.copies_wanted + others, policy.checkpoint.replicas)
-        if held == 1:
-            found.append((node.node_id, "the state has only one copy in memory, which is lost with its host"))
-        elif held < wanted:
-            found.append((node.node_id, f"the state has {held} copies instead of {wanted}"))
-    return _named(found)
+def _lack(kept: VaultSummary | None, others: int, policy: Policy) -> str:
+    """Say if a node's state has too few copies. Each of the ``others``, the replicas that train, has one too."""
+    if kept is None or kept.safe_step is None:
+        return "no step can be restored yet"
+    held, wanted = kept.copies + others, max(kept.copies_wanted + others, policy.checkpoint.replicas)
+    if held == 1:
+        return "the state has only one copy in memory, which is lost with its host"
+    return f"the state has {held} copies instead of {wanted}" if held < wanted else ""
 
 
 def _troubles(node: NodeStatus, late_s: float) -> Iterator[str]:
@@ -395,10 +393,18 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
     )
 
 
-def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus]) -> str:
-    """Return how to bring the node that the run waits for and how long it waits, "" if no node is missing."""
-    joined, config = sum(n.role == "joined" for n in nodes), view.config
-    is_short = view.newest_plan() is None and config is not None and joined < config.min_nodes
+def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus], policy: Policy | None) -> str:
+    """Return how to bring the node that the run waits for, or whether and when a group that has shrunk grows again."""
+    joined, config, plan = sum(n.role == "joined" for n in nodes), view.config, view.newest_plan()
+    can_grow = state.name == "running" and policy is not None and policy.mode != "quorum"
+    if can_grow and plan is not None and policy is not None and (lacking := growth.lacking(view, plan)):
+        size = f"the group has {len(plan.active)} of {len(plan.active) + lacking} nodes"
+        if why := growth.obstacle(view, plan, policy.recovery, Checkpointing.of(policy)):
+            return f"{size}, and does not grow: {why}"
+        if growth.requested(view, plan) is not None:
+            return f"{size}; the workers pause at a step, so that it can grow"
+        return f"{size}; it grows when a healthy standby has waited at least {policy.recovery.grow_after_s:g} s"
+    is_short = plan is None and config is not None and joined < config.min_nodes
     if state.name != "waiting_for_standby" and not (state.name == "forming" and is_short):
         return ""
     limit_s = min((m.join_timeout_s for m in view.live_members() if m.join_timeout_s > 0), default=None)
@@ -406,21 +412,6 @@ def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus]) -> str:
     held = [f", or: lmres readmit {n.node_id}" for n in nodes if n.taken_out and n.role != "gone"]
     bring = f"run the same torchrun command on another host{''.join(held[:1])}"
     return f"to bring a node, {bring}; the run ends if none joins within {limit}"
-
-
-def _growth_advice(view: View, state: RunState, policy: Policy | None) -> str:
-    """Return whether and when a group that has shrunk grows again, "" for any other."""
-    plan = view.newest_plan()
-    if plan is None or policy is None or policy.mode == "quorum" or state.name != "running":
-        return ""
-    if not (lacking := growth.lacking(view, plan)):
-        return ""
-    size = f"the group has {len(plan.active)} of {len(plan.active) + lacking} nodes"
-    if why := growth.obstacle(view, plan, policy.recovery, Checkpointing.of(policy)):
-        return f"{size}, and does not grow: {why}"
-    if growth.requested(view, plan) is not None:
-        return f"{size}; the workers pause at a step, so that it can grow"
-    return f"{size}; it grows when a healthy standby has waited at least {policy.recovery.grow_after_s:g} s"
 
 
 def _unprotected(nodes: Sequence[NodeStatus]) -> list[str]:

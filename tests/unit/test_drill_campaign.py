@@ -10,10 +10,18 @@ import pytest
 
 from lmres.cli.drill import totals, without_waiting
 from lmres.cli.main import main
-from lmres.drill.campaign import SHIPPED, FaultLine, RandomFaults, load_campaign
+from lmres.drill.campaign import (
+    LEAST_GAP_S,
+    SHIPPED,
+    FaultLine,
+    RandomFaults,
+    due_faults,
+    load_campaign,
+    random_faults,
+    replayed,
+)
 from lmres.drill.conduct import DrillResult, policy_of
 from lmres.drill.faults import KINDS
-from lmres.drill.schedule import LEAST_GAP_S, due_faults, random_faults, replayed
 from lmres.drill.score import Planted, Rules, StepSeen, score
 from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from lmres.drill.campaign import replayed_kind
 from lmres.drill.outages import DAYS, SERVERS, TracedFault, length_days
-from lmres.drill.schedule import replayed_kind
 from lmres.drill.trace import COLUMNS, parse_trace, read_trace
 from lmres.errors import ConfigError
 

@@ -112,7 +112,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "policy": lambda: launch.check_policy(arguments.policy),
             "frameworks": launch.check_frameworks,
             "trials": lambda: _trials(policy, arguments.trial_limit),  # before any check starts a thread
-            "endpoint": lambda: host.check_endpoint(endpoint, lambda: store_answers(arguments)),
+            "endpoint": lambda: host.check_endpoint(endpoint, lambda: store is not None and store_answers(store)),
             "secret": lambda: launch.check_secret(given_conf(arguments, os.environ).get("secret_file"), endpoint),
             "etcd": lambda: check_compaction(store),
             "host_name": lambda: host.check_host_name(is_needed=not launch.is_one_host(endpoint)),

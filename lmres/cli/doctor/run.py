@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import argparse
 import socket
 import statistics
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
-from typing import Literal
 
 from lmres.cli.doctor.finding import CheckResult
-from lmres.cli.run_selection import select_run
 from lmres.cli.text import clean, size_text
 from lmres.errors import ConfigError, StoreDenied, StoreError
 from lmres.gemini.protocol.budget import NO_MEMORY_FOR
@@ -64,14 +61,12 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
     return findings
 
 
-def store_answers(arguments: argparse.Namespace) -> bool:
+def store_answers(run: RunAddress) -> bool:
     """Return whether a store of lmres answers at the endpoint, whatever runs it has."""
-    try:
-        with Observer(select_run(arguments)) as observer:
-            observer.get(observer.keys.of(RunConfig))
-    except (NoSuchRun, ConfigError):
-        return False
-    return True
+    with suppress(NoSuchRun, ConfigError), Observer(run) as observer:
+        observer.get(observer.keys.of(RunConfig))
+        return True
+    return False
 
 
 def check_compaction(run: RunAddress | None) -> CheckResult:
@@ -174,8 +169,8 @@ def check_budgets(states: Mapping[str, VaultSummary]) -> CheckResult:
     for lacks, text in NO_MEMORY_FOR.items():
         nodes = [node_id for node_id, state in known.items() if state.lacks == lacks]
         if nodes:
-            status: Literal["fail", "warn"] = "fail" if lacks == "state" else "warn"
-            return CheckResult(status, f"{clean(listed(nodes))}: {text}", clean(known[nodes[0]].shortage))
+            found = f"{clean(listed(nodes))}: {text}"
+            return CheckResult("fail" if lacks == "state" else "warn", found, clean(known[nodes[0]].shortage))
     most = max(known.values(), key=lambda state: state.memory_bytes)
     used = f"{size_text(most.memory_bytes)} of {size_text(most.memory_limit_bytes)}"
     return CheckResult("ok", f"everything fits into {counted(len(known), 'vault')}; the largest uses {used}")

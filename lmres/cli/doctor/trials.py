@@ -21,6 +21,7 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -64,15 +65,14 @@ def run_trials(directory: str | None, limit_s: float = LIMIT_S) -> dict[str, Che
             cluster: Cluster = stack.enter_context(Cluster(folder / kind))
             return cluster.run("doctor", [sys.executable, "-m", probes.__name__, kind, argument]), _judge_probe
 
-        def agent(mode: str, judge: Judge) -> tuple[Node, Judge]:
+        def agent(mode: str) -> tuple[Node, Judge]:
             program = (str(shutil.copy(PROGRAM, folder / f"{mode}.py")), mode)  # files of lmres are not the user's
             policy = POLICY.format(mode=mode)
             cluster = ForkedCluster(folder / mode, "1", max_restarts=0, policy=policy, env=ENVIRONMENT, program=program)
             stack.enter_context(cluster)
-            return cluster.start("doctor", args={"--local-addr": "127.0.0.1"}), judge
+            return cluster.start("doctor", args={"--local-addr": "127.0.0.1"}), partial(_judge_agent, mode)
 
-        trials = {"vault": probe("vault", name)}
-        trials |= {"capture": agent("restart", _judge_capture), "quorum": agent("quorum", _judge_quorum)}
+        trials = {"vault": probe("vault", name), "capture": agent("restart"), "quorum": agent("quorum")}
         if directory is not None:
             trials["directory"] = probe("directory", directory)
         end_s = time.monotonic() + limit_s
@@ -82,7 +82,6 @@ def run_trials(directory: str | None, limit_s: float = LIMIT_S) -> dict[str, Che
 
 
 def _result(check: str, node: Node, judge: Judge, end_s: float, limit_s: float) -> CheckResult:
-    """Wait for the result of a trial."""
     while True:
         code = node.process.poll()  # before it is judged: it may end just after its result
         found = judge(node)
@@ -108,28 +107,21 @@ def _judge_probe(node: Node) -> CheckResult | None:
     return None if said is None else msgspec.json.decode(said.removeprefix(probes.RESULT), type=CheckResult)
 
 
-def _judge_capture(node: Node) -> CheckResult | str | None:
-    for event in node.events("checkpoint_captured"):
-        return CheckResult("ok", f"an agent attached to a worker, and its vault got the state of step {event['step']}")
-    lost = (e["reason"] for e in node.events("protection_off") if "checkpoint" in e["parts"])
-    return _fault(node) or next((f"the state is not captured: {reason}" for reason in lost), None)
-
-
-def _judge_quorum(node: Node) -> CheckResult | str | None:
-    if node.events("training_resumed"):
+def _judge_agent(mode: str, node: Node) -> CheckResult | str | None:
+    if mode == "quorum" and node.events("training_resumed"):
         return CheckResult("ok", "an unchanged DDP program made a step in a quorum group of one replica")
-    return _fault(node)
-
-
-def _fault(node: Node) -> str | None:
-    return next((f"the worker failed: {event['detail']}" for event in node.events("fault_detected")), None)
-
-
-# -- agents as forks of this process -----------------------------------------------------------------------------------
+    faults = [f"the worker failed: {event['detail']}" for event in node.events("fault_detected")]
+    if mode == "restart":
+        for event in node.events("checkpoint_captured"):
+            found = f"an agent attached to a worker, and its vault got the state of step {event['step']}"
+            return CheckResult("ok", found)
+        lost = (e["reason"] for e in node.events("protection_off") if "checkpoint" in e["parts"])
+        faults += [f"the state is not captured: {reason}" for reason in lost]
+    return next(iter(faults), None)
 
 
 class ForkedCluster(Cluster):
-    """Each command must be ``python -m MODULE ...``. This process must have no other threads."""
+    """Forks this process, which must have no other threads. Each command must be ``python -m MODULE ...``."""
 
     def spawn(self, command: list[str], env: dict[str, str], output: int) -> AgentProcess:
         sys.stdout.flush()

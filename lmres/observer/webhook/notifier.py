@@ -78,12 +78,9 @@ class WebhookNotifier:
     def settle(self) -> None:
         settled = threading.Event()
 
-        def claim_all() -> None:
-            self._advance(everything=False)
-            settled.set()
-
         if not self._over.is_set():
-            self._put(claim_all)
+            self._put(partial(self._advance, everything=False))
+            self._put(settled.set)
             settled.wait(SETTLE_S)
 
     def close(self) -> None:

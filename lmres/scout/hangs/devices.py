@@ -48,7 +48,12 @@ class DeviceGraph:
         self._graph = graph
         self.states = {n: device_state(r) for n, r in graph.ranks.items()}
         self.ranks = {n: self._with_device_quiet(r) for n, r in graph.ranks.items()}
-        self._started = {g.name: {n: self._started_in(g, n) for n in g.entered} for g in graph.groups}
+        self._started = {g.name: dict(g.entered) for g in graph.groups}
+        """By group, how many operations each member has started at least."""
+        for group in graph.groups:
+            for n, seen in group.observations.items():
+                if seen.started is not None and self.states[n] != "idle":
+                    self._started[group.name][n] = seen.started
         self._most = {name: max(started.values(), default=0) for name, started in self._started.items()}
         self._least = {name: sorted((s, n) for n, s in started.items())[:2] for name, started in self._started.items()}
         self.free = [r for r in self.ranks.values() if not self._may_wait(r)]
@@ -61,13 +66,6 @@ class DeviceGraph:
         # The poller notices a stall a moment after the host does. That moment must not cost another timeout.
         quiet_ms = max(seen.device.quiet_ms, min(seen.quiet_ms, 2 * seen.device.quiet_ms))
         return replace(rank, observation=replace(seen, quiet_ms=quiet_ms))
-
-    def _started_in(self, group: GroupProgress, rank: int) -> int:
-        """Return how many operations of the group the rank has started at least."""
-        seen = group.observations.get(rank)
-        if seen is None or seen.started is None or self.states[rank] == "idle":
-            return group.entered[rank]
-        return seen.started
 
     def _at_most(self, group: GroupProgress, rank: int) -> int:
         return group.entered[rank] if self.states[rank] == "unknown" else self._started[group.name][rank]

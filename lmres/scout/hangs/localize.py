@@ -372,10 +372,8 @@ def _waiting_roots(graph: WaitGraph) -> Localized | None:
     if outside:
         words += "".join(f"; {activity_text(r)}" for r in outside[:MAX_NAMED])
         return _hang("inconclusive", outside, f"{words}{silent_nodes_text(graph)}", excused=_excused(graph, outside))
-    if graph.silent_nodes:
-        return _hang("inconclusive", _unheard_suspects(graph), f"{words}{silent_nodes_text(graph)}")
-    words = f"{words}, where all have entered the same operation and none has completed it: {_NO_SUSPECT}"
-    return _hang("inconclusive", [], words, is_network=True)
+    detail = f"{words}, where all have entered the same operation and none has completed it: {_NO_SUSPECT}"
+    return _silent_nodes(graph, words) or _hang("inconclusive", [], detail, is_network=True)
 
 
 def _cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
@@ -438,11 +436,12 @@ def _holding_up_replicas(graph: WaitGraph) -> Localized | None:
     return _hang("attributed", stuck, "; ".join(map(activity_text, stuck[:MAX_NAMED]))) if stuck else None
 
 
-def _silent_nodes(graph: WaitGraph) -> Localized | None:
+def _silent_nodes(graph: WaitGraph, words: str = "") -> Localized | None:
     if not graph.silent_nodes:
         return None
-    words = f"the other ranks wait, {quiet_text(graph)}{silent_nodes_text(graph)}"
-    return _hang("inconclusive", _unheard_suspects(graph), words)
+    suspects = [Suspect(node_id=node_id, rank=rank) for rank, node_id in graph.unheard.items()]
+    words = words or f"the other ranks wait, {quiet_text(graph)}"
+    return _hang("inconclusive", suspects, words + silent_nodes_text(graph))
 
 
 def _none_returns(graph: WaitGraph) -> Localized | None:
@@ -485,9 +484,6 @@ def _quiet_ranks(graph: WaitGraph) -> Localized:
     return _hang("inconclusive", [], "; ".join([quiet_text(graph), *words]))
 
 
-# -- words ------------------------------------------------------------------------------------------------------------
-
-
 def _hang(
     verdict: _Verdict, ranks: Iterable[Rank | Suspect], detail: str, *, excused: bool = False, is_network: bool = False
 ) -> Localized:
@@ -500,7 +496,3 @@ def _hang(
 
 def _bounded(text: str) -> str:
     return text if len(text) <= MAX_DETAIL else text[: MAX_DETAIL - 1] + "…"
-
-
-def _unheard_suspects(graph: WaitGraph) -> list[Suspect]:
-    return [Suspect(node_id=node_id, rank=rank) for rank, node_id in sorted(graph.unheard.items())]

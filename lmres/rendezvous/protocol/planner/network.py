@@ -28,12 +28,13 @@ def is_at_fault(view: View, newest: Plan, first: blame.FaultWitness | None, stre
     """Return whether the network explains this cause. A rank that has ended or is stuck breaks connections too."""
     if first is None or first.is_network:
         return first is not None
-    if is_outside(first.cause) and first.weight == "primary":
+    is_of_server = is_outside(first.cause)
+    if is_of_server and first.weight == "primary":
         return True
     if newest.fallback.hands_off and streak.count > 1:
         return False  # the workers are not watched now, but the same failure was the program's when they were
     error = first.cause.exception
-    if error is not None and error.type_name in OWN_CONNECTION_TYPES and not is_outside(first.cause):
+    if error is not None and error.type_name in OWN_CONNECTION_TYPES and not is_of_server:
         return False
     is_broken = first.weight == "secondary" and first.cause.failure_class == "unknown"
     return is_broken and not view.by_node(Done, newest.generation) and not hang_reports.is_held_up(view, newest)

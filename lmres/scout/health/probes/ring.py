@@ -6,18 +6,28 @@ records too, so the check opens no port of its own. Each try is a process (``pai
 
 from __future__ import annotations
 
+import contextlib
+import gc
+import json
 import logging
+import os
+import signal
+import socket
+import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
+
+import psutil
+import torch
 
 from lmres.scout.device_errors import source_of
 from lmres.scout.health import rdma
 from lmres.scout.health.pairs import PairCheck, PairResult, fault_of, is_suspect, partners_of
-from lmres.scout.health.probes import readers
-from lmres.scout.health.probes.pair_start import has_gpus, started
+from lmres.scout.health.probes import pair_process, readers
 from lmres.scout.health.probes.run import CheckedHost
 from lmres.scout.health.rules import one_line
 
@@ -28,6 +38,8 @@ GPU_TRY_S = 90.0
 """A new interpreter imports torch, and creates a context and a communicator for each GPU."""
 ROUNDS = 3
 _POLL_S = 0.01
+_END_S = 5.0
+_GPU_DRIVERS = (Path("/dev/nvidiactl"), Path("/dev/kfd"))
 
 
 class _Cancelled(Exception):
@@ -73,8 +85,6 @@ class RingCheck:
         self._cancelled.set()
         if self._thread.is_alive():
             self._thread.join(wait_s)
-
-    # -- the thread ---------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
@@ -169,3 +179,90 @@ class RingCheck:
 
 def _limit_s(devices: int) -> float:
     return GPU_TRY_S if devices else TRY_S
+
+
+# -- the process of one try -------------------------------------------------------------------------------------------
+
+
+def has_gpus() -> bool:
+    """Return whether torch could use a GPU here. Asking torch would start the driver in this process."""
+    return bool(torch.version.cuda or torch.version.hip) and any(path.exists() for path in _GPU_DRIVERS)
+
+
+class Messages:
+    """The parent's end of the socket. The end of the process reads as an error."""
+
+    def __init__(self, channel: socket.socket) -> None:
+        self._channel, self._rest = channel, b""
+
+    def send(self, message: Mapping[str, object]) -> None:
+        with contextlib.suppress(ConnectionError):  # ``read`` reports it
+            self._channel.sendall(json.dumps(message).encode() + b"\n")
+
+    def read(self) -> list[dict[str, Any]]:
+        try:
+            data = self._channel.recv(1 << 16, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            return []
+        except ConnectionError:
+            data = b""
+        *lines, self._rest = (self._rest + data).split(b"\n")
+        return [json.loads(line) for line in lines] if data else [{"error": "the process of the check has crashed"}]
+
+
+@contextlib.contextmanager
+def started(host: CheckedHost, rank: int | None, devices: int) -> Iterator[Messages]:
+    """Start a try. Without GPUs it is a fork, which has torch already, so a host that trains hardly notices it."""
+    environ = {} if devices else _gloo_interface(host.address())
+    task = {"rank": rank, "devices": devices, "environ": environ}
+    ours, theirs = socket.socketpair()
+    with ours:
+        with theirs:
+            if devices:
+                command = [sys.executable, "-m", pair_process.__name__, json.dumps(task)]
+                actions: list[Any] = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)]
+                actions += [(os.POSIX_SPAWN_OPEN, fd, os.devnull, os.O_WRONLY, 0) for fd in (1, 2)]
+                blocked = signal.valid_signals()
+                pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=actions, setsigmask=blocked)
+            else:
+                pid = _fork(theirs, task)
+        process = psutil.Process(pid)
+        try:
+            host.on_spawn(pid)
+            yield Messages(ours)
+        finally:
+            with contextlib.suppress(psutil.Error):  # a process may be stuck in a driver
+                process.kill()
+                process.wait(_END_S)
+            host.on_gone(pid)
+
+
+def _fork(channel: socket.socket, task: Mapping[str, object]) -> int:
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # the agent's handlers are not the child's
+    pid = -1
+    try:
+        if pid := os.fork():
+            return pid
+    finally:
+        if pid:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    try:
+        gc.disable()  # the agent's objects would close descriptors that are in use again
+        os.dup2(channel.fileno(), 0)
+        for fd in (1, 2):
+            os.dup2(os.open(os.devnull, os.O_WRONLY), fd)
+        os.closerange(3, os.sysconf("SC_OPEN_MAX"))  # or other hosts would not notice the end of the agent
+        pair_process.serve(socket.socket(fileno=0), task)
+    finally:
+        os._exit(0)
+
+
+def _gloo_interface(address: str) -> dict[str, str]:
+    """Return the variable that leads gloo over the network of the program, or else over that of the agents."""
+    wanted = os.environ.get("NCCL_SOCKET_IFNAME", "") if has_gpus() else ""
+    if os.environ.get("GLOO_SOCKET_IFNAME") and not wanted:
+        return {}
+    known = [(name, each) for name, each in readers.interface_addresses() if name != "lo" or each == address]
+    names = [name for name, each in known if each == address and rdma.is_selected(wanted, name)]
+    names += [name for name, _ in known if wanted and rdma.is_selected(wanted, name)]
+    return {"GLOO_SOCKET_IFNAME": names[0]} if names else {}

@@ -75,7 +75,8 @@ class Checks:
             slow.ask()
         readings = [_guarded(kernel_log.CHECK, self._read_log)]
         if "memory" in self._checks:
-            readings.append(_guarded("memory", self._read_memory))
+            is_busy = self._host.is_busy
+            readings.append(_guarded("memory", lambda: rules.memory_reading(readers.read_memory(), is_busy=is_busy())))
         readings += self.rates()
         end_s = time.monotonic() + wait_s
         answers = [slow.answer(max(0.0, end_s - time.monotonic())) for slow in self._slow]
@@ -95,11 +96,6 @@ class Checks:
         self.stop()
         if self._log is not None:
             self._log.close()
-
-    # -- the checks ---------------------------------------------------------------------------------------------------
-
-    def _read_memory(self) -> Reading:
-        return rules.memory_reading(readers.read_memory(), is_busy=self._host.is_busy())
 
     def _read_clock(self) -> Reading:
         before, self._clock = self._clock, readers.read_clock()
