@@ -6,11 +6,11 @@ import argparse
 import contextlib
 
 from lmres.cli.command import CommandOutput, between
-from lmres.cli.live import LiveRun
 from lmres.cli.requests import reason_or_command
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.dashboard.server import Dashboard
 from lmres.observer.client import Observer
+from lmres.observer.following import LiveRun
 from lmres.observer.requests import HoldResult, Kind, hold_node
 
 HELP = "show a live view of a run as a web page on this host"

@@ -156,7 +156,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         "faults": [asdict(burst) for burst in result.bursts],
         "degraded": result.degraded,
         "digest": result.digest,
-        "effective": None if effective is None else {**asdict(effective), "fraction": effective.fraction},
+        "effective": None if effective is None else asdict(effective),
         "folder": str(folder) if keep else None,
     }
     text = render(result, effective, width=columns())

@@ -19,10 +19,10 @@ import msgspec
 from lmres.cli import status as words
 from lmres.cli.command import CommandOutput
 from lmres.cli.incidents import level_cells
-from lmres.cli.live import LiveRun
 from lmres.cli.run_selection import select_run
 from lmres.cli.text import clock_text, cut, dashed, table, wrap
 from lmres.errors import ConfigError
+from lmres.observer.following import LiveRun
 from lmres.observer.history import StepHistory
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView

@@ -20,16 +20,12 @@ def _part(name: str) -> str:
     return files(__package__).joinpath(name).read_text(encoding="utf-8")
 
 
-def _digest(text: str) -> str:
-    return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
-
-
 def content_policy() -> str:
     """Return the Content-Security-Policy of the page."""
-    return (
-        f"default-src 'none'; script-src {_digest(_part('page.js'))}; style-src {_digest(_part('page.css'))}; "
-        "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'"
-    )
+    digests = (hashlib.sha256(_part(name).encode()).digest() for name in ("page.js", "page.css"))
+    script, style = (base64.b64encode(digest).decode() for digest in digests)
+    own = f"default-src 'none'; script-src 'sha256-{script}'; style-src 'sha256-{style}'"
+    return f"{own}; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'"
 
 
 def build_page(title: str, data: object = None) -> str:

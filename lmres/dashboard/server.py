@@ -24,14 +24,13 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from socketserver import TCPServer
-from typing import Literal, Protocol
+from typing import Literal
 
 import msgspec
 
 from lmres.dashboard.page import build_page, content_policy
 from lmres.errors import ConfigError, LmresError
-from lmres.observer.incidents import Incident
-from lmres.observer.live import LiveView
+from lmres.observer.following import LiveRun
 from lmres.observer.requests import HoldResult, Kind
 
 TOKEN_HEADER = "X-Lmres-Token"
@@ -40,16 +39,6 @@ MAX_CONNECTIONS = 100
 TIMEOUT_S = 10.0
 _Request = socket.socket | tuple[bytes, socket.socket]
 """A connection, as ``socketserver`` declares it."""
-
-
-class Followed(Protocol):
-    """The run that is shown."""
-
-    @property
-    def view(self) -> LiveView: ...
-
-    @property
-    def incidents(self) -> tuple[Incident, ...]: ...
 
 
 class HoldRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -84,9 +73,7 @@ class Dashboard(ThreadingHTTPServer):
     Raises ConfigError if it can not listen there.
     """
 
-    def __init__(
-        self, host: str, port: int, run: Followed, hold: Callable[[str, Kind, str | None], HoldResult]
-    ) -> None:
+    def __init__(self, host: str, port: int, run: LiveRun, hold: Callable[[str, Kind, str | None], HoldResult]) -> None:
         self.run, self.hold = run, hold
         self.token = secrets.token_urlsafe(24)
         self._free = threading.BoundedSemaphore(MAX_CONNECTIONS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import random
+import shlex
 import shutil
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -14,7 +15,7 @@ from pathlib import Path
 from lmres.drill.campaign import Campaign, Due
 from lmres.drill.cluster import C10D, Cluster, ClusterError, wait_until
 from lmres.drill.faults import KINDS
-from lmres.drill.nodes import START_S, DrillNodes, RunFailed, health_command, replace_text
+from lmres.drill.nodes import START_S, DrillNodes, RunFailed, replace_text
 from lmres.drill.score import LEAST_VOTERS, BurstScore, Planted, Rules, StepSeen, score, step_problems
 from lmres.errors import LmresError
 from lmres.observer.client import Observer, RunAddress
@@ -64,7 +65,9 @@ def policy_of(campaign: Campaign, folder: Path) -> Policy:
     detection, checkpoint = campaign.policy.detection, campaign.policy.checkpoint
     if (directory := checkpoint.durable.directory) is not None and "://" not in directory and directory[0] != "~":
         checkpoint = replace(checkpoint, durable=replace(checkpoint.durable, directory=str(folder / directory)))
-    health = replace(detection.health, command=health_command(folder, detection.health.command))
+    sick = f"{shlex.quote(str(folder))}/unhealthy-$LMRES_NODE_ID"
+    command, own = f"if test -e {sick}; then cat {sick}; exit 1; fi", detection.health.command
+    health = replace(detection.health, command=command if own is None else f"{command}; {own}")
     observe = replace(campaign.policy.observe, webhook=None)  # planted faults must not alarm a person on call
     return replace(campaign.policy, checkpoint=checkpoint, detection=replace(detection, health=health), observe=observe)
 

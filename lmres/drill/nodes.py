@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import random
-import shlex
 import signal
 import time
 from dataclasses import dataclass, field
@@ -38,13 +37,6 @@ _HELPERS = {"kill_vault": "lmres.gemini.vault.main", "kill_guardian": "guardian_
 
 class RunFailed(ClusterError):
     """The run has ended or makes no progress, although it could recover from every fault."""
-
-
-def health_command(folder: Path, own: str | None) -> str:
-    """Return a health command that fails on the nodes that the drill makes unhealthy. ``own``: that of the policy."""
-    sick = f"{shlex.quote(str(folder))}/unhealthy-$LMRES_NODE_ID"
-    command = f"if test -e {sick}; then cat {sick}; exit 1; fi"
-    return command if own is None else f"{command}; {own}"
 
 
 @dataclass(slots=True, kw_only=True)

@@ -242,16 +242,13 @@ def _pause(start: EventFields, begun: Mapping[int, float], steps: list[StepSeen]
     return start["time"] - made[-1].at_s, max(0, max(step.number for step in made) - start["step"] + 1)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Effectiveness:
     """Which part of its time a run would train, if faults came at this rate and cost as much as here."""
 
     faults_per_day: float
     lost_s_per_fault: float
-
-    @property
-    def fraction(self) -> float:
-        return max(0.0, 1 - self.faults_per_day * self.lost_s_per_fault / 86_400)
+    fraction: float
 
 
 def effectiveness(
@@ -263,7 +260,8 @@ def effectiveness(
     lost = [(s.pause_s or 0.0) + s.steps_lost * step_s for s in scores]
     if not lost:
         return None
-    return Effectiveness(faults_per_day=faults_per_day, lost_s_per_fault=sum(lost) / len(lost))
+    mean_s = sum(lost) / len(lost)
+    return Effectiveness(faults_per_day, mean_s, fraction=max(0.0, 1 - faults_per_day * mean_s / 86_400))
 
 
 def step_problems(steps: Sequence[StepSeen], planted: Iterable[Planted], ranks: int) -> Iterator[str]:

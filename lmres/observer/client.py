@@ -238,20 +238,14 @@ class Observer:
 
 
 def watch_heartbeats(
-    read: Callable[[], dict[str, LeaseEntry]],
-    *,
-    nodes: Collection[str],
-    interval_s: float,
-    clock: Callable[[], float] = time.monotonic,
-    sleep: Callable[[float], None] = time.sleep,
+    read: Callable[[], dict[str, LeaseEntry]], nodes: Collection[str], interval_s: float
 ) -> dict[str, LeaseAge]:
     """Measure the age of each node's heartbeat by watching the leases, until every node has sent one."""
-    start = clock()
-    heartbeats = Heartbeats()
-    heartbeats.observe(read(), start)
-    limit_s = min(MAX_WATCH_S, max(MIN_WATCH_S, INTERVALS * interval_s))
-    pause_s = min(0.5, max(0.02, interval_s / 5))
-    while not all(age.moved for age in heartbeats.ages(nodes, clock()).values()) and clock() - start < limit_s:
-        sleep(pause_s)
-        heartbeats.observe(read(), clock(), time.time())
-    return heartbeats.ages(nodes, clock())
+    heartbeats, now_s = Heartbeats(), time.monotonic()
+    heartbeats.observe(read(), now_s)
+    end_s = now_s + min(MAX_WATCH_S, max(MIN_WATCH_S, INTERVALS * interval_s))
+    while not all(age.moved for age in heartbeats.ages(nodes, now_s).values()) and now_s < end_s:
+        time.sleep(min(0.5, max(0.02, interval_s / 5)))
+        leases, now_s = read(), time.monotonic()
+        heartbeats.observe(leases, now_s, time.time())
+    return heartbeats.ages(nodes, now_s)

@@ -7,7 +7,6 @@ A request is a record in the store, and the agents act on it. The answer also sa
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
@@ -195,23 +194,17 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
     )
 
 
-def wait_for_end(
-    observer: Observer,
-    timeout_s: float,
-    *,
-    clock: Callable[[], float] = time.monotonic,
-    sleep: Callable[[float], None] = time.sleep,
-) -> float:
+def wait_for_end(observer: Observer, timeout_s: float) -> float:
     """Wait until the last agent has left, and with it the store. Returns the seconds waited. Raises NotEnded."""
-    start = clock()
+    start = time.monotonic()
     while True:
         try:
             left = [m.node_id for m in observer.read().view.live_members()]
         except NoSuchRun:
             left = []
-        waited = clock() - start
+        waited = time.monotonic() - start
         if not left:
             return waited
         if waited >= timeout_s:
             raise NotEnded(f"the run has not ended within {timeout_s:g} s; agents still running: {listed(left)}")
-        sleep(min(0.25, timeout_s - waited))
+        time.sleep(min(0.25, timeout_s - waited))

@@ -13,8 +13,10 @@ The first cause is the finding with the strongest weight; among equal weights, t
 
 from __future__ import annotations
 
+import errno
 import re
 import signal
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -60,6 +62,25 @@ DESYNC_TYPE = "CollectiveDesync"
 """A worker has found that its collectives differ from those of other replicas. With ``NO_MAJORITY`` theirs may be the
 wrong ones."""
 NO_MAJORITY = "there is no majority"
+_NUMBERS = "|".join(
+    str(getattr(errno, f"E{name}"))
+    for name in (
+        *("IO", "STALE", "REMOTEIO", "SHUTDOWN", "NOTCONN", "NOSPC", "DQUOT", "TIMEDOUT"),
+        *("HOSTDOWN", "HOSTUNREACH", "NETDOWN", "NETUNREACH", "CONNREFUSED", "CONNRESET", "CONNABORTED"),
+    )
+)
+_TYPES = (
+    r"\w*Connect(ion|or)?(Refused|Reset|Aborted|Closed|Timeout)?Error|(Read|Connect|Server)Timeout(Error)?|gaierror"
+    r"|RemoteDisconnected|ServerDisconnectedError|IncompleteRead(Error)?|ChunkedEncodingError|SSLEOFError"
+    r"|(Remote)?ProtocolError|ClientPayloadError|ServiceUnavailable(Error)?"
+)
+_STATUS = r"(408|429|50[0234])"
+_OUTAGE = re.compile(
+    rf"\b({_TYPES})[:(]|\[Errno ({_NUMBERS}|-3)\]|(TimeoutError|timeout|URLError): .*timed out"
+    rf"|(?i:\b(http|status|server error)\w*\b[^\d\n]{{0,16}}){_STATUS}\b|\b{_STATUS} (Server|Client) Error"
+    r"|Service Unavailable|Bad Gateway|Gateway Time-?out|Too Many Requests|StatusCode\.UNAVAILABLE"
+    rf"|An error occurred \(({_STATUS}|SlowDown|ServiceUnavailable|InternalError|RequestTimeout)\)"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,6 +122,17 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
     if distributed and _CONNECTION.search(message):
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)
     return FaultFinding(failure_class="user_exception", weight="primary", detail=detail)
+
+
+def is_outage(type_name: str, message: str, last_lines: Sequence[str] = ()) -> bool:
+    """Return whether something outside of the run is out of order: a connection, a server, a file system.
+
+    Libraries wrap such errors in their own, and a data loader quotes those of its workers. So the text decides. The
+    errors of torch's groups and of lmres do not count, nor do the pipes to a process of the program.
+    """
+    if type_name.startswith(("torch.", "lmres.")) or any("/multiprocessing/" in line for line in last_lines):
+        return False
+    return _OUTAGE.search(f"{type_name}: {message}") is not None
 
 
 def was_closed_by_peer(message: str) -> bool:

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -146,7 +147,11 @@ def test_the_interpreter_of_a_script(head: str, want: str | None, tmp_path: Path
     ],
 )
 def test_the_host_name_as_peers_see_it(addresses: list[str], canonical: str, status: str) -> None:
-    finding = host.check_host_name(hostname="host", canonical=canonical, lookup=lambda name: addresses)
+    with (
+        patch("socket.getfqdn", return_value=canonical),
+        patch.object(host.network, "system_lookup", return_value=addresses),
+    ):
+        finding = host.check_host_name()
     assert finding.status == status
     assert (finding.status == "ok") or "--local-addr" in finding.advice
 

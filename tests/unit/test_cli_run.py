@@ -7,6 +7,8 @@ import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -318,7 +320,8 @@ def test_heartbeats_are_watched_until_all_have_moved() -> None:
         return {"a": LeaseEntry(lease=None, revision=1 + int(now / 0.5)), "b": LeaseEntry(lease=None, revision=1)}
 
     def watch(*nodes: str) -> dict[str, LeaseAge]:
-        return watch_heartbeats(read, nodes=nodes, interval_s=0.5, clock=lambda: now, sleep=sleep)
+        with patch("lmres.observer.client.time", SimpleNamespace(monotonic=lambda: now, sleep=sleep, time=float)):
+            return watch_heartbeats(read, nodes, interval_s=0.5)
 
     assert watch("a")["a"] == LeaseAge(moved=True, age_s=0.0) and now == pytest.approx(0.5)
     both = watch("a", "b")
@@ -609,7 +612,7 @@ def test_reasons_are_one_line() -> None:
 # -- stop -------------------------------------------------------------------------------------------------------------
 
 
-def test_stop_is_idempotent_and_waits_for_the_last_agent() -> None:
+def test_stop_is_idempotent_and_waits_for_the_last_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     run = Run("a", "b")
     value = stop_run(run.observer, "enough")
     assert value.changed and value.agents == ("a", "b") and not value.over
@@ -627,9 +630,10 @@ def test_stop_is_idempotent_and_waits_for_the_last_agent() -> None:
             run.put(KEYS.of(Gone, node), Gone(node_id=node, incarnation=f"{node}1", how="left", reason="", by=node))
 
     assert NotEnded.exit_code == 1
+    monkeypatch.setattr("lmres.observer.requests.time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
     with pytest.raises(NotEnded, match=r"running.*a, b"):
-        wait_for_end(run.observer, 0.9, clock=lambda: now, sleep=sleep)
-    assert wait_for_end(run.observer, 5, clock=lambda: now, sleep=sleep) < 1
+        wait_for_end(run.observer, 0.9)
+    assert wait_for_end(run.observer, 5) < 1
     assert run_state(run.observer.read().view).name == "stopped"
 
 

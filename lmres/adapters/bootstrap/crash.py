@@ -126,7 +126,7 @@ def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, 
 
 def _with_outage(text: str, error: BaseException) -> str:
     """Add the error of a server or a file system that the program has answered with one of its own."""
-    from lmres.scout.outages import is_outage
+    from lmres.scout.evidence import is_outage
 
     cause: BaseException | None = error
     for _ in range(MAX_CAUSES):

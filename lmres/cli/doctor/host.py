@@ -41,7 +41,15 @@ def check_endpoint(endpoint: str | None, store_answers: Callable[[], bool] = lam
     where = f"{endpoint} ({', '.join(addresses)} port {port})"
     if network.is_local_endpoint(addresses, override=None):
         return _local_port(addresses[0], port, where, store_answers)
-    return _remote_port(addresses[0], port, where)
+    try:
+        socket.create_connection((addresses[0], port), timeout=NETWORK_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        advice = "fine if the run has not started on that host yet"
+        return CheckResult("warn", f"{where} is another host; it answers, but no process listens on the port", advice)
+    except OSError as error:
+        advice = "check the address, the route and the firewall between the hosts"
+        return CheckResult("fail", f"{where} is another host and can not be reached: {error}", advice)
+    return CheckResult("ok", f"{where} is another host, and a process listens there")
 
 
 def _local_port(address: str, port: int, where: str, store_answers: Callable[[], bool]) -> CheckResult:
@@ -61,40 +69,21 @@ def _local_port(address: str, port: int, where: str, store_answers: Callable[[],
     return CheckResult("ok", f"{where} is this host, and the port is free")
 
 
-def _remote_port(address: str, port: int, where: str) -> CheckResult:
-    try:
-        socket.create_connection((address, port), timeout=NETWORK_TIMEOUT_S).close()
-    except ConnectionRefusedError:
-        advice = "fine if the run has not started on that host yet"
-        return CheckResult("warn", f"{where} is another host; it answers, but no process listens on the port", advice)
-    except OSError as error:
-        advice = "check the address, the route and the firewall between the hosts"
-        return CheckResult("fail", f"{where} is another host and can not be reached: {error}", advice)
-    return CheckResult("ok", f"{where} is another host, and a process listens there")
-
-
-def check_host_name(
-    *,
-    hostname: str | None = None,
-    canonical: str | None = None,
-    lookup: Callable[[str], tuple[str, ...]] = network.system_lookup,
-    is_needed: bool = True,
-) -> CheckResult:
+def check_host_name(*, is_needed: bool = True) -> CheckResult:
     """Check that other hosts can use this host's name and address."""
     if not is_needed:
         return CheckResult("skip", "no other host can reach this endpoint")
-    name = socket.gethostname() if hostname is None else hostname
+    name = socket.gethostname()
     routed = network.route_address(socket.AF_INET) or network.route_address(socket.AF_INET6)
     advice = f"give --local-addr, here {routed}" if routed else "give --local-addr with an address of this host"
     try:
-        addresses = tuple(lookup(name))
+        addresses = network.system_lookup(name)
     except (OSError, UnicodeError) as error:
         advice = f"do not use it as endpoint; {advice}"
         return CheckResult("warn", f"the name of this host, {name}, does not resolve ({error})", advice)
-    found = (
-        f"{name} resolves to {', '.join(addresses) or 'no address'}; the default route uses {routed or 'no address'}"
-    )
-    full = socket.getfqdn(name) if canonical is None else canonical
+    found = f"{name} resolves to {', '.join(addresses) or 'no address'}"
+    found += f"; the default route uses {routed or 'no address'}"
+    full = socket.getfqdn(name)
     if network.is_reverse_name(full):
         return CheckResult("warn", f"{found}; its full name is {full}", advice)
     if not addresses or any(map(network.is_loopback, addresses)):

@@ -18,7 +18,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from lmres.scout.health.xids import RECOVERY_ACTIONS
 from lmres.system.words import counted
 
 Status = Literal["fit", "unfit", "skipped"]
@@ -45,6 +44,15 @@ CLOCK_JUMP_MS = 1_000
 LASTING_WARNINGS = frozenset({"cpu", "memory", "gpu"})
 """Checks whose warnings describe a lasting state, not an event."""
 MAX_REASON_CHARS = 200
+RECOVERY_ACTIONS = {
+    1: "a reset",
+    2: "a reboot of the host",
+    3: "an end of all peer-to-peer traffic",
+    4: "a drain and a reset",
+    6: "a reset of its bus",
+    7: "a reboot of the system",
+}
+"""What a GPU needs, by the number in Xid 154 and in NVML. 0 is nothing; 5 concerns the IMEX domain, not one host."""
 
 
 # -- measurements -----------------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ import urllib.error
 import pytest
 
 from lmres.adapters.bootstrap.crash import _with_outage
-from lmres.scout.outages import is_outage
+from lmres.scout.evidence import is_outage
 
 OUTSIDE = [
     "urllib.error.HTTPError: HTTP Error 503: Service Unavailable",

@@ -30,8 +30,7 @@ from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.corruption import Charge
 from lmres.rendezvous.protocol.records import Epoch, Member
 from lmres.scout.hangs.report import RankPace
-from lmres.scout.slow_links import Measured
-from lmres.scout.straggler import FoundStraggler, StragglerJudge
+from lmres.scout.straggler import FoundStraggler, Measured, StragglerJudge
 
 log = logging.getLogger("lmres")
 
@@ -154,7 +153,7 @@ def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:
 
 
 class RoundTrips:
-    """A thread that measures the round trip to the next two agents of the ring (``lmres.scout.slow_links``).
+    """A thread that measures the round trip to the next two agents of the ring (``lmres.scout.straggler``).
 
     The kernel times the handshake of a new TCP connection, which is then closed without a byte of data. So a busy or
     stopped agent, on either side, does not look like a slow link. Any thread may call the public methods.

@@ -1,5 +1,5 @@
 """Decide about failures that name no host: broken connections, collectives that no rank completes, and outages of the
-program's servers and file systems (``lmres.scout.outages``).
+program's servers and file systems (``lmres.scout.evidence``).
 
 Such a failure is not the program's, so it spends no restart and is no failed resume. The workers start
 again after a pause that doubles. After ``join_timeout`` without a newer state, the run ends and asks for a new job.
@@ -14,8 +14,7 @@ from lmres.rendezvous.protocol.plan import Cause, Outage, Plan, Streak
 from lmres.rendezvous.protocol.planner import blame, hang_reports
 from lmres.rendezvous.protocol.records import Done
 from lmres.rendezvous.protocol.view import View
-from lmres.scout.evidence import OWN_CONNECTION_TYPES
-from lmres.scout.outages import is_outage
+from lmres.scout.evidence import OWN_CONNECTION_TYPES, is_outage
 
 FIRST_PAUSE_MS = 1_000
 LONGEST_PAUSE_MS = 60_000

@@ -93,4 +93,4 @@ def _rose(before: int | None, now: int | None) -> bool:
 
 def _taken(before: int | None, now: int | None) -> int | None:
     """Count one kill of the rise as explained."""
-    return before + 1 if before is not None and now is not None and now > before else before
+    return before + 1 if before is not None and _rose(before, now) else before

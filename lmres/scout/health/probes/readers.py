@@ -98,17 +98,17 @@ def read_ports(devices: Path = RDMA_DEVICES, environ: Mapping[str, str] = os.env
             state = _text(folder / "state").rpartition(":")[2].strip()  # "4: ACTIVE"
             if not state:
                 raise CannotRead(f"{folder / 'state'} is empty")
-            errors = sum(_counter(folder, path) // one for path, one in rdma.ERROR_COUNTERS.items())
-            port = rdma.Port(name=name, state=state, downed=_counter(folder, "counters/link_downed"), errors=errors)
+            counts = {}
+            for path in (*rdma.ERROR_COUNTERS, "counters/link_downed"):  # ``hw_counters`` may be those of the device
+                counts[path] = (
+                    cgroups.number((folder if (folder / path).exists() else folder.parent.parent) / path) or 0
+                )
+            errors = sum(counts[path] // one for path, one in rdma.ERROR_COUNTERS.items())
+            port = rdma.Port(name=name, state=state, downed=counts["counters/link_downed"], errors=errors)
             has_rate = port.is_active and (folder / "rate").exists()  # without a link, reading it may fail
             rate = float(_text(folder / "rate").partition(" ")[0]) if has_rate else 0.0  # "400 Gb/sec (4X NDR)"
             found.append(replace(port, is_chosen=bool(choice), rate=rate))
     return tuple(found)
-
-
-def _counter(port: Path, path: str) -> int:
-    """A driver may keep its ``hw_counters`` for the whole device."""
-    return cgroups.number((port if (port / path).exists() else port.parent.parent) / path) or 0
 
 
 def read_driver(modules: Path = Path("/sys/module")) -> str:
