@@ -184,7 +184,7 @@ class Figures:
     def add_event(self, event: EventFields) -> None:
         """Count an event of this agent."""
         known: str = event.get("failure_class", "")  # another version of this package may report others
-        failure_class = known if known in CLASSES else "unknown"
+        failure_class: str = known if known in CLASSES else "unknown"
         match event["event"]:
             case "training_resumed":
                 self._steps.resume(event["generation"], event["step"])
