@@ -141,7 +141,7 @@ def test_the_workers_exit_becomes_evidence(group: Path, tmp_path: Path) -> None:
     eater = harness.launch([sys.executable, "-S", "-c", EATER.format(procs=str(group / "cgroup.procs"))], 0)
     eventually(lambda: worker_group.faults.evidence)
     other = harness.launch([sys.executable, "-S", "-c", "import time; time.sleep(60)"], 1)
-    other.kill()
+    os.kill(other.pid, signal.SIGKILL)
     eventually(lambda: len(worker_group.faults.evidence) == 2)
     first, second = (fault.cause for fault in worker_group.faults.evidence)
     assert (first.pid, first.failure_class, first.exit_status) == (eater.pid, "out_of_memory", -9)
