@@ -12,9 +12,23 @@ from lmres.policy.paths import escaped
 from lmres.policy.schema import Policy, Quorum
 from lmres.quorum.endpoint import ENDPOINT, RUN
 from lmres.quorum.lighthouse.client import ADDRESS, CONF
-from lmres.quorum.transparent.worker import ReplicaSettings, attach
 from lmres.rendezvous.options import PATH_KEYS, AgentOptions
+from lmres.store.address import StoreAddress
 from lmres.system.listen import ANY
+
+_ATTACH = "lmres.quorum.transparent.worker:attach"
+"""Only named: the agent must not depend on the insides of torch that a worker needs."""
+
+
+class ReplicaSettings(msgspec.Struct, frozen=True):
+    """What the agent passes to its workers. ``run``: its id, as a key. ``address``: this host's, for the other
+    replicas. ``ports``: the range for a port there."""
+
+    run: str
+    store: StoreAddress
+    address: str
+    ports: tuple[int, int]
+    policy: Policy
 
 
 def check_nodes(options: AgentOptions, quorum: Quorum) -> None:
@@ -44,7 +58,7 @@ def replica_env(options: AgentOptions, policy: Policy, address: str, group: int)
         }
     policy = replace(policy, observe=replace(policy.observe, webhook=None))  # it may be secret
     settings = ReplicaSettings(options.run_key, options.store, address, options.ports, policy)
-    value = f"{attach.__module__}:{attach.__name__} {msgspec.json.encode(settings).decode()}"
+    value = f"{_ATTACH} {msgspec.json.encode(settings).decode()}"
     starts_itself = policy.workers.resume == "env"  # only then the program may know the stored step
     return {REPLICA_VARIABLE: value, **({} if starts_itself else first)}
 

@@ -108,7 +108,7 @@ class Warmed:
             raise
         except BaseException as error:
             is_absent = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}.")
-            if not is_absent:
+            if not is_absent and name not in OURS:  # the worker imports ours again, and reports the error
                 raise CannotStartWarm(f"import {name}: {error!r}"[:500], name) from error
         if self._unfit is not None:  # the import caught our exception
             raise self._unfit

@@ -14,7 +14,6 @@ from lmres.adapters.bootstrap.crash import end_worker
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.steps import StepCounter
-from lmres.policy.schema import Policy
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import NOT_FIT
 from lmres.quorum.collectives.desync import DesyncWatch
@@ -27,26 +26,15 @@ from lmres.quorum.corruption.search import CorruptionSearch
 from lmres.quorum.endpoint import RankPlace, join_replicas, leave
 from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.sender import HealSender, TrainingRecords
+from lmres.quorum.launch import ReplicaSettings
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import EqualityCheck
 from lmres.quorum.transparent.local_steps import STATE, LocalSteps
 from lmres.rendezvous.protocol.records import Keys
 from lmres.scout.evidence import DESYNC_TYPE
-from lmres.store.address import StoreAddress
 from lmres.store.api import Store
 from lmres.store.open import open_store
 from lmres.system.log_output import say, tell_agent
-
-
-class ReplicaSettings(msgspec.Struct, frozen=True):
-    """What the agent passes to its workers. ``run``: its id, as a key. ``address``: this host's, for the other
-    replicas. ``ports``: the range for a port there."""
-
-    run: str
-    store: StoreAddress
-    address: str
-    ports: tuple[int, int]
-    policy: Policy
 
 
 def attach(text: str, state: str | None, session: WorkerSession, counter: StepCounter) -> None:
