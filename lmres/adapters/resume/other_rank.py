@@ -44,10 +44,9 @@ class OtherRank:
 
     def __init__(self, captured: Captured, contents: ProgramContents, mover: Mover | None = None) -> None:
         self.mover = mover or Mover(contents.passes, captured.graph, is_others=True)
+        self.heads: list[Head] = []
+        """The running loops that the writer has met on the way to the captured one, outermost first."""
         self._captured, self._contents = captured, contents
-
-    def at_head(self, head: Head) -> None:
-        """Note a running loop, on the way to the captured one."""
 
     def own_generators(self) -> list[Callable[[], object]]:
         """Return what sets those generators of the process to their present state that this rank must keep."""

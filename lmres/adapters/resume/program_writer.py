@@ -240,7 +240,7 @@ class ProgramWriter(VariableWriter):
             return ""
         iterator = node.items[len(slots) - 1] if loop.target and 0 < len(slots) <= len(node.items) else None
         if self._other is not None:
-            self._other.at_head(Head(loop, node, iterator))
+            self._other.heads.append(Head(loop, node, iterator))
         if loop.target is None or iterator is None or not hides(graph, iterator):
             return ""
         counted = [each.node for each in self._taken]

@@ -76,11 +76,9 @@ class _Rounds(NamedTuple):
 
 
 class Progress:
-    """Converts one graph. ``ratio``: the old number of ranks for each new one."""
+    """Converts one graph. ``heads``: see ``OtherRank``. ``ratio``: the old number of ranks for each new one."""
 
-    def __init__(self, captured: Captured, ratio: float) -> None:
-        self.heads: list[Head] = []
-        """Outermost first."""
+    def __init__(self, captured: Captured, heads: Sequence[Head], ratio: float) -> None:
         self.stretch: EpochChange | None = None
         """None if the epoch has the same length, or is not known."""
         self.has_total = False
@@ -90,19 +88,19 @@ class Progress:
         self.left: tuple[int, int] | None = None
         """The most steps that the loops had left, and have now."""
         self.counters: list[compare.VariableDifference] = []
-        self._captured, self._ratio = captured, ratio
+        self._captured, self._heads, self._ratio = captured, heads, ratio
 
     def convert(self, twins: Mapping[int, int], present: Walk, fresh: Graph) -> None:
         """``twins``: the node in ``present`` of each captured one. ``fresh``: this process's baseline."""
         graph, numbers = self._captured.graph, list(_numbers(self._captured, twins, present.graph))
-        ranges = [_range_of(graph, twins, present.graph, head.iterator) for head in self.heads]
-        found = (self._rounds(head, *each) for head, each in zip(self.heads, ranges, strict=True) if each is not None)
+        ranges = [_range_of(graph, twins, present.graph, head.iterator) for head in self._heads]
+        found = (self._rounds(head, *each) for head, each in zip(self._heads, ranges, strict=True) if each is not None)
         rounds = next(filter(None, found), None)
         epoch, unit = self._move_pass(twins, present, rounds)
         self.stretch = epoch if epoch is not None and epoch.ratio != 1 else None
         inner = self._move_range(rounds, unit) if rounds is not None else None
-        if rounds is None or rounds.head is not self.heads[-1]:
-            chain = _wrapped(graph, self.heads[-1].iterator) if self.heads else ()
+        if rounds is None or rounds.head is not self._heads[-1]:
+            chain = _wrapped(graph, self._heads[-1].iterator) if self._heads else ()
             self._count_left(epoch if any(node.kind is Kind.PASS for node in chain) else None, ranges)
         else:
             self._count_left(inner, ranges)
@@ -110,7 +108,7 @@ class Progress:
         if stretch is None:
             return
         longest = self._keep_totals(numbers, stretch, has_scheduler=any(map(is_schedule, present.objects)))
-        if stretch.done and (len(self.heads) != 1 or self.has_total):  # else a batch's number may be that of the step
+        if stretch.done and (len(self._heads) != 1 or self.has_total):  # else a batch's number may be that of the step
             self._move_with_epoch(numbers, stretch)
         self._convert_counters(numbers, stretch, longest)
         self._extend_trainers(numbers, stretch, fresh)
@@ -120,7 +118,7 @@ class Progress:
         is left of the captured range, and of this rank's after its first item."""
         rest = range(*node.data)
         value, first = rest.start - rest.step, mine.start - mine.step
-        is_of_steps = head is self.heads[-1] or any(map(_COUNTER.search, head.loop.names))
+        is_of_steps = head is self._heads[-1] or any(map(_COUNTER.search, head.loop.names))
         if not is_of_steps or min(rest.step, mine.step) < 1 or min(value, first) < 0:
             return None
         origin = 1 if first == mine.step == 1 else 0
@@ -180,7 +178,7 @@ class Progress:
             node.data = [whole[new_done] + whole.step, whole.stop, whole.step]
             for name in [name for name in head.loop.names if head.scope.parts().get(name) == start - step][-1:]:
                 head.scope.set_parts([name], whole[new_done])
-                if head is self.heads[0] and done != new_done:
+                if head is self._heads[0] and done != new_done:
                     self.counters.append(compare.VariableDifference(name, start - step, whole[new_done]))
         return EpochChange(length, len(whole), done, new_done)
 
@@ -205,7 +203,7 @@ class Progress:
                 if each.is_own and not (each.value == stretch.length and "epoch" in each.name.lower()):
                     totals[each.name] = each.value
         self.has_total = bool(totals)
-        named = (each for head in self.heads for each in ast.walk(head.loop.statement.node))
+        named = (each for head in self._heads for each in ast.walk(head.loop.statement.node))
         read = {getattr(each, "id", None) or getattr(each, "attr", None) for each in named}
         # A scheduler counts by itself. Counters name files and lines of logs, so they change only if they must.
         return max((value for name, value in totals.items() if name in read or not has_scheduler), default=0)
@@ -223,7 +221,7 @@ class Progress:
             if not (each.is_own and has_changed and 0 < each.value <= longest and _COUNTER.search(each.name)):
                 continue
             count, head = stretch.count(each.value), self._head_of(each)
-            chain = _wrapped(self._captured.graph, head.iterator) if head and head is self.heads[0] else ()
+            chain = _wrapped(self._captured.graph, head.iterator) if head and head is self._heads[0] else ()
             counting = [node for node in chain if node.label == "builtins:enumerate"][:1]
             if count != each.value and each.is_as_captured() and (head is None or counting):
                 each.set(count)
@@ -242,7 +240,9 @@ class Progress:
 
     def _head_of(self, number: _Number) -> Head | None:
         """Return the loop whose variable this is."""
-        return next((each for each in self.heads if each.scope is number.node and number.name in each.loop.names), None)
+        return next(
+            (each for each in self._heads if each.scope is number.node and number.name in each.loop.names), None
+        )
 
 
 def _is_rounded(length: int, old_length: int, ratio: float) -> bool:

@@ -16,7 +16,7 @@ from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.program.registry import ProgramObjects
 from lmres.adapters.proof.proof import ResumeProof, sentence
 from lmres.adapters.resume.other_rank import OtherRank
-from lmres.adapters.resume.progress import Head, Progress
+from lmres.adapters.resume.progress import Progress
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.captured import Captured
@@ -82,11 +82,8 @@ class OldRank(OtherRank):
         self, captured: Captured, contents: ProgramContents, resharded: Resharding, proof: ResumeProof
     ) -> None:
         super().__init__(captured, contents)
-        self.progress = Progress(captured, resharded.old_count / resharded.count)
+        self.progress = Progress(captured, self.heads, resharded.old_count / resharded.count)
         self._resharded, self._differences = resharded, proof.findings.differences
-
-    def at_head(self, head: Head) -> None:
-        self.progress.heads.append(head)
 
     def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
         try:

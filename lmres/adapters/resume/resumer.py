@@ -250,10 +250,11 @@ class Resumer:
             self._end_set_up(frame)
             if self._state is not None:
                 self._sandbox.begin()
-                if self._builder is not None:
-                    self._builder.begin()
+            if self._builder is not None:
+                self._builder.begin()
 
     def _mend(self, frame: FrameType) -> None:
+        """Give the variables that a refused call has filled their captured values."""
         with self._failing(), self._attempt.part(VARIABLES):
             if (writer := self._seeking.writer) is not None:
                 writer.replace_nothing(frame)
@@ -454,7 +455,9 @@ class Resumer:
         took_ms = (time.perf_counter() - began_s) * 1000
         self._report.restored(self._step, attempt.restored.source, attempt.restored.bytes, took_ms)
         writer, sample = state.arrival.writer, attempt.contents.fingerprint(with_buffers=True)
-        attempt.proof.restored(self._step, sample, _way(state.steps, has_read=writer.has_read), writer.can_read_again)
+        rounds = "running the first round" if state.steps == 1 else "running the rounds that have built something"
+        ways = [rounds if state.steps else "", "reading the data again" if writer.has_read else "", "writing back"]
+        attempt.proof.restored(self._step, sample, " and ".join(filter(None, ways)), writer.can_read_again)
         if attempt.resharding is None:
             self._on_arrival(attempt.restored)
         self._leave(self._step, stepped)
@@ -493,13 +496,3 @@ def _restored_tensors(attempt: ResumeAttempt) -> Iterator[torch.Tensor]:
     yield from (state for each in objects.optimizers for state, _ in states_of(each, 0))
     found = restore.counterparts(attempt.captured, {}, objects, searches=True)["roots"]
     yield from (each for root in found if root is not MISSING for each in root.parameters())
-
-
-def _way(steps: int, *, has_read: bool) -> str:
-    """Return how a process has come to its step, for the user. ``steps``: those that its rounds have made."""
-    parts = []
-    if steps:
-        parts.append("running the first round" if steps == 1 else "running the rounds that have built something")
-    if has_read:
-        parts.append("reading the data again")
-    return " and ".join([*parts, "writing back"])
