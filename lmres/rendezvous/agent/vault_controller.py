@@ -394,8 +394,8 @@ class VaultController:
             self._assign(vault_plan, may_retry=False)  # it was killed a moment ago
 
     def _no_holdings(self, generation: int) -> Holdings:
-        node_id, group = self._context.me.node_id, self._supervisor.group
-        return Holdings(node_id=node_id, incarnation="", generation=generation, ever=self._had_state, group=group)
+        me, ever, group = self._context.me, self._had_state, self._supervisor.group
+        return Holdings(node_id=me.node_id, incarnation=me.incarnation, generation=generation, ever=ever, group=group)
 
     def _check(self) -> None:
         """Start a vault if there is none, otherwise update ``keeping``."""
