@@ -104,9 +104,8 @@ def build(
     )
     for ours in (ProgramEngine.forward, ProgramEngine.attempted, ProgramEngine.before_step):
         untraced(ours.__code__, all_below=True)
-    inner_step = steps.InnerStep()
-    forwards = compute.install(engine, inner_step)
-    steps.install(engine, inner_step)
+    forwards = compute.ForwardPatch(engine)
+    steps.install(engine)
     tensorboard.install(engine)
     Trackers(engine)
     contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))

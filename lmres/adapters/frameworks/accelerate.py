@@ -6,11 +6,11 @@ repeated is removed before it is written again, and during a resume none is writ
 
 from __future__ import annotations
 
-import functools
 import shutil
 import sys
 from collections.abc import Iterable
 from pathlib import Path
+from types import ModuleType
 from typing import Any, ClassVar
 
 from torch.nn import Module
@@ -44,15 +44,13 @@ class Accelerate(Framework):
                     model.require_backward_grad_sync = True
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        self.after_import(
-            engine, "accelerate.accelerator", lambda module: _count_saves(engine, self.fit, module.Accelerator)
-        )
+        self.after_import(engine, "accelerate.accelerator", lambda module: _count_saves(engine, self.fit, module))
 
 
-def _count_saves(engine: Engine, fit: Fit, kind: Any) -> None:
-    original = taking(kind.save_state, "output_dir")
+def _count_saves(engine: Engine, fit: Fit, module: ModuleType) -> None:
+    original = taking(module.Accelerator.save_state, "output_dir")
 
-    @functools.wraps(original)
+    @patches.replacing(table.ACCELERATE, module.Accelerator, "save_state")
     def save_state(self: Any, output_dir: Any = None, *args: object, **kwargs: object) -> object:
         if not engine.outside():
             return original(self, output_dir, *args, **kwargs)
@@ -68,5 +66,3 @@ def _count_saves(engine: Engine, fit: Fit, kind: Any) -> None:
                         shutil.rmtree(folder, ignore_errors=True)  # other ranks may do the same
                     self.wait_for_everyone()
         return original(self, output_dir, *args, **kwargs)
-
-    patches.put(table.ACCELERATE, kind, "save_state", save_state)

@@ -84,7 +84,10 @@ def restore_bucket_order(ddp: Ddp, order: list[list[int]], *, is_agreed: bool = 
     if sorted(itertools.chain(*buckets)) != list(range(count)) or [len(row) for row in graph] not in ([], [count] * 2):
         raise ValueError(f"the captured order of DDP's buckets does not fit a module with {count} parameters")
     if not is_agreed:
-        buckets = _of_first_rank(ddp, buckets)
+        sizes = [len(bucket) for bucket in buckets] + [0] * (count - len(buckets))
+        rows = torch.tensor([list(itertools.chain(*buckets)), sizes], device=ddp.device)
+        dist.broadcast(rows, group=ddp.process_group, group_src=0)
+        buckets = _split(*rows.tolist())
     order = [*buckets, [], *graph] if graph else buckets
     if bucket_order(ddp) == order:
         return
@@ -123,16 +126,6 @@ def _rebuilds(ddp: Ddp) -> bool:
 def _split(indices: list[int], sizes: list[int]) -> list[list[int]]:
     rest = iter(indices)
     return [list(itertools.islice(rest, size)) for size in sizes if size]
-
-
-def _of_first_rank(ddp: Ddp, buckets: list[list[int]]) -> list[list[int]]:
-    indices, sizes = list(itertools.chain(*buckets)), [len(bucket) for bucket in buckets]
-    rows = torch.tensor([indices, sizes + [0] * (len(indices) - len(sizes))], device=ddp.device)
-    dist.broadcast(rows, group=ddp.process_group, group_src=0)
-    return _split(*rows.tolist())
-
-
-# -- static graphs -----------------------------------------------------------------------------------------------------
 
 
 def _with_graph(ddp: Ddp, buckets: list[list[int]]) -> list[list[int]]:
@@ -190,9 +183,6 @@ def _without_comm_hook(ddp: Ddp) -> Iterator[None]:
             ddp.reducer._set_mixed_precision_param_dtype(ddp.mixed_precision.param_dtype)
         if ddp._lazy_init_ran and any(hasattr(parameter, "_in_backward_optimizers") for parameter in parameters):
             ddp.reducer._set_optimizer_in_backward()
-
-
-# -- access to the reducer ---------------------------------------------------------------------------------------------
 
 
 class _Interrupt(Exception):

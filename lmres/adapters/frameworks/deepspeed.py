@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator
+from types import ModuleType
 from typing import Any, ClassVar
 
 import torch
@@ -22,10 +23,9 @@ from torch.nn import Module
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.program import route
-from lmres.adapters.program.patches.wrap import shield
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.fit import Fit, taking
-from lmres.adapters.spi.framework import Counters, Framework, Running
+from lmres.adapters.spi.framework import Counters, Framework, Running, shield
 from lmres.adapters.variables import names, views
 
 _MODULE = "deepspeed.runtime.engine"
@@ -45,26 +45,16 @@ class DeepSpeed(Framework):
         return hasattr(type(module), "zero_optimization_stage")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        # Some of DeepSpeed's optimizers begin with a step.
-        self.after_import(
-            engine, _MODULE, lambda module: shield(engine, module.DeepSpeedEngine, "_configure_optimizer")
-        )
-        self.after_import(engine, _MODULE, lambda module: _count_steps(engine, self.fit, module.DeepSpeedEngine))
+        def pipeline(module: ModuleType) -> None:
+            route.WITHIN_A_STEP.add(module.PipelineEngine._exec_schedule.__code__)
+
+        after, powers = functools.partial(self.after_import, engine), _Powers(engine.optimizers, self.fit)
+        after(_MODULE, lambda module: shield(engine, module.DeepSpeedEngine, "_configure_optimizer"))  # it may step
+        after(_MODULE, lambda module: _count_steps(engine, self.fit, module.DeepSpeedEngine))
+        after("deepspeed.runtime.base_optimizer", lambda module: views.show_only(module.ZeROOptimizer, _STATE))
+        after("deepspeed.runtime.pipe.engine", pipeline)
+        after(_ADAM, lambda module: powers.watch(module.DeepSpeedCPUAdam, lambda: self.keep(engine, _ADAM, powers)))
         names.LEFT_OUT.update(f"deepspeed.{name}" for name in _OF_ONE_PROCESS)
-        self.after_import(
-            engine, "deepspeed.runtime.base_optimizer", lambda module: views.show_only(module.ZeROOptimizer, _STATE)
-        )
-        self.after_import(
-            engine,
-            "deepspeed.runtime.pipe.engine",
-            lambda module: route.WITHIN_A_STEP.add(module.PipelineEngine._exec_schedule.__code__),
-        )
-        powers = _Powers(engine.optimizers, self.fit)
-        self.after_import(
-            engine,
-            _ADAM,
-            lambda module: powers.watch(module.DeepSpeedCPUAdam, lambda: self.keep(engine, _ADAM, powers)),
-        )
 
     def shards(self, module: Module) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         for parameter in module.parameters():
@@ -134,7 +124,7 @@ def _problem_of(engine: Any) -> str:
 def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
     step = taking(kind.step, "lr_kwargs")
 
-    @functools.wraps(step)
+    @patches.replacing(table.DEEPSPEED, kind, "step")
     def counted(self: Any, lr_kwargs: object = None, *args: object, **kwargs: object) -> object:
         is_last = optimizer = None
         if engine.outside():
@@ -142,8 +132,12 @@ def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
                 if engine.is_protected and (problem := _problem_of(self)):
                     engine.refuse(problem)
             with fit.tried():
-                optimizer = _innermost(self.optimizer)
-                is_last = self.is_gradient_accumulation_boundary() or not _counts_micro_steps(self)
+                optimizer = self.optimizer
+                while not isinstance(optimizer, torch.optim.Optimizer) and hasattr(optimizer, "optimizer"):
+                    optimizer = optimizer.optimizer
+                # In newer versions a program may call ``step`` only at the end of an accumulation.
+                is_managed = getattr(self, "managed_gradient_accumulation", None)
+                is_last = self.is_gradient_accumulation_boundary() or (is_managed is not None and not is_managed())
         if is_last is None:
             return step(self, lr_kwargs, *args, **kwargs)
         if is_last:
@@ -153,21 +147,6 @@ def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
         if is_last:
             engine.attempted(optimizer)
         return result
-
-    patches.put(table.DEEPSPEED, kind, "step", counted)
-
-
-def _counts_micro_steps(engine: Any) -> bool:
-    """Return False if the program calls ``step`` only at the end of an accumulation."""
-    is_managed = getattr(engine, "managed_gradient_accumulation", None)  # older versions have only this way
-    return is_managed is None or bool(is_managed())
-
-
-def _innermost(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
-    """Return torch's optimizer inside DeepSpeed's ones."""
-    while not isinstance(optimizer, torch.optim.Optimizer) and hasattr(optimizer, "optimizer"):
-        optimizer = optimizer.optimizer
-    return optimizer
 
 
 class _Powers:
@@ -182,41 +161,30 @@ class _Powers:
     def watch(self, kind: Any, on_use: Callable[[], None]) -> None:
         make, step = kind.__init__, kind.step
 
-        @functools.wraps(make)
+        @patches.replacing(table.DEEPSPEED, kind, "__init__")
         def __init__(adam: torch.optim.Optimizer, *args: object, **kwargs: object) -> None:
             make(adam, *args, **kwargs)
             on_use()
 
-        @functools.wraps(step)
+        @patches.replacing(table.DEEPSPEED, kind, "step")
         def counted(adam: torch.optim.Optimizer, *args: object, **kwargs: object) -> object:
             result = step(adam, *args, **kwargs)
             with self._fit.tried():
-                self._stepped(adam)
+                made = max((state["step"] for state in adam.state.values()), default=0)
+                first, last = self._steps.get(adam.opt_id, (1, 0))
+                self._steps[adam.opt_id] = first if made in (last, last + 1) else made, made
             return result
-
-        patches.put(table.DEEPSPEED, kind, "__init__", __init__)
-        patches.put(table.DEEPSPEED, kind, "step", counted)
-
-    def _stepped(self, adam: torch.optim.Optimizer) -> None:
-        step = max((state["step"] for state in adam.state.values()), default=0)
-        first, last = self._steps.get(adam.opt_id, (1, 0))
-        self._steps[adam.opt_id] = first if step in (last, last + 1) else step, step
 
     def state_dict(self) -> dict[str, object]:
         return {"steps": [[number, *steps] for number, steps in self._steps.items()]}
 
     def load_state_dict(self, state: dict[str, list[list[int]]]) -> None:
         self._steps = {number: (first, last) for number, first, last in state["steps"]}
-        for adam in self._optimizers:
-            if hasattr(adam, "ds_opt_adam"):
-                with self._fit.tried():
-                    first, last = self._steps.get(adam.opt_id, (1, 0))
-                    for step in (last + 2, *range(first, last + 1)):  # after a gap it begins anew
-                        self._repeat(adam, step)
-
-    def _repeat(self, adam: torch.optim.Optimizer, step: int) -> None:
-        """Make a step that changes only the powers."""
-        for group in adam.param_groups:
-            settings = [group[name] for name in ("eps", "weight_decay", "bias_correction")]
-            nothing = [torch.zeros(1) for _ in range(4)]
-            adam.ds_opt_adam.adam_update(adam.opt_id, step, group["lr"], *group["betas"], *settings, *nothing)
+        for adam in (each for each in self._optimizers if hasattr(each, "ds_opt_adam")):
+            with self._fit.tried():
+                first, last = self._steps.get(adam.opt_id, (1, 0))
+                for step in (last + 2, *range(first, last + 1)):  # after a gap it begins anew
+                    for group in adam.param_groups:
+                        settings = [group[name] for name in ("eps", "weight_decay", "bias_correction")]
+                        zeros = [torch.zeros(1) for _ in range(4)]  # so the step changes only the powers
+                        adam.ds_opt_adam.adam_update(adam.opt_id, step, group["lr"], *group["betas"], *settings, *zeros)

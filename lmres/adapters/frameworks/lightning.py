@@ -4,25 +4,35 @@ Lightning looks for free names: a new folder for the logs of each process, and a
 exists. A program that returns to its step gets the same names as before, so its files continue where they were.
 
 Before each batch rank 0 tells all others whether it was asked to end. Every rank can say that.
+
+The table of its ``CSVLogger`` continues after a restart, and has each row once:
+
+1. A new process would remove the table. A process that returns to its step keeps it, and so does one that has been led
+   into this folder and then continues from a checkpoint of its own.
+2. The resume writes nothing, because these rows are already there.
+3. The number of written rows is captured with the state. Later rows are from lost steps. The first write after a
+   restart replaces them, from the row on that it repeats. In doubt a row stays.
 """
 
 from __future__ import annotations
 
+import contextlib
+import csv
 import functools
 import itertools
 import math
 import sys
+import weakref
 from collections.abc import Callable, Iterator
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, ClassVar
 
 from torch.nn import Module
 
 from lmres.adapters.frameworks.ddp import Ddp
-from lmres.adapters.frameworks.lightning_table import keep_table
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.any_source import any_source
-from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.engine import NO_REPEAT, Engine, Forwards, Memory
 from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Counters, Framework, Running
 from lmres.adapters.variables import names
@@ -77,12 +87,11 @@ class Lightning(Framework):
                 return consume()
 
             closure.consume_result, trainer.strategy.model.require_backward_grad_sync = step_first, True
-        return Counters(
-            is_of_loop=True, variables={"advance.batch_idx": before}, epoch=epoch, batches=before, lost=lost
-        )
+        variables = {"advance.batch_idx": before}
+        return Counters(is_of_loop=True, variables=variables, epoch=epoch, batches=before, lost=lost)
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        numbers = itertools.count(1)
+        after, numbers = functools.partial(self.after_import, engine), itertools.count(1)
 
         def loggers(module: ModuleType) -> None:
             kinds = [each for each in vars(module).values() if isinstance(each, type)]
@@ -90,29 +99,19 @@ class Lightning(Framework):
                 if kind.__module__ == module.__name__ and "_get_next_version" in vars(kind):
                     _keep_version(engine, kind, numbers)
             if hasattr(module, "_ExperimentWriter"):
-                keep_table(engine, self.fit, module._ExperimentWriter)
+                _keep_table(engine, self.fit, module._ExperimentWriter)
 
         for trainer, fabric in _PACKAGES:
             names.LEFT_OUT.add(f"{trainer}.callbacks.progress")
             names.LEFT_OUT.add(f"{fabric}.utilities.throughput")  # it raises if a new job's seconds are fewer
-            self.after_import(engine, trainer, leave_out)
-            self.after_import(engine, fabric, leave_out)
-            loop = f"{trainer}.loops.training_epoch_loop"
-            self.after_import(engine, loop, lambda module: _any_rank_tells(module._TrainingEpochLoop))
-            strategy = f"{trainer}.strategies.strategy"
-            self.after_import(
-                engine, strategy, lambda module: _show_steps(engine, forwards, module._ForwardRedirection)
-            )
-            checkpoints = f"{trainer}.callbacks.model_checkpoint"
-            self.after_import(
-                engine, checkpoints, lambda module: _ignore_lost_files(engine, self.fit, module.ModelCheckpoint)
-            )
-            for name in (
-                f"{fabric}.loggers.csv_logs",
-                f"{fabric}.loggers.tensorboard",
-                f"{trainer}.loggers.tensorboard",
-            ):
-                self.after_import(engine, name, loggers, cost="logs")
+            after(trainer, leave_out)
+            after(fabric, leave_out)
+            after(f"{trainer}.loops.training_epoch_loop", lambda module: _any_rank_tells(module._TrainingEpochLoop))
+            after(f"{trainer}.strategies.strategy", functools.partial(_show_steps, engine, forwards))
+            after(f"{trainer}.callbacks.model_checkpoint", functools.partial(_ignore_lost_files, engine, self.fit))
+            after(f"{fabric}.loggers.csv_logs", loggers, cost="logs")
+            after(f"{fabric}.loggers.tensorboard", loggers, cost="logs")
+            after(f"{trainer}.loggers.tensorboard", loggers, cost="logs")
 
 
 def _count_on(tracker: object, count: int) -> None:
@@ -124,11 +123,11 @@ def _any_rank_tells(kind: Any) -> None:
         patches.put(table.LIGHTNING, kind, "_broadcast_sigterm_tensor", any_source()(kind._broadcast_sigterm_tensor))
 
 
-def _show_steps(engine: Engine, forwards: Forwards, kind: Any) -> None:
+def _show_steps(engine: Engine, forwards: Forwards, strategy: ModuleType) -> None:
     """Under DDP, ``training_step`` runs inside the wrapper's forward. A resume must see it as the program's code."""
-    original = kind.__call__
+    original = strategy._ForwardRedirection.__call__
 
-    @functools.wraps(original)
+    @patches.replacing(table.LIGHTNING, strategy._ForwardRedirection, "__call__")
     def __call__(self: object, wrapper: Module, module: Module, name: str, *args: object, **kwargs: object) -> object:
         if engine.phase != "seek" or name in vars(module):
             return original(self, wrapper, module, name, *args, **kwargs)
@@ -138,42 +137,100 @@ def _show_steps(engine: Engine, forwards: Forwards, kind: Any) -> None:
         finally:
             del vars(module)[name]
 
-    patches.put(table.LIGHTNING, kind, "__call__", __call__)
-
 
 def _keep_version(engine: Engine, kind: Any, numbers: Iterator[int]) -> None:
     original = kind._get_next_version
 
-    @functools.wraps(original)
+    @patches.replacing(table.LIGHTNING, kind, "_get_next_version")
     def _get_next_version(self: object, *args: object, **kwargs: object) -> object:
         name = f"version of Lightning's log {next(numbers)}"
         if name not in engine.learned:
             engine.learned[name] = original(self, *args, **kwargs)
         return engine.learned[name]
 
-    patches.put(table.LIGHTNING, kind, "_get_next_version", _get_next_version)
 
-
-def _ignore_lost_files(engine: Engine, fit: Fit, kind: Any) -> None:
+def _ignore_lost_files(engine: Engine, fit: Fit, module: ModuleType) -> None:
     """Let a checkpoint from a step that is repeated not count as existing, so that it is written again."""
-    original = taking(kind.file_exists, "filepath")
+    original = taking(module.ModelCheckpoint.file_exists, "filepath")
 
-    @functools.wraps(original)
+    @patches.replacing(table.LIGHTNING, module.ModelCheckpoint, "file_exists")
     def file_exists(self: Any, filepath: str, *args: object, **kwargs: object) -> bool:
         files = None
         if engine.is_lost(filepath):
             with fit.tried():
-                files, self._fs = self._fs, _NoFiles  # rank 0 decides for all
+                files, self._fs = self._fs, SimpleNamespace(exists=lambda path: False)  # rank 0 decides for all
         try:
             return bool(original(self, filepath, *args, **kwargs))
         finally:
             if files is not None:
                 self._fs = files
 
-    patches.put(table.LIGHTNING, kind, "file_exists", file_exists)
+
+def _keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
+    """Patch ``kind``, the class that writes the table."""
+    create, save, check = kind.__init__, kind.save, getattr(kind, "_check_log_dir_exists", None)
+    own = weakref.WeakSet[object]()  # other writers have yet to take over the table of an earlier process
+
+    def is_there() -> bool:
+        return engine.resume_step > 0 and engine.phase != "live"
+
+    def is_kept() -> bool:
+        return is_there() or NO_REPEAT in engine.learned
+
+    @patches.replacing(table.LIGHTNING, kind, "__init__")
+    def patched_create(self: object, *args: object, **kwargs: object) -> None:
+        create(self, *args, **kwargs)
+        if not is_kept():
+            own.add(self)
+            with fit.tried("logs"):
+                engine.learned[_count_name(self)] = 0
+
+    @patches.replacing(table.LIGHTNING, kind, "save")
+    def patched_save(self: Any, *args: object, **kwargs: object) -> object:
+        name, count = "", 0
+        with fit.tried("logs"):
+            if is_there():
+                self._record_new_keys()
+                self.metrics = []
+                return None
+            name, count = _count_name(self), len(self.metrics)
+            if count and self not in own:
+                own.add(self)
+                with contextlib.suppress(OSError, ValueError, csv.Error):  # the table may be on another host
+                    _continue_table(engine, self)
+        result = save(self, *args, **kwargs)
+        if name:
+            engine.learned[name] = engine.learned.get(name, 0) + count
+        return result
+
+    if check is not None:
+        unless_there = functools.wraps(check)(lambda *args, **kwargs: None if is_kept() else check(*args, **kwargs))
+        patches.put(table.LIGHTNING, kind, "_check_log_dir_exists", unless_there)
 
 
-class _NoFiles:
-    @staticmethod
-    def exists(path: object) -> bool:
-        return False
+def _count_name(writer: Any) -> str:
+    return f"rows of {writer.metrics_file_path}"
+
+
+def _continue_table(engine: Memory, writer: Any) -> None:
+    """Give the writer the columns of its table, and remove the rows that it will write again."""
+    files, path, name = writer._fs, writer.metrics_file_path, _count_name(writer)
+    with files.open(path, "r", newline="") as file:
+        columns, *rows = csv.reader(file)
+    writer.metrics_keys = columns  # perhaps with columns of lost steps
+    written, kept = engine.learned.get(name, len(rows)), len(rows)
+    # No step is repeated by a replica that joins others, nor by a program that has loaded a newer checkpoint.
+    if not engine.is_followed and NO_REPEAT not in engine.learned:
+        first = writer.metrics[0]
+        kept = next((at for at in range(written, len(rows)) if _repeats(first, columns, rows[at])), kept)
+    if kept < len(rows):
+        with files.open(f"{path}.new", "w", newline="") as file:  # a failure now must not damage the table
+            csv.writer(file).writerows([columns, *rows[:kept]])
+        files.mv(f"{path}.new", path)
+    engine.learned[name] = max(written, kept)
+
+
+def _repeats(metrics: dict[str, object], columns: list[str], row: list[str]) -> bool:
+    """Return whether the row has the same names, and the same step. Other values may be times."""
+    filled = {column: text for column, text in zip(columns, row, strict=False) if text}
+    return filled.keys() == metrics.keys() and filled["step"] == str(metrics["step"])

@@ -16,7 +16,7 @@ import functools
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 from torch.nn import Module
@@ -46,17 +46,16 @@ class Megatron(Framework):
         return "bucket_groups" in vars(module)
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        self.after_import(engine, "megatron.core", leave_out)
-        changes: dict[str, Callable[[Engine, ModuleType], None]] = {
-            "tensor_parallel.random": self._keep_state,
-            "optimizer.optimizer": lambda engine, module: _count_overflows(engine, self.fit, module),
-            "pipeline_parallel.schedules": lambda _, module: route.WITHIN_A_STEP.update(
-                each.__code__ for name, each in vars(module).items() if name.startswith("forward_backward_")
-            ),
-            "distributed.fsdp.mcore_fsdp_adapter": _refuse_fsdp,
-        }
-        for name, patch in changes.items():
-            self.after_import(engine, f"megatron.core.{name}", functools.partial(patch, engine))
+        def schedules(module: ModuleType) -> None:
+            found = (each for name, each in vars(module).items() if name.startswith("forward_backward_"))
+            route.WITHIN_A_STEP.update(each.__code__ for each in found)
+
+        after = functools.partial(self.after_import, engine)
+        after("megatron.core", leave_out)
+        after("megatron.core.tensor_parallel.random", functools.partial(self._keep_state, engine))
+        after("megatron.core.optimizer.optimizer", functools.partial(_count_overflows, engine, self.fit))
+        after("megatron.core.pipeline_parallel.schedules", schedules)
+        after("megatron.core.distributed.fsdp.mcore_fsdp_adapter", functools.partial(_refuse_fsdp, engine))
         names.LEFT_OUT.update(f"megatron.core.{name}" for name in _OF_ONE_PROCESS)
 
     def release(self, module: Module) -> None:
@@ -69,9 +68,8 @@ class Megatron(Framework):
 
     def move_to(self, step: int, running: Running) -> Counters:
         """Megatron-LM steps its schedule by the samples of a batch, other programs by one."""
-        sizes = getattr(
-            sys.modules.get("megatron.core.num_microbatches_calculator"), "_GLOBAL_NUM_MICROBATCHES_CALCULATOR", None
-        )
+        calculator = sys.modules.get("megatron.core.num_microbatches_calculator")
+        sizes = getattr(calculator, "_GLOBAL_NUM_MICROBATCHES_CALCULATOR", None)
         size = sizes.get_current_global_batch_size() if sizes is not None else 1
         for each in (value for _, variables in running for value in variables.values()):
             if type(each).__name__ == "OptimizerParamScheduler":
@@ -101,13 +99,11 @@ class Megatron(Framework):
     def _keep_state(self, engine: Engine, module: ModuleType) -> None:
         original = module.initialize_rng_tracker
 
-        @functools.wraps(original)
+        @patches.replacing(table.MEGATRON, module, "initialize_rng_tracker")
         def initialize_rng_tracker(*args: object, **kwargs: object) -> object:
             self.keep(engine, "Megatron's random generators", _Generators(module, self.fit))
             self.keep(engine, "Megatron's losses of the experts", _ExpertLosses(self.fit))
             return original(*args, **kwargs)
-
-        patches.put(table.MEGATRON, module, "initialize_rng_tracker", initialize_rng_tracker)
 
 
 class LinearProduct(torch.nn.Linear):  # type: ignore[misc]
@@ -123,11 +119,10 @@ class LinearProduct(torch.nn.Linear):  # type: ignore[misc]
 
 def _count_overflows(engine: Engine, fit: Fit, module: ModuleType) -> None:
     for kind in (module.MixedPrecisionOptimizer, module.ChainedOptimizer):
-        patches.put(table.MEGATRON, kind, "step", _counted(engine, fit, kind.step))
+        patches.wrap(table.MEGATRON, kind, "step", functools.partial(_counted, engine, fit))
 
 
 def _counted(engine: Engine, fit: Fit, original: Callable[..., object]) -> Callable[..., object]:
-    @functools.wraps(original)
     def step(self: object, *args: object, **kwargs: object) -> object:
         attempts = engine.attempts
         result = original(self, *args, **kwargs)
@@ -145,15 +140,14 @@ def _counted(engine: Engine, fit: Fit, original: Callable[..., object]) -> Calla
 def _refuse_fsdp(engine: Engine, module: ModuleType) -> None:
     """Newer versions have several classes, and a function with the name of the old one."""
     named = (each for name, each in vars(module).items() if name.startswith("FullyShardedDataParallel"))
-    kinds: list[Any] = [each for each in named if isinstance(each, type)]
+    kinds = [each for each in named if isinstance(each, type)]
     if not kinds:
         raise AttributeError(f"{module.__name__} has no class FullyShardedDataParallel")
     for kind in kinds:
-        patches.put(table.MEGATRON, kind, "__init__", _refusing(engine, kind.__init__))
+        patches.wrap(table.MEGATRON, kind, "__init__", functools.partial(_refusing, engine))
 
 
 def _refusing(engine: Engine, create: Callable[..., object]) -> Callable[..., object]:
-    @functools.wraps(create)
     def __init__(self: object, *args: object, **kwargs: object) -> None:
         engine.refuse("the state of Megatron's own FSDP cannot be captured")
         create(self, *args, **kwargs)

@@ -36,9 +36,10 @@ def add(name: str, engine: Engine, forwards: Forwards) -> None:
 
 @contextlib.contextmanager
 def _program_path() -> Iterator[None]:
-    """Import from where the program will import."""
-    folder = _program_folder()
-    if folder is None or folder in sys.path:
+    """Add the folder that Python will add to ``sys.path`` for the program, unless it has done so or will not."""
+    first = sys.argv[0]
+    folder = os.getcwd() if first == "-m" else os.path.dirname(os.path.realpath(first))  # noqa: PTH109, PTH120
+    if hasattr(sys.modules["__main__"], "__file__") or getattr(sys.flags, "safe_path", False) or folder in sys.path:
         yield
         return
     sys.path.insert(0, folder)
@@ -46,11 +47,3 @@ def _program_path() -> Iterator[None]:
         yield
     finally:
         sys.path.remove(folder)
-
-
-def _program_folder() -> str | None:
-    """Return the folder that Python will add to ``sys.path`` for the program. None if it has done so, or will not."""
-    if hasattr(sys.modules["__main__"], "__file__") or getattr(sys.flags, "safe_path", False):
-        return None
-    first = sys.argv[0]
-    return os.getcwd() if first == "-m" else os.path.dirname(os.path.realpath(first))  # noqa: PTH109, PTH120

@@ -6,16 +6,14 @@ counts them twice. The next resume would then skip too many, so the count is cor
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, ClassVar
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.program.patches.wrap import shield
 from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.framework import Counters, Framework, Running
+from lmres.adapters.spi.framework import Counters, Framework, Running, shield
 
 
 class TorchTitan(Framework):
@@ -47,13 +45,11 @@ class TorchTitan(Framework):
 
 def _count_batches_once(module: ModuleType) -> None:
     for name in ("_StatefulSingleProcessDataLoaderIter", "_StatefulMultiProcessingDataLoaderIter"):
-        kind: Any = getattr(module, name, None)
-        if kind is not None:
-            patches.put(table.TORCHDATA, kind, "__init__", _with_saved_count(kind.__init__))
+        if hasattr(module, name):
+            patches.wrap(table.TORCHDATA, getattr(module, name), "__init__", _with_saved_count)
 
 
 def _with_saved_count(create: Callable[..., object]) -> Callable[..., object]:
-    @functools.wraps(create)
     def __init__(self: Any, loader: object, next_iter_state: object = None, *args: object, **kwargs: object) -> None:
         create(self, loader, next_iter_state, *args, **kwargs)
         match next_iter_state:

@@ -72,9 +72,8 @@ class Transformers(Framework):
 
 def _go_further() -> None:
     """Let a Trainer that had reached its ``max_steps`` go on if it has more now. One that has stopped early stays."""
-    running = (
-        scope_of(each).variables() for each in stack(sys._getframe()) if module_of(each) == "transformers.trainer"
-    )
+    frames = (each for each in stack(sys._getframe()) if module_of(each) == "transformers.trainer")
+    running = (scope_of(each).variables() for each in frames)
     for trainer in [each["self"] for each in running if "self" in each][:1]:
         waits = [each for each in trainer.callback_handler.callbacks if hasattr(each, "early_stopping_patience")]
         is_early = any(each.early_stopping_patience_counter >= each.early_stopping_patience for each in waits)

@@ -67,8 +67,8 @@ class Boundaries:
         self._past.append(_Past(after=after, captured=step if captures else None))
         return captures
 
-    def used(self, born: int) -> None:
-        """Note that a backward uses a forward that ran when ``born`` was the newest boundary."""
+    def used(self, born: int, gradient: object = None) -> None:
+        """A hook, in any thread: a backward uses a forward that ran when ``born`` was the newest boundary."""
         behind = list(self._past)[born - self.number :] if born < self.number else []
         for past in behind:
             self._unfit.add(past.after)
@@ -86,16 +86,3 @@ class Boundaries:
         """Return the captured steps that turned out not to be restorable since the last call."""
         found, self._void = self._void, []
         return found
-
-
-class ForwardUse:
-    """A hook on the outputs of one forward, called when a backward uses them. It may run in another thread."""
-
-    __slots__ = ("_born", "_boundaries")
-
-    def __init__(self, boundaries: Boundaries) -> None:
-        self._boundaries = boundaries
-        self._born = boundaries.number
-
-    def __call__(self, gradient: object) -> None:
-        self._boundaries.used(self._born)

@@ -139,43 +139,28 @@ class _Ours:
             self.on_change()
 
 
-class _PresentStep(Rounds):
-    """The count of the steps, and how far the present one is."""
+class StepCount(Rounds):
+    """How the program's steps are counted, and how far the present one is."""
 
-    __slots__ = ("has_forward", "stepped_by")
+    __slots__ = ("attempts", "evaluation_counts", "has_forward", "started_at", "stepped_by")
 
-    def __init__(self, count: int = 0, stepped: Iterable[int] = ()) -> None:
-        super().__init__(count, stepped)
+    def __init__(self) -> None:
+        super().__init__()
+        self.attempts = 0
+        self.started_at: int | None = None
+        self.evaluation_counts = False
+        """Count forwards in evaluation mode as training, because the program steps without any other forwards."""
         self.stepped_by: int | None = None
         """The optimizer that has stepped since the last boundary."""
         self.has_forward = False
         """A training forward has begun since the last optimizer step."""
 
-
-class RunMemory:
-    """What a process knows from before its restart. ``spi.engine.Memory`` describes the members."""
-
-    def __init__(self, resume_step: int) -> None:
-        self.resume_step = resume_step
-        self.learned: dict[str, Any] = {}
-        self.lost_times: Sequence[tuple[float, float]] = []
-
-    def recall(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
-        """Take over what the earlier process knew."""
-        self.learned, self.lost_times = learned, lost_times
-
-    def aim_at(self, step: int) -> None:
-        self.resume_step = step
-
-    def is_lost(self, path: str) -> bool:
-        try:
-            written = os.stat(path).st_mtime  # noqa: PTH116
-        except OSError:
-            return False
-        return any(captured < written < began for captured, began in self.lost_times)
+    def start_at(self, step: int, stepped: Iterable[int]) -> None:
+        self.count, self.started_at, self.stepped = step, step, set(stepped)
+        self.stepped_by, self.has_forward = None, False
 
 
-class ProgramEngine(RunMemory, ReleasedEngine):
+class ProgramEngine(ReleasedEngine):
     """Knows the program's phase and step, and tells the checkpointer, the resumer and the replica what it does.
 
     It is the ``spi.engine.Engine`` of the adapters, which describes the members that have no description here.
@@ -195,14 +180,14 @@ class ProgramEngine(RunMemory, ReleasedEngine):
         on_problem: Callable[[str], None],
         limit: AbstractContextManager[None] | None = None,
     ) -> None:
-        super().__init__(resume_step)
+        self.resume_step = resume_step
+        self.learned: dict[str, Any] = {}
+        self.lost_times: Sequence[tuple[float, float]] = []
         self.inside = 0
         self.ours = _Ours(self, limit if limit is not None else nullcontext())
         self.phase: Phase = "setup"
-        self.steps = self.attempts = 0
-        self.rounds = _PresentStep()
-        self.evaluation_counts = False
-        """Count forwards in evaluation mode as training, because the program steps without any other forwards."""
+        self.steps = 0
+        self.rounds = StepCount()
         self.objects = ProgramObjects()
         self.loops = LoopWatch(self._left_loop, lambda: self.learned.update({ROUND_BEGAN: self.steps}))
         self.boundaries = Boundaries()
@@ -223,6 +208,15 @@ class ProgramEngine(RunMemory, ReleasedEngine):
     def is_followed(self) -> bool:
         return self.replica is not None
 
+    @property
+    def attempts(self) -> int:
+        return self.rounds.attempts
+
+    @property
+    def started_at(self) -> int | None:
+        """The step at which the program's loop began in this process, None before that."""
+        return self.rounds.started_at
+
     def outside(self) -> bool:
         return self.inside == 0 and threading.get_ident() == self.ours._main
 
@@ -237,6 +231,20 @@ class ProgramEngine(RunMemory, ReleasedEngine):
     @property
     def schedulers(self) -> WeakRegistry:
         return self.objects.schedulers
+
+    def recall(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
+        """Take over what the earlier process knew."""
+        self.learned, self.lost_times = learned, lost_times
+
+    def aim_at(self, step: int) -> None:
+        self.resume_step = step
+
+    def is_lost(self, path: str) -> bool:
+        try:
+            written = os.stat(path).st_mtime  # noqa: PTH116
+        except OSError:
+            return False
+        return any(captured < written < began for captured, began in self.lost_times)
 
     def protect_with(self, checkpointer: Protection) -> None:
         self.checkpointer = checkpointer
@@ -253,7 +261,7 @@ class ProgramEngine(RunMemory, ReleasedEngine):
         self.replica = replica
 
     def count_evaluations(self, *, counts: bool) -> None:
-        self.evaluation_counts = counts
+        self.rounds.evaluation_counts = counts
 
     def end_set_up(self) -> None:
         self.phase = "seek"
@@ -261,9 +269,8 @@ class ProgramEngine(RunMemory, ReleasedEngine):
     def go_on(self, step: int, stepped: Sequence[int] = ()) -> None:
         """Let the program train from this step on. ``stepped``: the optimizers that have made it, by their numbers."""
         is_judged = self.resumer is not None  # after the next step, which needs protection until then
-        self.phase, self.resumer = "live", None
-        self.steps = self.started_at = step
-        self.rounds = _PresentStep(step, stepped)
+        self.phase, self.resumer, self.steps = "live", None, step
+        self.rounds.start_at(step, stepped)
         if not is_judged:
             self._give_up_if_refused()
         elif self.checkpointer is not None:
@@ -272,8 +279,6 @@ class ProgramEngine(RunMemory, ReleasedEngine):
     def _give_up_if_refused(self) -> None:
         if self.refused is not None and self.checkpointer is not None:
             self.give_up(self.refused)
-
-    # -- called by the patches -----------------------------------------------------------------------------------------
 
     def forward(self, module: torch.nn.Module, arguments: Arguments) -> None:
         """Handle the start of a training forward of a module that the program calls. May raise ResumeError."""
@@ -293,7 +298,7 @@ class ProgramEngine(RunMemory, ReleasedEngine):
             self.checkpointer.forget()
         if not self.rounds.has_forward:
             self._first_forward(sys._getframe(1), arguments)
-        elif not self.attempts and self.boundaries.count_stepless() >= STEPLESS_FORWARDS and self.is_protected:
+        elif not self.rounds.attempts and self.boundaries.count_stepless() >= STEPLESS_FORWARDS and self.is_protected:
             self.give_up(STEPLESS)
 
     def _first_forward(self, frame: FrameType, arguments: Arguments) -> None:
@@ -306,7 +311,7 @@ class ProgramEngine(RunMemory, ReleasedEngine):
             self.go_on(self.steps)
             self._tell_replica(frame, arguments)
         self.rounds.has_forward = is_in_loop or self.rounds.stepped_by is not None  # else it may be one of the set-up
-        if is_in_loop and self.attempts == 1:
+        if is_in_loop and self.rounds.attempts == 1:
             self.loops.excuse_set_up_step()
         self.loops.stop_tracing()
         self._boundary(frame, arguments)
@@ -344,7 +349,7 @@ class ProgramEngine(RunMemory, ReleasedEngine):
         if graphs.is_recording() and graphs.with_replays(functools.partial(self.attempted, optimizer)):
             self.refuse("an optimizer step is part of a CUDA graph, where the state cannot be captured")
             return
-        self.attempts += 1
+        self.rounds.attempts += 1
         watches = self.is_protected and self.resumer is None
         is_in_loop = self.tried("its loops cannot be inspected", self.loops.at_step, sys._getframe(1), watches)
         if self.resumer is not None:
@@ -352,13 +357,13 @@ class ProgramEngine(RunMemory, ReleasedEngine):
                 self.rounds.add(id(optimizer))
                 self.resumer.stepped_in_loop()
             if self.ours.on_change is None:  # no round runs, so the set-up steps without a training forward
-                self.evaluation_counts = True
+                self.rounds.evaluation_counts = True
             return
         had_forward, self.rounds.has_forward = self.rounds.has_forward, False
         self.rounds.stepped_by = -1 if optimizer is None else self.objects.optimizers.use(optimizer, self.steps)
         if self.rounds.add(self.rounds.stepped_by):
             self.steps = self.rounds.count
-            self.evaluation_counts = self.evaluation_counts or self.phase == "setup" or not had_forward
+            self.rounds.evaluation_counts |= self.phase == "setup" or not had_forward
             self._count()
         if self.replica is not None or (self.checkpointer is not None and self.checkpointer.wants_head(self.steps)):
             self.stop_at_head()
@@ -386,8 +391,6 @@ class ProgramEngine(RunMemory, ReleasedEngine):
         if self.checkpointer is not None and not graphs.is_recording():
             self.checkpointer.before_step(self.boundaries.take_void())
 
-    # -- whose code runs -----------------------------------------------------------------------------------------------
-
     def guarded(self, call: Callable[..., _R], *arguments: object) -> _R:
         with self.ours.limit, self.ours, profiled("lmres"):
             return call(*arguments)
@@ -412,8 +415,6 @@ class ProgramEngine(RunMemory, ReleasedEngine):
         finally:
             self.inside = outer
             self.ours.changed()
-
-    # -- the end of protection -----------------------------------------------------------------------------------------
 
     def step_aside(self) -> None:
         """Switch all patches off for the rest of this process."""

@@ -41,12 +41,13 @@ class Exit(NamedTuple):
 
 @dataclass(slots=True)
 class _Watched:
-    """``frame``: its id. ``deciding`` is set for one line: if the next one is outside, the loop has ended."""
+    """``frame``: its id. ``level``: 0 for the outermost loop. ``deciding`` is set for one line: if the next one is
+    outside, the loop has ended."""
 
     frame: int
     loop: SourceLoop
     exits: dict[int, Statement]
-    is_inner: bool
+    level: int
     deciding: Exit | None = None
 
 
@@ -61,24 +62,28 @@ class LoopEnd:
     def __init__(self, on_left: Callable[[FrameType, Exit], None], on_header: Callable[[], None]) -> None:
         self._on_left, self._on_header, self._lines = on_left, on_header, Lines(self._at_line)
         self._watched: list[_Watched] = []
+        self._key: list[tuple[int, SourceLoop]] = []
+        """The frames and loops for which ``_watched`` was made."""
         self.renew = self._lines.renew
 
     def watch(self, loops: Sequence[tuple[FrameType, SourceLoop]], *, has_arrived: bool = False) -> None:
         """``loops``: outermost first. ``has_arrived``: the present line of its frame is about to begin."""
         if loops[0][0].f_code.co_flags & SUSPENDS or not frames.has_known_layout():
             return
-        self._watched, followed = [], []
-        for at, (frame, loop) in enumerate(loops):
-            exits = _exits(function_of(frame), loop)
-            if not at or ((exits or loop.target is None) and not frame.f_code.co_flags & SUSPENDS):
-                self._watched.insert(0, _Watched(id(frame), loop, exits, is_inner=bool(at)))
-                followed.append(frame)
-        self._lines.follow(followed)
+        if (key := [(id(frame), loop) for frame, loop in loops]) != self._key:
+            self._key, self._watched = key, []
+            for level, (frame, loop) in enumerate(loops):
+                exits = _exits(function_of(frame), loop)
+                if not level or ((exits or loop.target is None) and not frame.f_code.co_flags & SUSPENDS):
+                    self._watched.insert(0, _Watched(id(frame), loop, exits, level))
+        for each in self._watched:
+            each.deciding = None
+        self._lines.follow([loops[each.level][0] for each in reversed(self._watched)])
         if has_arrived:
-            self._at_line(followed[0], followed[0].f_lineno)
+            self._at_line(loops[0][0], loops[0][0].f_lineno)
 
     def stop(self) -> None:
-        self._watched = []
+        self._key, self._watched = [], []
         self._lines.stop()
 
     def _at_line(self, frame: FrameType, line: int) -> None:
@@ -89,25 +94,27 @@ class LoopEnd:
             if loop.statement.last < line <= loop.end:
                 each.deciding = None
                 if (statement := each.exits.get(line)) is not None:
-                    each.deciding = _in_body(frame, statement)
+                    flow = flow_of(frame.f_code)
+                    iterators = {slot: frames.on_stack(frame, slot) for slot in flow.iterators(frame.f_lasti)}
+                    each.deciding = Exit(statement, _beginning(flow, statement, frame.f_lasti), iterators)
                     if not _is_one_line(statement):
                         self._leave(frame, each, each.deciding)
             elif loop.has(line):
-                if not each.is_inner:
+                if not each.level:
                     self._on_header()
-                if each.deciding is None and not (each.is_inner and loop.target):
+                if each.deciding is None and not (each.level and loop.target):
                     each.deciding = _at_header(frame, loop)
             else:
                 found = each.deciding or _by_handler(frame, loop, line)
                 self._leave(frame, each, found if found and not _is_raising(frame, line) else None)
 
     def _leave(self, frame: FrameType, watched: _Watched, found: Exit | None) -> None:
-        self._watched = [each for each in self._watched if each is not watched]
-        if not watched.is_inner:
+        self._key, self._watched = [], [each for each in self._watched if each is not watched]
+        if not watched.level:
             self.stop()
         if found is not None:
             with frames.shown_at(frame, found.offset, found.iterators):
-                self._on_left(frame, found._replace(is_inner=watched.is_inner))
+                self._on_left(frame, found._replace(is_inner=watched.level > 0))
 
 
 def _at_header(frame: FrameType, loop: SourceLoop) -> Exit | None:
@@ -118,15 +125,8 @@ def _at_header(frame: FrameType, loop: SourceLoop) -> Exit | None:
         return None
     offset, slot = _asking(flow_of(frame.f_code), frame.f_lasti)
     ranges = _ranges(iterator := frames.on_stack(frame, slot))
-    return Exit(
-        loop.statement, offset, {slot: iterator if ranges else iter(())}, not all(map(operator.length_hint, ranges))
-    )
-
-
-def _in_body(frame: FrameType, statement: Statement) -> Exit:
-    flow = flow_of(frame.f_code)
-    iterators = {slot: frames.on_stack(frame, slot) for slot in flow.iterators(frame.f_lasti)}
-    return Exit(statement, _beginning(flow, statement, frame.f_lasti), iterators)
+    is_counted = not all(map(operator.length_hint, ranges))
+    return Exit(loop.statement, offset, {slot: iterator if ranges else iter(())}, is_counted)
 
 
 @functools.lru_cache(maxsize=64)
@@ -193,9 +193,6 @@ def _exits(function: Function, loop: SourceLoop) -> dict[int, Statement]:
 
     search(None, loop.statement.node.body, may_break=True)
     return found
-
-
-# -- a new process -----------------------------------------------------------------------------------------------------
 
 
 def leaves_at(frame: FrameType, loop: SourceLoop) -> bool:

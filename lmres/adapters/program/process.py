@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import time
@@ -44,10 +45,8 @@ def settings() -> dict[str, object]:
     """Return the environment variables, and torch's settings that change the bits of results."""
     found: dict[str, object] = {f"${name}": value for name, value in os.environ.items()}
     for name, (read, _) in _FLAGS.items():
-        try:
+        with contextlib.suppress(RuntimeError):  # the program sets the precision through torch's newer interface
             found[name] = read()
-        except RuntimeError:  # the program sets the precision through torch's newer interface
-            continue
     return found
 
 

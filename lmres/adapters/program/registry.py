@@ -75,9 +75,7 @@ class Roots(WeakRegistry):
 
     def __init__(self) -> None:
         super().__init__()
-        self._parts: weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[torch.nn.Module]] = (
-            weakref.WeakKeyDictionary()
-        )
+        self._parts = weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[torch.nn.Module]]()
         """Modules that the program calls separately, each with the root that contains it."""
 
     def in_use(self) -> torch.nn.Module | None:

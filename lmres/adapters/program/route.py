@@ -115,15 +115,12 @@ def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
         return f"{name} calls itself"
     loops = sum(loop.target is not None for loop in function.loops if loop.has(frame.f_lineno or 0))
     slots, asking = flow.iterators(frame.f_lasti), flow.instructions[flow.index(frame.f_lasti)].opname
-    if (
-        asking == "FOR_ITER"
-        and frames.has_known_layout()
-        and not hasattr(frames.on_stack(frame, slots[-1]), "gi_frame")
-    ):
-        return f"{type(frames.on_stack(frame, slots[-1])).__name__} makes the steps, in {name}"
-    nodes = (
-        list(ast.walk(statement.node)) if statement is not None and statement.last == statement.node.end_lineno else []
-    )
+    if asking == "FOR_ITER" and frames.has_known_layout():
+        iterator = frames.on_stack(frame, slots[-1])
+        if not hasattr(iterator, "gi_frame"):
+            return f"{type(iterator).__name__} makes the steps, in {name}"
+    is_simple = statement is not None and statement.last == statement.node.end_lineno
+    nodes = list(ast.walk(statement.node)) if statement and is_simple else []
     if len(slots) > loops and any(isinstance(each, ast.comprehension) for each in nodes):
         return "a comprehension makes the steps"
     for call in (each for each in nodes if isinstance(each, ast.Call) and each.args and inner):
@@ -136,11 +133,7 @@ def _problem(frame: FrameType, inner: Sequence[FrameType]) -> str:
 class LoopWatch:
     """Learns the loops from the stacks of forwards and steps. ``LoopEnd`` describes the two callbacks."""
 
-    def __init__(
-        self,
-        on_left: Callable[[FrameType, Exit], None] = lambda frame, found: None,
-        on_header: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, on_left: Callable[[FrameType, Exit], None], on_header: Callable[[], None]) -> None:
         self.has_left = False
         """The program has left its outermost loop since the last step."""
         self.problem = ""

@@ -208,9 +208,8 @@ def _statements(block: Sequence[Any], branches: dict[int, bool]) -> Iterator[Sta
         last = max(node.lineno, inner[0][0].lineno - 1) if inner else node.end_lineno
         yield Statement(node, node.lineno, last, branches, after)
         for each in inner:
-            yield from _statements(
-                each, branches | {id(node): each is node.body} if isinstance(node, ast.If) else branches
-            )
+            branch = {id(node): each is node.body} if isinstance(node, ast.If) else {}
+            yield from _statements(each, branches | branch)
 
 
 def _text(node: ast.stmt) -> str:
@@ -231,19 +230,16 @@ def _loop(statement: Statement, flow: Flow) -> SourceLoop:
         if asks is None:
             return SourceLoop(statement, end, -1, {})
         head = next((at for at in range(asks + 1, len(listed)) if flow.depths.get(at) == flow.depths[asks]), None)
-        return SourceLoop(
-            statement, end, listed[head].offset if head is not None else -1, {_begin(listed, asks): iter(())}
-        )
+        offset = listed[head].offset if head is not None else -1
+        return SourceLoop(statement, end, offset, {_begin(listed, asks): iter(())})
     head = next((at for at in sorted(flow.depths) if statement.last < lines[at] <= end), None)
     if head is None:
         return SourceLoop(statement, end, -1, {})
     gates: dict[int, object] = {}
     for at in (at for at in header if at < head and listed[at].opname.startswith("POP_JUMP")):
         taken, not_taken = _JUMPS_IF[listed[at].opname.partition("_IF_")[2]]
-        is_inside = (
-            listed[header[0]].offset <= listed[at].argval <= listed[head].offset
-            and listed[at].argval > listed[at].offset
-        )
+        target = listed[at].argval
+        is_inside = listed[at].offset < target <= listed[head].offset
         gates[_begin(listed, at)] = not_taken if is_inside else taken
     return SourceLoop(statement, end, listed[head].offset, gates)
 

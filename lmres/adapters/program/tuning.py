@@ -72,11 +72,8 @@ def built_settings(objects: ProgramObjects) -> dict[str, object]:
 
 
 def changes(then: Mapping[str, object], now: Mapping[str, object]) -> list[VariableDifference]:
-    return [
-        VariableDifference(path, then[path], now[path])
-        for path in now
-        if path in then and not same(then[path], now[path])
-    ]
+    differing = (path for path in now if path in then and not same(then[path], now[path]))
+    return [VariableDifference(path, then[path], now[path]) for path in differing]
 
 
 def is_schedule(thing: object) -> bool:

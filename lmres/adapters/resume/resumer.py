@@ -181,7 +181,7 @@ class Resumer:
             hides = hides is None
             lessons.keep(hides=hides)
         if hides and self._moves:
-            hiding.Hiding(self._engine, lambda: self._sandbox.is_in_set_up)
+            hiding.hide(self._engine, lambda: self._sandbox.is_in_set_up)
             if os.environ.get("RANK", "0") == "0":
                 say("lmres: the set-up has failed, so it now runs without the checkpoints that the loop has written")
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import torch.cuda.graphs
@@ -48,9 +48,9 @@ class Rounds:
 
     __slots__ = ("count", "stepped")
 
-    def __init__(self, count: int = 0, stepped: Iterable[int] = ()) -> None:
+    def __init__(self, count: int = 0) -> None:
         self.count = count
-        self.stepped = set(stepped)
+        self.stepped: set[int] = set()
 
     def add(self, optimizer: int) -> bool:
         """Record that an optimizer has stepped. Return whether this began a new step."""

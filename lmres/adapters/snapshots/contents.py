@@ -192,7 +192,7 @@ class ProgramContents:
             settings=process.changed_since(self._first_settings),
             used={kind: [used for _, used, _ in getattr(objects, kind).all()] for kind in KINDS},
             stepped=[numbers.index(each) if each in numbers else -1 for each in engine.rounds.stepped if each >= 0],
-            evaluation_counts=engine.evaluation_counts,
+            evaluation_counts=engine.rounds.evaluation_counts,
             internals=[[framework.internals(part) for framework, part in managed(root)] for root in objects.roots],
             process=process_id,
             unsought=unsought,

@@ -6,13 +6,12 @@ has the further members that earlier releases offered.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
-if TYPE_CHECKING:
-    import torch
+import torch
 
 _R = TypeVar("_R")
 
@@ -72,16 +71,6 @@ class Memory(Position, Protocol):
         """Return whether this file or folder was written in steps that are repeated after the restart."""
 
 
-class Objects(Protocol):
-    """The program's objects of one kind, in the order in which they appeared."""
-
-    def __iter__(self) -> Iterator[Any]: ...
-
-    def __len__(self) -> int: ...
-
-    def __contains__(self, thing: object) -> bool: ...
-
-
 class AddedStates(Protocol):
     """What an adapter sees of the checkpointer: the objects that it may add to the training state."""
 
@@ -101,11 +90,11 @@ class Engine(Memory, Protocol):
         """None without protection."""
 
     @property
-    def roots(self) -> Objects:
-        """The outermost modules that the program has called."""
+    def roots(self) -> Collection[Any]:
+        """The outermost modules that the program has called, in the order in which they appeared."""
 
     @property
-    def optimizers(self) -> Objects: ...
+    def optimizers(self) -> Collection[Any]: ...
 
     @property
     def attempts(self) -> int:

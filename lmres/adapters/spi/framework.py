@@ -50,9 +50,10 @@ from typing import Any, ClassVar
 import torch
 from torch.nn import Module
 
+from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.spi import copies
-from lmres.adapters.spi.engine import Engine, Forwards
+from lmres.adapters.spi.engine import Engine, Forwards, Position
 from lmres.adapters.spi.fit import COSTS, Cost, Fit
 from lmres.adapters.spi.forms import Like
 from lmres.adapters.spi.released import ReleasedFramework
@@ -168,10 +169,8 @@ class Framework(ReleasedFramework):
                 if lost != "protection":
                     self.fit.note(lost, repr(error))
                     return
-                remark = self.version_remark()
-                engine.refuse(
-                    f"the adapter for {self.name} does not fit: {error!r}" + (f"; {remark}" if remark else "")
-                )
+                problem, remark = f"the adapter for {self.name} does not fit: {error!r}", self.version_remark()
+                engine.refuse(f"{problem}; {remark}" if remark else problem)
 
         if lost != "protection":
             self.fit.awaited[names] = lost
@@ -266,6 +265,16 @@ class Framework(ReleasedFramework):
         """Return a module that computes the same as this one with the parameters that this rank holds, and may be
         changed. None if this rank has nothing to compute. ``dtype`` and ``device`` are those of the inputs."""
         return copies.copy_of(module)
+
+
+def shield(engine: Position, owner: object, name: str) -> None:
+    """Let the forwards and steps inside a function not count as the program's. Raises AttributeError."""
+    original = getattr(owner, name)
+
+    @patches.replacing(table.EMPTY_STEPS, owner, name)
+    def call(*args: object, **kwargs: object) -> object:
+        with nullcontext() if torch.compiler.is_compiling() else engine.ours:
+            return original(*args, **kwargs)
 
 
 def release(version: str) -> tuple[int, ...]:

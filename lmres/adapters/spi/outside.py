@@ -15,18 +15,13 @@ import enum
 import functools
 import random
 import sys
+import types
 from collections.abc import Collection, Iterator
 from inspect import getattr_static, isdatadescriptor
-from types import (
-    BuiltinFunctionType,
-    CodeType,
-    FunctionType,
-    MethodDescriptorType,
-    MethodType,
-    ModuleType,
-    WrapperDescriptorType,
-)
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
+
+import torch
 
 _LIBRARIES = frozenset(
     ["torch", "numpy", "math", "einops", "functools", "itertools", "typing", "random", "warnings", "lmres"]
@@ -68,12 +63,8 @@ def problem_of(functions: Collection[Any], classes: Collection[type]) -> str:
             if not _may_be_used(value):
                 return f"{function.__qualname__} uses {name} ({type(value).__name__})"
         waiting += [inner for value in used.values() for inner in functions_in(value)]
-        waiting += [
-            inner
-            for kind in kinds
-            for name in names.attributes
-            for inner in functions_in(getattr_static(kind, name, None))
-        ]
+        members = (getattr_static(kind, name, None) for kind in kinds for name in names.attributes)
+        waiting += [inner for member in members for inner in functions_in(member)]
     return ""
 
 
@@ -149,8 +140,6 @@ def _outside(function: FunctionType, names: Collection[str]) -> Iterator[tuple[s
 
 
 def _may_be_used(value: object) -> bool:
-    import torch
-
     if isinstance(value, BuiltinFunctionType):
         holder = value.__self__
         if value.__module__ in _SYSTEM or value.__name__ in _OUTPUT:
@@ -176,8 +165,8 @@ def _takes_attributes(value: object) -> bool:
 
 def _is_accessor(value: object) -> bool:
     """Return whether this attribute of a class only leads to a function, or to a value of an instance."""
-    kinds = staticmethod, classmethod, functools.cached_property, MethodDescriptorType, WrapperDescriptorType
-    return isinstance(value, kinds) or isdatadescriptor(value)
+    of_c = types.MethodDescriptorType, types.WrapperDescriptorType
+    return isinstance(value, (staticmethod, classmethod, functools.cached_property, *of_c)) or isdatadescriptor(value)
 
 
 def _is_library(value: object) -> bool:

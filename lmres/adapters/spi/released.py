@@ -22,8 +22,6 @@ class ReleasedEngine:
 
     skipping = is_far = logging = may_jump = begins_late = has_failed = False
     iterators = log_length = 0
-    started_at: int | None = None
-    """The step at which the program's loop began in this process, None before that."""
     phase: Phase
 
     @functools.cached_property

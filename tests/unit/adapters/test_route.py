@@ -49,7 +49,7 @@ def outside(function: Callable[..., None]) -> Callable[..., None]:
 
 def watched(path: Path | None, source: str, steps: int = 1) -> tuple[Route | None, str]:
     """Return the route to the head after so many steps, as it is stored, and the problem of that step."""
-    watch, made, found = LoopWatch(), [], []
+    watch, made, found = LoopWatch(lambda frame, found: None, lambda: None), [], []
 
     def at_head(frame: FrameType) -> None:
         found.append(Route.read(json.loads(json.dumps(watch.route(frame)[0]))))

@@ -20,8 +20,8 @@ import contextlib
 import functools
 import itertools
 import time
-from collections import deque
 from collections.abc import Mapping
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 import torch
@@ -31,21 +31,10 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 
 from lmres.adapters.capture import rng
 from lmres.adapters.program.loaders import streams
-from lmres.adapters.program.loaders.passes import (
-    Pass,
-    Passes,
-    PassMove,
-    PassPlace,
-    is_stateful,
-    is_stream,
-    length_of,
-    pass_of,
-    sampled,
-)
+from lmres.adapters.program.loaders.passes import Pass, Passes, PassMove, PassPlace, is_stream, length_of, pass_of
 from lmres.adapters.program.loaders.workers import WorkerNote
 from lmres.adapters.variables import write
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.frozen import classes, thaw
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import Graph, GraphNode
 from lmres.adapters.variables.opaque import hides
@@ -53,31 +42,30 @@ from lmres.system.log_output import say
 
 PROGRESS_EVERY_S = 5.0
 FIRST_BATCHES = 64
-IN_THREAD = "the data order differs: another thread takes the batches"
+_DIFFERS = "the data order differs"
+IN_THREAD = f"{_DIFFERS}: another thread takes the batches"
 
 
+@dataclass(eq=False)
 class Mover:
     """Moves the iterators of one graph. ``is_others``: it is another rank's, so only its counts are used.
     ``reads_again``: no state of a stream or a loader is trusted. ``has_loaded``: the program has loaded a checkpoint of
     its own, so its streams may not begin where they did."""
 
-    def __init__(
-        self,
-        passes: Passes,
-        graph: Graph,
-        *,
-        is_others: bool = False,
-        reads_again: bool = False,
-        has_loaded: bool = False,
-    ) -> None:
+    _passes: Passes
+    _graph: Graph
+    _: KW_ONLY
+    is_others: bool = False
+    reads_again: bool = False
+    has_loaded: bool = False
+
+    def __post_init__(self) -> None:
         self.has_read = self.has_set = False
         """A stream was read up to its place; a pass has got a state instead."""
-        self._reads_again, self._has_loaded = reads_again, has_loaded
         self.differences: list[str] = []
         self.doubts: list[str] = []
         self.stretch = 1.0
         """How many batches a pass has now for each that it had."""
-        self._passes, self._graph, self._is_others = passes, graph, is_others
         self._moved: dict[int, tuple[LoaderIterator, int]] = {}
 
     def __call__(self, node: GraphNode, live: object, put: write.Place) -> tuple[object, bool]:
@@ -86,19 +74,23 @@ class Mover:
         mine = pass_of(live)
         loader = put("loader", mine.loader() if mine is not None else MISSING)
         place, parts = PassPlace(*node.data), node.parts()
-        is_trusted = not (self._is_others or self._reads_again)
+        is_trusted = not (self.is_others or self.reads_again)
         is_written = "stream" in parts and is_trusted and not hides(self._graph, parts["stream"])
         if known is not None and not is_written and (now := pass_of(known)) is not None and now.delivered == count:
             return known, False
         if loader is MISSING or place.is_in_thread:
-            self.differences.append(
-                IN_THREAD if place.is_in_thread else "the data order differs: a data loader is missing"
-            )
+            self.differences.append(IN_THREAD if place.is_in_thread else f"{_DIFFERS}: a data loader is missing")
             return live, False
         iterator = known if known is not None else self._iterator(node, live, loader)
         state = None
         if is_written:
-            self._write_stream(iterator, place, put)
+            fetcher = iterator._dataset_fetcher
+            if (stream := put("stream", fetcher.dataset_iter)) is MISSING:
+                self.differences.append(f"{_DIFFERS}: {_name(iterator)} could not be set to its place")
+            else:
+                fetcher.dataset_iter, fetcher.ended = stream, put("ended", MISSING)
+                _pass(iterator).take_over(place)
+                _count(iterator, place.delivered)
         elif "origin" in parts:
             origin = dict(put("origin", MISSING))
             state = origin if is_trusted and place.batch_size and streams.can_skip(loader.dataset) else None
@@ -106,19 +98,17 @@ class Mover:
                 self._move_told(iterator, loader, place, origin, skips=state is not None)
         else:
             lacks_buffer = is_stream(iterator) and streams.lacks_buffer(loader.dataset)
-            is_trusted = is_trusted and not (lacks_buffer and not self._has_loaded)
+            is_trusted = is_trusted and not (lacks_buffer and not self.has_loaded)
             state = put("state", MISSING) if "state" in parts and is_trusted else None
             if state is not None and lacks_buffer:
-                self.differences.append(
-                    f"the data order differs: the state of {_name(iterator)} lacks its shuffle buffer"
-                )
+                self.differences.append(f"{_DIFFERS}: the state of {_name(iterator)} lacks its shuffle buffer")
             if not is_trusted and is_stream(iterator):
                 place = place._replace(notes={worker: note for worker, note in place.notes.items() if not note[0]})
             with rng.kept_rng():
                 self.move(iterator, loader, place, state)
         has_notes = is_stream(iterator) and any(note[0] for note in place.notes.values())
         is_set = is_written or state is not None or has_notes
-        _pass(iterator).move.set_until = place.delivered + FIRST_BATCHES if is_set else 0
+        _pass(iterator).doubt_until(place.delivered + FIRST_BATCHES if is_set else 0)
         if is_set:
             self.has_set = True
         elif is_stream(iterator):
@@ -136,16 +126,6 @@ class Mover:
         with rng.kept_rng():
             return loader._get_iterator()
 
-    def _write_stream(self, iterator: LoaderIterator, place: PassPlace, put: write.Place) -> None:
-        fetcher, mine = iterator._dataset_fetcher, _pass(iterator)
-        stream = put("stream", fetcher.dataset_iter)
-        if stream is MISSING:
-            self.differences.append(f"the data order differs: {_name(iterator)} could not be set to its place")
-            return
-        fetcher.dataset_iter, fetcher.ended = stream, put("ended", MISSING)
-        mine.take_over(place)
-        _count(iterator, place.delivered)
-
     def move(self, iterator: LoaderIterator, loader: DataLoader, place: PassPlace, state: Any = None) -> None:
         """Begin the pass again in the same object, which the program holds. This draws from the generators."""
         held = list(_pass(iterator).batches)
@@ -154,45 +134,36 @@ class Mover:
             return
         if loader.num_workers:
             iterator._shutdown_workers()
-        if not self._is_others and _is_as_set_up(place, loader, _pass(iterator)):
-            thaw(place.sampler, sampled(loader))
+        if not self.is_others:
+            _pass(iterator).restore_sampler(place, loader)
         count = self._scaled(place, loader)
-        is_same = count == place.delivered and not self._is_others
-        notes = {
-            int(worker): WorkerNote(*note)
-            for worker, note in place.notes.items()
-            if is_same and worker < loader.num_workers
-        }
+        is_same = count == place.delivered and not self.is_others
+        noted = place.notes.items() if is_same else ()
+        notes = {int(worker): WorkerNote(*note) for worker, note in noted if worker < loader.num_workers}
         # Workers that persist go to the end of a pass that is over, since they carry their state into the next one.
         runs_out = place.is_over and loader.persistent_workers and state is None and len(notes) == loader.num_workers
         place = place._replace(is_over=False, indices=0) if runs_out else place
         if state is not None or place.is_over:  # no worker has anything to catch up on
             notes, skipped = {worker: WorkerNote(0, note.data) for worker, note in notes.items()}, count
         elif is_same and loader.num_workers:
-            skipped = (
-                min(notes.get(worker, WorkerNote(0, b"")).count for worker in range(loader.num_workers))
-                * loader.num_workers
-            )
+            counts = (notes[worker].count if worker in notes else 0 for worker in range(loader.num_workers))
+            skipped = min(counts) * loader.num_workers
         else:
             skipped = 0 if is_stream(iterator) else max(0, count - (0 if is_same else len(held)))
         before = dict(getattr(loader.sampler, "__dict__", {}))
         self._begin(iterator, loader, place, state, notes, skipped)
         if state is not None and not loader.num_workers:
-            _keep_loaded(_pass(iterator), state, loader.sampler, before)
+            # The sampler may look at what it has loaded only at its first index, and until then it is written.
+            sampler = getattr(loader.sampler, "__dict__", {})
+            if loaded := {name: each for name, each in sampler.items() if before.get(name) is not each}:
+                _pass(iterator).load_later(state, lambda: sampler.update(loaded))
         lacking = count - skipped + (1 if runs_out else 0)  # only one more fetch shows the end
         self._fetch(iterator, lacking, held if not is_same else [])
-        mine = _pass(iterator)
+        mine, is_checked = _pass(iterator), not self.is_others and state is None and not place.is_over
         if mine.problem:
-            self.differences.append(
-                f"the data order differs: a loader worker could not load its state ({mine.problem})"
-            )
-        elif (
-            not self._is_others
-            and state is None
-            and not place.is_over
-            and place.indices not in (0, mine.place(iterator).indices)
-        ):
-            self.differences.append("the data order differs: a data loader gives other samples at the same place")
+            self.differences.append(f"{_DIFFERS}: a loader worker could not load its state ({mine.problem})")
+        elif is_checked and place.indices not in (0, mine.place(iterator).indices):
+            self.differences.append(f"{_DIFFERS}: a data loader gives other samples at the same place")
 
     def _move_told(
         self, iterator: LoaderIterator, loader: DataLoader, place: PassPlace, origin: dict[str, Any], *, skips: bool
@@ -208,9 +179,8 @@ class Mover:
         else:
             streams.load_after(dataset, origin, count * loader.batch_size if skips else 0)
         skipped = count if skips or place.is_over else 0
-        self._begin(iterator, loader, place, None, {}, skipped)
+        self._begin(iterator, loader, place, None, {}, skipped, origin)
         self._fetch(iterator, count - skipped, [])
-        _pass(iterator).origin = origin
 
     def note_length(self, then: int, now: int) -> None:
         """Note that a pass has another number of batches now."""
@@ -221,7 +191,7 @@ class Mover:
         length = length_of(loader)
         if not (length and place.length) or length == place.length:
             return place.delivered
-        if self._is_others or (loader.batch_size or 0) != place.batch_size:
+        if self.is_others or (loader.batch_size or 0) != place.batch_size:
             self.note_length(place.length, length)
             return min(length, max(1, (place.delivered - 1) * length // place.length + 1)) if place.delivered else 0
         left = place.length - place.delivered  # the program may leave out the batches before its own checkpoint
@@ -235,46 +205,40 @@ class Mover:
         state: object,
         notes: dict[int, WorkerNote],
         skipped: int,
+        origin: dict[str, Any] | None = None,
     ) -> None:
         def skip() -> None:
-            mine = _pass(iterator)
-            if place.first and not self._is_others:
+            if place.first and not self.is_others:
                 rng.set_rng(rng.unpack(place.first))
-            mine.first = rng.pack(rng.get_rng())
-            if state is not None:  # torchdata skips lazily if its sampler has no state
-                if type(lazy := iterator._sampler_iter) is itertools.islice:
-                    iterator._sampler_iter = itertools.chain(list(itertools.islice(lazy, 1)), lazy)
-            elif place.is_over:
+            indices = iterator._sampler_iter
+            _pass(iterator).skip(indices, skipped if state is None and not place.is_over else 0)
+            if state is None and place.is_over:
                 iterator._sampler_iter = iter(())
-            elif last := deque(itertools.islice(iterator._sampler_iter, skipped), maxlen=1):
-                mine.indices = last[0]
+            elif state is not None and type(indices) is itertools.islice:  # torchdata skips lazily without a state
+                iterator._sampler_iter = itertools.chain(list(itertools.islice(indices, 1)), indices)
 
         rounds = skipped // loader.num_workers if loader.num_workers and state is None else 0
         move = PassMove(notes, rounds, skip if place.first or skipped else None)
-        if not self._is_others:
+        if not self.is_others:
             rng.set_rng(rng.unpack(place.made))
         self._passes.move_next(move, place.indices if is_stream(iterator) else 0)
-        type(iterator).__init__(iterator, loader, *([state] if is_stateful(loader) else []))
-        mine = _pass(iterator)
-        if mine.move.before_first is not None:  # no worker has asked for an index
-            mine.begin_order()
-        mine.delivered, mine.is_over = skipped, place.is_over
+        type(iterator).__init__(iterator, loader, *([state] if streams.is_stateful(loader) else []))
+        _pass(iterator).begin_at(skipped, origin, is_over=place.is_over)
         if state is None:
             _count(iterator, skipped)
 
     def _load_later(self, iterator: LoaderIterator, loader: DataLoader, place: PassPlace, state: Any) -> None:
         def load() -> None:
-            if is_stateful(loader):
+            if streams.is_stateful(loader):
                 with rng.kept_rng():
                     iterator.load_state_dict(state)
                 _pass(iterator).take_over(place)
             else:
                 streams.load(iterator._dataset_fetcher, state)
 
-        mine = _pass(iterator)
-        mine.take_over(place)
+        _pass(iterator).take_over(place)
         _count(iterator, place.delivered)
-        mine.load_later(state, load)
+        _pass(iterator).load_later(state, load)
 
     def _fetch(self, iterator: LoaderIterator, count: int, held: list[object]) -> None:
         """Fetch so many batches. The last ones replace the contents of those that the program holds."""
@@ -303,20 +267,6 @@ def _pass(iterator: LoaderIterator) -> Pass:
     mine = pass_of(iterator)
     assert mine is not None
     return mine
-
-
-def _is_as_set_up(place: PassPlace, loader: DataLoader, mine: Pass) -> bool:
-    """Return False if a new setting has changed the size of the batches or the kind of the sampler."""
-    is_known = bool(place.sampler) and (loader.batch_size or 0) == place.batch_size
-    return is_known and (not mine.sampler or classes(place.sampler)[:2] == classes(mine.sampler)[:2])
-
-
-def _keep_loaded(mine: Pass, state: object, sampler: object, before: Mapping[str, object]) -> None:
-    """Give the sampler what it has loaded once more at the next fetch. It may look at that only when its first index is
-    taken, and until then its attributes are written."""
-    loaded = {name: each for name, each in getattr(sampler, "__dict__", {}).items() if before.get(name) is not each}
-    if loaded:
-        mine.load_later(state, lambda: vars(sampler).update(loaded))
 
 
 def _count(iterator: LoaderIterator, delivered: int) -> None:

@@ -23,12 +23,13 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.program.loaders import streams
+from lmres.adapters.program.loaders.streams import is_stateful
 from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote
 from lmres.adapters.proof.step_hashes import hash_of_batch
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import views
-from lmres.adapters.variables.frozen import freeze
+from lmres.adapters.variables.frozen import classes, freeze, thaw
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import GraphNode, Kind
 
@@ -95,8 +96,11 @@ class Pass:
         """The last ones that were delivered during a resume."""
 
     def place(self, iterator: LoaderIterator) -> PassPlace:
-        loader = self.loader()
-        is_sampled = self.indices is not None and not is_stream(iterator)
+        indices = self.first_batch
+        if self.indices is not None and not is_stream(iterator):
+            numbers = self.indices.tolist() if hasattr(self.indices, "tolist") else self.indices
+            listed = numbers if isinstance(numbers, (list, tuple)) else [numbers]
+            indices = zlib.crc32(repr([n for n in listed if type(n) is int or " at 0x" not in repr(n)]).encode())
         return PassPlace(
             delivered=self.delivered,
             is_over=self.is_over,
@@ -104,8 +108,8 @@ class Pass:
             first=self.first,
             sampler=self.sampler,
             length=self.length,
-            batch_size=getattr(loader, "batch_size", None) or 0,
-            indices=_hash_of(self.indices) if is_sampled else self.first_batch,
+            batch_size=getattr(self.loader(), "batch_size", None) or 0,
+            indices=indices,
             notes={worker: list(note) for worker, note in self.notes.items()},
             is_in_thread=self.is_in_thread,
         )
@@ -114,6 +118,27 @@ class Pass:
         """Count as the captured pass from now on."""
         self.made, self.first, self.sampler = place.made, place.first, place.sampler
         self.delivered, self.is_over, self.first_batch = place.delivered, place.is_over, place.indices
+
+    def begin_at(self, delivered: int, origin: dict[str, Any] | None, *, is_over: bool) -> None:
+        """Count a moved pass as if it had delivered so many batches."""
+        if self.move.before_first is not None:  # no worker has asked for an index
+            self.begin_order()
+        self.delivered, self.origin, self.is_over = delivered, origin, is_over
+
+    def skip(self, indices: Iterator[object], count: int) -> None:
+        """Note the generators, and leave out so many indices."""
+        self.first = rng.pack(rng.get_rng())
+        if last := deque(itertools.islice(indices, count), maxlen=1):
+            self.indices = last[0]
+
+    def restore_sampler(self, place: PassPlace, loader: DataLoader) -> None:
+        """Do so unless a new setting has changed the size of the batches or the kind of the sampler."""
+        is_known = bool(place.sampler) and (loader.batch_size or 0) == place.batch_size
+        if is_known and (not self.sampler or classes(place.sampler)[:2] == classes(self.sampler)[:2]):
+            thaw(place.sampler, sampled(loader))
+
+    def doubt_until(self, batch: int) -> None:
+        self.move.set_until = batch
 
     def load_later(self, state: object, load: Callable[[], None]) -> None:
         self.move.state, self.move.load = state, load
@@ -150,11 +175,6 @@ def is_stream(iterator: LoaderIterator) -> bool:
     return bool(iterator._dataset_kind == _DatasetKind.Iterable)
 
 
-def is_stateful(loader: DataLoader) -> bool:
-    """Return whether this is a loader of torchdata, whose iterators keep their state."""
-    return "next_iter_state" in getattr(loader, "__dict__", ())
-
-
 def length_of(loader: DataLoader) -> int:
     try:
         return len(loader._index_sampler)  # that of the loader would make a stream warn when it gives more
@@ -167,12 +187,6 @@ def sampled(loader: DataLoader) -> dict[str, object]:
     found = {name: getattr(loader, name) for name in ("batch_sampler", "sampler", "generator")}
     is_read_here = isinstance(loader.dataset, torch.utils.data.IterableDataset) and not loader.num_workers
     return found | ({"dataset": loader.dataset} if is_read_here else {})
-
-
-def _hash_of(indices: object) -> int:
-    numbers = indices.tolist() if hasattr(indices, "tolist") else indices
-    listed: Any = numbers if isinstance(numbers, (list, tuple)) else [numbers]
-    return zlib.crc32(repr([each for each in listed if type(each) is int or " at 0x" not in repr(each)]).encode())
 
 
 def _view(iterator: LoaderIterator) -> GraphNode:
@@ -264,9 +278,8 @@ class Passes:
                 mine.first = rng.pack(rng.get_rng())
                 if is_stateful(loader):  # each batch has a note. Such a loader saves its seed, so it must stay
                     mine.notes = {worker: WorkerNote(0, note.data) for worker, note in before.notes.items()}
-                    mine.move.goals = {
-                        at: mine.notes[at] for at, goal in before.move.goals.items() if goal is before.notes[at]
-                    }
+                    unloaded = (at for at, goal in before.move.goals.items() if goal is before.notes[at])
+                    mine.move.goals = {at: mine.notes[at] for at in unloaded}
                 elif not isinstance(loader.dataset, torch.utils.data.IterDataPipe):
                     iterator._shared_seed = Restart(mine.notes, before.move.goals)
             original(iterator, loader, first_iter, *args, **kwargs)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data._utils.fetch import _BaseDatasetFetcher as Fetcher
 
 from lmres.adapters.variables.names import is_walked
@@ -18,6 +18,11 @@ _DEPTH = 4
 def has_state(value: object) -> bool:
     kind = type(value)
     return hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and not isinstance(value, torch.nn.Module)
+
+
+def is_stateful(loader: DataLoader) -> bool:
+    """Return whether this is a loader of torchdata, whose iterators keep their state."""
+    return "next_iter_state" in getattr(loader, "__dict__", ())
 
 
 def state_of(fetcher: Fetcher) -> list[object] | None:
@@ -67,24 +72,20 @@ def first_fetch(dataset: IterableDataset, load_state: Callable[[], None], fetch:
     many streams would begin each later pass there too."""
     before = [(owner, dict(getattr(owner, "__dict__", {}))) for owner in _owners(dataset)]
     load_state()
-    loaded = [
-        (owner, name, value, vars(owner)[name])
-        for owner, attributes in before
-        for name, value in attributes.items()
-        if vars(owner).get(name, value) is not value and _is_known(owner, value)
-    ]
+    loaded = []
+    for owner, attributes in before:
+        for name, value in attributes.items():
+            # Only values that the earlier process had too. It had if the owner's attributes were written back.
+            is_empty = value is None or (type(value) is dict and not value)
+            is_known = is_empty or (type(value) in (bool, int, float) and is_walked(type(owner).__module__))
+            if is_known and vars(owner).get(name, value) is not value:
+                loaded.append((owner, name, value, vars(owner)[name]))
     try:
         return fetch()
     finally:
         for owner, name, value, new in loaded:
             if vars(owner).get(name) is new:
                 vars(owner)[name] = value
-
-
-def _is_known(owner: object, value: object) -> bool:
-    """Return whether the earlier process had this value too. It had if the owner's attributes were written back."""
-    is_empty = value is None or (type(value) is dict and not value)
-    return is_empty or (type(value) in (bool, int, float) and is_walked(type(owner).__module__))
 
 
 def _owners(dataset: IterableDataset, depth: int = _DEPTH) -> Iterator[object]:

@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data._utils.fetch import _BaseDatasetFetcher as Fetcher
+from torch.utils.data._utils.fetch import _IterableDatasetFetcher, _MapDatasetFetcher
+from torch.utils.data._utils.pin_memory import pin_memory
 
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose import patches, table
@@ -71,8 +73,6 @@ class WorkerAnswer:
     problem: str = ""
 
     def pin_memory(self) -> WorkerAnswer:
-        from torch.utils.data._utils.pin_memory import pin_memory
-
         self.batch = pin_memory(self.batch)
         return self
 
@@ -209,8 +209,6 @@ def _received(*fields: Any) -> Task:
 
 @functools.cache
 def _patch_worker() -> _Reader:
-    from torch.utils.data._utils import fetch
-
     reader = _Reader()
     outlive_signals()
 
@@ -222,6 +220,6 @@ def _patch_worker() -> _Reader:
 
         return fetch_batch
 
-    for kind in (fetch._MapDatasetFetcher, fetch._IterableDatasetFetcher):
+    for kind in (_MapDatasetFetcher, _IterableDatasetFetcher):
         patches.wrap(table.FETCHERS, kind, "fetch", answering)
     return reader

@@ -29,22 +29,20 @@ def turn(old: Path, folder: Path) -> Iterator[bool]:
     path = folder / f"{PREFIX}{zlib.crc32(bytes(old)):08x}"
     with path.open("a+b") as lock:
         is_first = True
-        while not try_lock(lock.fileno(), fcntl.LOCK_EX if is_first else fcntl.LOCK_SH):
-            is_first = False
+        while True:
+            try:
+                fcntl.flock(lock, (fcntl.LOCK_EX if is_first else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                is_first = False
+            except OSError:  # on a file system without locks, several ranks may make the same copy
+                break
             threading.Event().wait(POLL_S)
             mark_progress()
         try:
             yield is_first
         finally:
             path.unlink(missing_ok=True)
-
-
-def try_lock(number: int, kind: int) -> bool:
-    try:
-        fcntl.flock(number, kind | fcntl.LOCK_NB)
-    except OSError as error:  # on a file system without locks, several ranks may make the same copy
-        return not isinstance(error, BlockingIOError)
-    return True
 
 
 def copy_folder(old: Path, new: Path) -> None:

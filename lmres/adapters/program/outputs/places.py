@@ -49,7 +49,15 @@ def note_loop(engine: Memory) -> None:
     """Note that the program's loop begins, or goes on."""
     now = dividing_time()
     engine.learned.setdefault(LOOP_BEGAN, now)
-    engine.learned[ENVIRONMENT] = _paths_in_environment()
+    # Variables that the running files of the program do not name are none of its outputs. Other values may be secrets.
+    files = {each.f_code.co_filename for each in stack(sys._getframe())}
+    source = "".join(line for file in filter(is_program, files) for line in linecache.getlines(file))
+    named = set(re.findall(r"""["'](?!LMRES_|LM_RESILIENCY_|TORCHELASTIC_)(\w+)["']""", source))
+    engine.learned[ENVIRONMENT] = {
+        name: value
+        for name, value in os.environ.items()
+        if name in named and os.path.lexists(os.path.dirname(value.rstrip("/")).rstrip("/") or value)  # noqa: PTH120
+    }
     if engine.lost_times:
         engine.learned[SET_UPS] = [*engine.learned.get(SET_UPS, ()), (engine.lost_times[-1][1], now)][-MAX_SET_UPS:]
 
@@ -66,28 +74,6 @@ def note_folders(engine: Memory, coming: list[str]) -> None:
     for each in [each for each in coming if os.path.isdir(each)]:  # noqa: PTH112
         coming.remove(each)
         engine.learned[FOLDERS] = sorted({*engine.learned.get(FOLDERS, ()), each})
-
-
-def _make_folders(engine: Memory, names: Mapping[str, str]) -> None:
-    """Make them on a disk that lacks them: the restored program knows that it has made them."""
-    made = [names.get(each, each) for each in engine.learned.get(FOLDERS, ())]
-    engine.learned[FOLDERS] = made
-    for each in made:
-        with contextlib.suppress(OSError):  # the program meets that error itself
-            Path(each).mkdir(parents=True, exist_ok=True)
-
-
-def _paths_in_environment() -> dict[str, str]:
-    """Return the paths in those environment variables that the running files of the program name. Other variables are
-    none of its outputs, and other values may be secrets."""
-    files = {each.f_code.co_filename for each in stack(sys._getframe())}
-    source = "".join(line for file in filter(is_program, files) for line in linecache.getlines(file))
-    named = set(re.findall(r"""["'](?!LMRES_|LM_RESILIENCY_|TORCHELASTIC_)(\w+)["']""", source))
-    return {
-        name: value
-        for name, value in os.environ.items()
-        if name in named and os.path.lexists(os.path.dirname(value.rstrip("/")).rstrip("/") or value)  # noqa: PTH120
-    }
 
 
 def is_of_loop(engine: Memory, path: str | Path) -> bool:
@@ -138,7 +124,12 @@ def complete(engine: Memory, names: Mapping[str, str], then: Sequence[str], now:
         except OSError as error:
             say(f"lmres: cannot copy the earlier output from {old} to {new}: {error}. Training continues")
             break
-    _make_folders(engine, names)
+    engine.learned[FOLDERS] = [names.get(each, each) for each in engine.learned.get(FOLDERS, ())]
+    for each in engine.learned[
+        FOLDERS
+    ]:  # this disk may lack them, and the restored program knows that it has made them
+        with contextlib.suppress(OSError):  # the program meets that error itself
+            Path(each).mkdir(parents=True, exist_ok=True)
     tensorboard.follow(engine, pairs)
     if copied:
         old, new = min(pairs.items())
@@ -171,13 +162,12 @@ def _copy(engine: Memory, old: Path, new: Path) -> int:
     """Copy what is missing, unless another rank does. Return the number of files."""
     if not any(_missing(engine, old, new)):
         return 0
-    folder, old_folder = (new, old) if old.is_dir() else (new.parent, old.parent)
-    with copying.turn(old, folder) as is_mine:
+    with copying.turn(old, new if old.is_dir() else new.parent) as is_mine:
         work = list(_missing(engine, old, new)) if is_mine else []
         for copy, source, target in work:
             copy(source, target)
     if is_mine and old.is_dir():
-        copying.copy_folder(old_folder, folder)
+        copying.copy_folder(old, new)
     return sum(copy is not copying.copy_folder for copy, _, _ in work)
 
 

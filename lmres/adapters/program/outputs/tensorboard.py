@@ -57,7 +57,7 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
     highest_of_setup: dict[str, int] = {}
     imported_s = int(time.time())
 
-    @functools.wraps(original)
+    @patches.replacing(table.TENSORBOARD, module.FileWriter, "add_event")
     def add_event(self: Any, event: Any, step: int | None = None, walltime: float | None = None) -> object:
         if step is None or engine.is_followed:
             return original(self, event, step, walltime)
@@ -75,11 +75,8 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
         if not continued:
             engine.learned.setdefault(_WRITERS, {}).setdefault(f"{socket.gethostname()}.{os.getpid()}", imported_s)
         is_repeated = name in engine.learned and name not in continued and NO_REPEAT not in engine.learned
-        if (
-            is_repeated
-            and highest_of_setup.get(name, -1) < step
-            and _is_alone(module, self.get_logdir(), step, engine.learned[_WRITERS])
-        ):
+        is_past_set_up = highest_of_setup.get(name, -1) < step
+        if is_repeated and is_past_set_up and _is_alone(module, self.get_logdir(), step, engine.learned[_WRITERS]):
             for _ in range(2):  # one of TensorBoard's readers ignores the first start in a folder
                 original(self, module.Event(session_log=start), step)
             for text in events:
@@ -89,8 +86,6 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
         is_kept = step > 0 and len(events) < MAX_EVENTS and event.ByteSize() <= MAX_EVENT_BYTES
         engine.learned[name] = step, [*events, event.SerializeToString().hex()] if is_kept else None
         return None
-
-    patches.put(table.TENSORBOARD, module.FileWriter, "add_event", add_event)
 
 
 def _is_alone(module: ModuleType, folder: str, step: int, writers: dict[str, int]) -> bool:

@@ -7,10 +7,9 @@ loop that begins a run for each fold keeps doing that.
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import FrameType, ModuleType
 from typing import Any
 
@@ -45,77 +44,58 @@ class Trackers:
 
     def _patch_wandb(self, wandb: ModuleType) -> None:
         os.environ.setdefault("WANDB_X_TRANSACTION_LOG_FLUSH_INTERVAL", FLUSH_S)
+        original = wandb.init
 
-        def make(original: Callable[..., object]) -> Callable[..., object]:
-            def init(*args: object, **kwargs: object) -> object:
-                key, earlier = self._earlier(sys._getframe(1))
-                names_run = any(map(kwargs.get, ("id", "resume_from", "fork_from"))) or "WANDB_SWEEP_ID" in os.environ
-                if earlier and not names_run and os.environ.get("WANDB_RUN_ID", earlier) == earlier:
-                    with _variables(WANDB_RUN_ID=earlier, WANDB_RESUME="allow"):  # ignored after a login
-                        run = original(*args, **kwargs | {"id": earlier, "resume": "allow"})
-                    with contextlib.suppress(AttributeError):  # else it would keep the variable for all later runs
-                        wandb.setup().settings.run_id = os.environ.get("WANDB_RUN_ID")
-                else:
-                    run = original(*args, **kwargs)
-                self._engine.learned[key] = str(getattr(run, "id", ""))
-                return run
-
-            return init
-
-        patches.wrap(table.TRACKERS, wandb, "init", make)
+        @patches.replacing(table.TRACKERS, wandb, "init")
+        def init(*args: object, **kwargs: object) -> object:
+            key, earlier = self._earlier(sys._getframe(1))
+            names_run = any(map(kwargs.get, ("id", "resume_from", "fork_from"))) or "WANDB_SWEEP_ID" in os.environ
+            if earlier and not names_run and os.environ.get("WANDB_RUN_ID", earlier) == earlier:
+                with _variables(WANDB_RUN_ID=earlier, WANDB_RESUME="allow"):  # ignored after a login
+                    run = original(*args, **kwargs | {"id": earlier, "resume": "allow"})
+                with contextlib.suppress(AttributeError):  # else it would keep the variable for all later runs
+                    wandb.setup().settings.run_id = os.environ.get("WANDB_RUN_ID")
+            else:
+                run = original(*args, **kwargs)
+            self._engine.learned[key] = str(getattr(run, "id", ""))
+            return run
 
     def _patch_mlflow(self, mlflow: ModuleType) -> None:
-        def make(original: Callable[..., Any]) -> Callable[..., object]:
-            def start_run(*args: object, **kwargs: object) -> object:
-                key, earlier = self._earlier(sys._getframe(1))
-                start, run = functools.partial(original, *args, **kwargs), None
-                if earlier and not (any(args[:1]) or kwargs.get("run_id") or "MLFLOW_RUN_ID" in os.environ):
-                    run = self._continue_mlflow(mlflow, start, earlier)
-                run = run or start()
-                self._engine.learned[key] = run.info.run_id
-                return run
+        original = mlflow.start_run
 
-            return start_run
+        @patches.replacing(table.TRACKERS, mlflow, "start_run", sys.modules.get("mlflow.tracking.fluent"))
+        def start_run(*args: object, **kwargs: object) -> object:
+            key, earlier = self._earlier(sys._getframe(1))
+            run = None
+            if earlier and not (any(args[:1]) or kwargs.get("run_id") or "MLFLOW_RUN_ID" in os.environ):
+                try:
+                    with _variables(MLFLOW_RUN_ID=earlier):
+                        run = original(*args, **kwargs)
+                except mlflow.exceptions.MlflowException as error:  # the run is gone, or of another experiment
+                    say(f"lmres: MLflow cannot continue its run {earlier}, and begins a new one: {error}")
+            if run is not None and hasattr(mlflow, "MlflowClient"):
+                if not self._params:
+                    _keep_params(mlflow.MlflowClient, self._params)
+                self._params[run.info.run_id] = set(run.data.params)
+            run = run or original(*args, **kwargs)
+            self._engine.learned[key] = run.info.run_id
+            return run
 
-        patches.wrap(table.TRACKERS, mlflow, "start_run", make, sys.modules.get("mlflow.tracking.fluent"))
 
-    def _continue_mlflow(self, mlflow: ModuleType, start: Callable[[], Any], earlier: str) -> Any:
-        """Return None if the run is gone, or of another experiment."""
-        try:
-            with _variables(MLFLOW_RUN_ID=earlier):
-                run = start()
-        except mlflow.exceptions.MlflowException as error:
-            say(f"lmres: MLflow cannot continue its run {earlier}, and begins a new one: {error}")
-            return None
-        if hasattr(mlflow, "MlflowClient"):
-            self._keep_params(mlflow.MlflowClient, run)
-        return run
+def _keep_params(client: Any, known: dict[str, set[str]]) -> None:
+    """MLflow raises if a parameter gets another value, such as a port or the time. So each keeps its first one."""
+    log_one, log_all = client.log_param, client.log_batch
 
-    def _keep_params(self, client: type, run: Any) -> None:
-        """MLflow raises if a parameter gets another value, such as a port or the time. So each keeps its first one."""
-        is_patched, known = bool(self._params), self._params
-        known[run.info.run_id] = set(run.data.params)
+    @patches.replacing(table.TRACKERS, client, "log_param")
+    def log_param(self: object, run_id: str, key: str, value: object, *args: object, **kwargs: object) -> object:
+        return value if key in known.get(run_id, ()) else log_one(self, run_id, key, value, *args, **kwargs)
 
-        def make_one(original: Callable[..., object]) -> Callable[..., object]:
-            def log_param(
-                self: object, run_id: str, key: str, value: object, *args: object, **kwargs: object
-            ) -> object:
-                return value if key in known.get(run_id, ()) else original(self, run_id, key, value, *args, **kwargs)
-
-            return log_param
-
-        def make_batch(original: Callable[..., object]) -> Callable[..., object]:
-            def log_batch(
-                self: object, run_id: str, metrics: object = (), params: Any = (), *args: object, **more: object
-            ) -> object:
-                new = [each for each in params if each.key not in known.get(run_id, ())]
-                return original(self, run_id, metrics, new, *args, **more)
-
-            return log_batch
-
-        if not is_patched:
-            patches.wrap(table.TRACKERS, client, "log_param", make_one)
-            patches.wrap(table.TRACKERS, client, "log_batch", make_batch)
+    @patches.replacing(table.TRACKERS, client, "log_batch")
+    def log_batch(
+        self: object, run_id: str, metrics: object = (), params: Any = (), *args: object, **kw: object
+    ) -> object:
+        new = [each for each in params if each.key not in known.get(run_id, ())]
+        return log_all(self, run_id, metrics, new, *args, **kw)
 
 
 @contextlib.contextmanager

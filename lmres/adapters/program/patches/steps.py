@@ -1,13 +1,13 @@
-"""Patch optimizer steps, gradient scalers and schedulers. If an optimizer contains others, only its own step counts."""
+"""Patch backwards, steps, gradient scalers and schedulers. If an optimizer contains others, only its step counts."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
 import inspect
+import sys
 import threading
 from collections.abc import Callable
-from types import CodeType
 from typing import Any
 
 import torch
@@ -16,21 +16,27 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.imports import when_imported
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.registry import WeakRegistry
 from lmres.adapters.program.tuning import settings_of
 from lmres.adapters.runtime.steps import around_steps
-from lmres.adapters.variables.scopes import is_program
+from lmres.adapters.spi.framework import shield
+from lmres.adapters.spi.outside import inner_code
+from lmres.adapters.variables.scopes import is_program, module_of
+
+_CREATES_GRAPH = 3
+"""The place of ``create_graph`` among the arguments of a backward."""
 
 
-class InnerStep:
+class _InnerStep:
     """Holds the last optimizer that has stepped inside a call of torch, such as a backward with hooks."""
 
     optimizer: Any = None
 
 
-def install(engine: ProgramEngine, inner: InnerStep) -> None:
-    objects = engine.objects
+def install(engine: ProgramEngine) -> None:
+    objects, inner = engine.objects, _InnerStep()
 
     def built(registry: WeakRegistry, made: Optimizer | LRScheduler) -> None:
         number = registry.use(made, engine.steps)
@@ -53,22 +59,56 @@ def install(engine: ProgramEngine, inner: InnerStep) -> None:
     bases: set[type] = {torch.optim.Optimizer}
     counted = functools.partial(_step, engine, inner)
     around_steps(counted)
+    _count_backwards(engine, inner)
     _after_init(table.OPTIMIZERS, torch.optim.Optimizer, optimizer_built)
     # Later ones are captured like any object of the program.
     for kind in (LRScheduler, ReduceLROnPlateau):
         _after_init(table.SCHEDULES, kind, functools.partial(built, objects.schedulers))
     _after_init(table.SCALERS, torch.amp.GradScaler, scaler_built)
+    when_imported(  # it makes a step that changes nothing, while the program loads a checkpoint
+        "torch.distributed.checkpoint.state_dict",
+        lambda module: shield(engine, module, "_init_optim_state"),
+        "loading a checkpoint may count as a step",
+    )
 
 
-def _after_init(row: table.Patch, kind: type, then: Callable[[Any], None]) -> None:
-    def noting(original: Callable[..., object]) -> Callable[..., object]:
-        def __init__(self: object, *args: object, **kwargs: object) -> None:
-            original(self, *args, **kwargs)
-            then(self)
+def _after_init(row: table.Patch, kind: type[object], then: Callable[[Any], None]) -> None:
+    original = kind.__init__
 
-        return __init__
+    @patches.replacing(row, kind, "__init__")
+    def __init__(self: object, *args: object, **kwargs: object) -> None:
+        original(self, *args, **kwargs)
+        then(self)
 
-    patches.wrap(row, kind, "__init__", noting)
+
+def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
+    """Optimizers may step during a backward, in hooks. Then that backward counts as the step. A program without
+    optimizers changes its parameters itself, so each backward counts as a step, except one that creates a graph."""
+    main, original = threading.get_ident(), torch.autograd._engine_run_backward
+    stepping: set[tuple[int, int]] = set()
+
+    @patches.replacing(table.BACKWARDS, torch.autograd, "_engine_run_backward")
+    def call(*args: Any, **kwargs: object) -> object:
+        if is_compiling() or engine.inside or threading.get_ident() != main:
+            return original(*args, **kwargs)
+        caller = sys._getframe(1)
+        while caller.f_back is not None and module_of(caller).startswith(("torch.", "lmres.")):
+            caller = caller.f_back
+        site = id(caller.f_code), caller.f_lasti
+        if site in stepping:
+            engine.before_step()
+        if engine.checkpointer is not None:
+            engine.checkpointer.at_backward(args[0])
+        inner.optimizer = None
+        with engine.ours:
+            result = original(*args, **kwargs)
+        stepped, inner.optimizer = inner.optimizer, None
+        if stepped is not None:
+            stepping.add(site)
+        if stepped is not None or not (engine.objects.optimizers or args[_CREATES_GRAPH]):
+            engine.before_step()
+            engine.attempted(stepped)
+        return result
 
 
 def _is_own(function: object) -> bool:
@@ -76,14 +116,9 @@ def _is_own(function: object) -> bool:
     return code is not None and is_program(code.co_filename)
 
 
-def _names(code: CodeType) -> set[str]:
-    inner = (part for part in code.co_consts if isinstance(part, CodeType))
-    return set(code.co_names).union(*map(_names, inner))
-
-
-def _step(engine: ProgramEngine, inner: InnerStep, original: Callable[..., Any]) -> Callable[..., object]:
+def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]) -> Callable[..., object]:
     main, own = threading.get_ident(), inspect.unwrap(original, stop=_is_own)
-    calls_another = _is_own(own) and "step" in _names(own.__code__)
+    calls_another = _is_own(own) and any("step" in each.co_names for each in (own.__code__, *inner_code(own.__code__)))
     # The forwards in such a step are the program's, and so are those in its wrapper around a step of torch.
     is_outer = calls_another or (_is_own(own) and own.__code__.co_name != "step")
 
@@ -94,25 +129,22 @@ def _step(engine: ProgramEngine, inner: InnerStep, original: Callable[..., Any])
             inner.optimizer = self
             return original(self, *args, **kwargs)
         changing = None if calls_another else self
-        closure = kwargs.get("closure", args[0] if args and _is_closure(args[0]) else None)
+        has_closure = args and callable(args[0]) and not isinstance(args[0], torch.nn.Module)
+        closure = kwargs.get("closure", args[0] if has_closure else None)
         if closure is None or is_outer:
             engine.before_step(changing if closure is None else None)
         if closure is not None and "closure" in kwargs:
             kwargs["closure"] = functools.partial(_call_closure, engine, changing, closure)
         elif closure is not None:
             args = (functools.partial(_call_closure, engine, changing, closure), *args[1:])
-        attempts = engine.attempts
+        attempts = engine.rounds.attempts
         with contextlib.nullcontext() if is_outer else engine.ours:
             result = original(self, *args, **kwargs)
-        if not is_outer or engine.attempts == attempts:
+        if not is_outer or engine.rounds.attempts == attempts:
             engine.attempted(self)
         return result
 
     return step
-
-
-def _is_closure(argument: object) -> bool:
-    return callable(argument) and not isinstance(argument, torch.nn.Module)
 
 
 def _call_closure(
@@ -129,9 +161,9 @@ def _scaled_step(engine: ProgramEngine, original: Callable[..., object]) -> Call
     """Count the steps that a gradient scaler skips after an infinity."""
 
     def step(self: torch.amp.GradScaler, optimizer: Optimizer, *args: object, **kwargs: object) -> object:
-        attempts = engine.attempts
+        attempts = engine.rounds.attempts
         result = original(self, optimizer, *args, **kwargs)
-        if engine.attempts == attempts and engine.outside():
+        if engine.rounds.attempts == attempts and engine.outside():
             engine.attempted(optimizer)
         return result
 

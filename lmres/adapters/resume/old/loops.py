@@ -30,7 +30,8 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 from lmres.adapters.capture import rng
 from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program.loaders.mover import Mover, overwrite
-from lmres.adapters.program.loaders.passes import PassPlace, is_stateful, is_stream, pass_of
+from lmres.adapters.program.loaders.passes import PassPlace, is_stream, pass_of
+from lmres.adapters.program.loaders.streams import is_stateful
 from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, function_of, stored_names
 from lmres.adapters.resume.old.notes import IteratorNote, notes_of
 from lmres.adapters.resume.old.paths import LIBRARY, read_path, running_in, variable
