@@ -20,7 +20,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from lmres.adapters.frameworks.ddp_buckets import (
+from lmres.adapters.frameworks.ddp import (
     bucket_order,
     coming_bucket_order,
     move_gradients_into_buckets,

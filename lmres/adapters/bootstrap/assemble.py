@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from lmres.adapters.capture import rng
-from lmres.adapters.frameworks import builtin, own
+from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches
 from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.program.engine import ProgramEngine, ResumeListener
@@ -16,7 +16,7 @@ from lmres.adapters.program.limits import Limits
 from lmres.adapters.program.loaders.passes import Passes
 from lmres.adapters.program.outputs import tensorboard
 from lmres.adapters.program.outputs.trackers import Trackers
-from lmres.adapters.program.patches import compute, steps
+from lmres.adapters.program.patches import ForwardPatch, patch_steps
 from lmres.adapters.proof.proof import ResumeProof
 from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.resume.resumer import Failure, Resumer
@@ -104,8 +104,8 @@ def build(
     )
     for ours in (ProgramEngine.forward, ProgramEngine.attempted, ProgramEngine.before_step):
         untraced(ours.__code__, all_below=True)
-    forwards = compute.ForwardPatch(engine)
-    steps.install(engine)
+    forwards = ForwardPatch(engine)
+    patch_steps(engine)
     tensorboard.install(engine)
     Trackers(engine)
     contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
@@ -127,7 +127,7 @@ def build(
     for framework in builtin.FRAMEWORKS:
         framework.install(engine, forwards)
     if settings.adapter is not None:
-        own.add(settings.adapter, engine, forwards)
+        builtin.add_own(settings.adapter, engine, forwards)
     atexit.register(engine.ended)
     os.register_at_fork(after_in_child=attachment.leave_child)
     return attachment

@@ -197,9 +197,8 @@ def _become(env: dict[str, str], fds: list[int], warmed: Warmed, output: HeldOut
     try:
         block.mark(env[TOKEN_VARIABLE])
         output.connect(streams)
-        for name in ("fork_server", "preimport", "accelerator"):
-            sys.modules.pop(f"lmres.adapters.bootstrap.{name}", None)
-        sys.modules.pop("lmres.link.modules", None)
+        for name in (__name__, Warmed.__module__, Places.__module__):  # a cold worker does not have them
+            sys.modules.pop(name, None)
         os.environ.clear()
         os.environ.update({name: value for name, value in (env | warmed.changed).items() if value is not None})
         if "numpy.random" in sys.modules:

@@ -7,17 +7,29 @@ import sys
 import threading
 from collections.abc import Callable
 from pkgutil import resolve_name
+from typing import TYPE_CHECKING
 
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from lmres.adapters.bootstrap import crash, last_words, protect
+from lmres.adapters.bootstrap import crash, last_words
 from lmres.adapters.interpose import patches
 from lmres.adapters.runtime import build_locks, compiled, gloo_threads, signals, start_parts, steps
 from lmres.adapters.runtime.agent_link import WorkerSession
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.runtime.steps import StepCounter
+from lmres.errors import StateError
 from lmres.link.files import MADE
 from lmres.link.messages import AbortBuffer, LogLine, ModelBuilt, WatchStatus
+from lmres.link.settings import ResumeSettings
 from lmres.system.log_output import say, speak_through
 from lmres.system.torch_names import lack_of_torch
+
+if TYPE_CHECKING:  # imported where a failure can be reported
+    from lmres.gemini.client.mapped import Restored
+    from lmres.gemini.client.worker import WorkerVault
+
+RESTORE_S = 600.0
+"""How long the vault may make no progress with the state to restore."""
 
 
 def install(session: WorkerSession, state: str | None, watch: str | None, replica: str | None) -> None:
@@ -56,7 +68,7 @@ def install(session: WorkerSession, state: str | None, watch: str | None, replic
         session.named_modules.append(function.partition(":")[0])
         resolve_name(function)(settings, state, session, counter)
     elif state is not None:
-        protect.attach(state, session, counter)
+        _protect(state, session, counter)
     if watch is not None:  # last, so that it records the program's calls and not ours
         try:
             from lmres.adapters.watch.install import build
@@ -75,3 +87,52 @@ def _report_model(session: WorkerSession) -> None:
             session.send(unsent.pop())
 
     register_module_parameter_registration_hook(registered)
+
+
+def _protect(text: str, session: WorkerSession, counter: StepCounter) -> None:
+    """Attach to the vault. Does not raise: at step 0 the program can run without protection. A worker that must
+    continue from a later step would silently start again, so it reports the reason and waits like a crashed worker."""
+    report, resume_step = Reporter(session), 0
+
+    def fail(error: Exception) -> None:
+        may_be_helper = session.may_be_helper and not session.attachment.engine.attempts
+        advice = f". If {sys.argv[0]} does not train, start it with LMRES_ATTACH=0" if may_be_helper else ""
+        crash.end_worker(session, f"lmres.errors.{type(error).__name__}", f"{error}{advice}")
+
+    def stop_protection() -> None:
+        counter.count()
+        report.off(
+            "the same failure occurred repeatedly, so the program runs without protection until its next restart"
+        )
+
+    try:
+        settings = ResumeSettings.decode(text)
+        resume_step = settings.resume_step
+        if settings.is_managed:
+            session.keep_for_manager((settings, counter))
+            return
+        from lmres.adapters.bootstrap.assemble import build
+
+        vault, restored = open_vault(settings, int(os.environ["RANK"]), report)
+        aside = stop_protection if settings.hands_off else None
+        session.protect_with(build(settings, vault, restored, report, counter.reached, on_failure=fail, on_aside=aside))
+        counter.follow(resume_step)
+    except Exception as error:
+        reason, name = lack_of_torch(error) or str(error) or repr(error), type(error).__name__
+        if resume_step:
+            name = name if name in ("ResumeError", "StateError", "ReshardRefused") else "VaultError"
+            crash.end_worker(session, f"lmres.errors.{name}", reason)
+        report.off(reason)
+
+
+def open_vault(settings: ResumeSettings, rank: int, reporter: Reporter) -> tuple[WorkerVault, Restored | None]:
+    """Return the connection to the vault, and the state that this worker start restores, None if there is none. Raises
+    VaultError and StateError."""
+    from lmres.gemini.client.worker import WorkerVault
+
+    vault = WorkerVault.connect(settings.vault, rank=rank, generation=settings.generation, run_id=settings.run_id)
+    restored = vault.await_restore(RESTORE_S, reporter.alive) if settings.resume_step else None
+    if settings.resume_step and (restored is None or restored.step != settings.resume_step):
+        available = f"step {restored.step}" if restored is not None else "no state"
+        raise StateError(f"the vault has {available} for rank {rank}, but the plan needs step {settings.resume_step}")
+    return vault, restored

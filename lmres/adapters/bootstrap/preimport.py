@@ -4,22 +4,29 @@ An import must leave nothing behind that a new worker would not have. So each im
 effect raises ``CannotStartWarm`` with the name of the module to skip:
 
 1. No code of the program runs early (``Warmed.find_spec``), and the user has no ``sitecustomize``.
-2. An import leaves no accelerator open (``accelerator``), no child process and no thread, and draws no random numbers.
+2. An import leaves no accelerator open, no child process and no thread, and draws no random numbers.
 3. No import fails, because a failed import would leave half of a package behind.
 
 The environment variables that an import reads are recorded (``EnvironWatch``). The agent decides what they mean.
+
+A fork of a process that has initialized the GPU's driver cannot use a GPU. ``torch.cuda.is_available()`` and any
+compiled library can call ``cuInit`` without changing ``is_initialized()``, so the driver and the kernel are asked.
+Many packages only ask, while they are imported, whether there is a GPU. ``DeviceCounts`` gets that answer from a
+short-lived child. A package that needs more, such as the compute capability, is imported by each worker.
 """
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import importlib
 import os
 import sys
 import threading
+import warnings
 from collections.abc import Callable, Iterable
 from importlib.machinery import ModuleSpec, PathFinder
 
-from lmres.adapters.bootstrap.accelerator import DeviceCounts, driver_in_use, in_child, torch_refuses_forks
 from lmres.link.modules import ALL_NAMES, OWN, Places, file_stamp, imported, variables_set
 
 BY_PREFIX = {"tqdm.utils": "TQDM_", "networkx.utils.backends": "NETWORKX_", "fsspec.config": "FSSPEC"}
@@ -37,6 +44,14 @@ OURS = (
     "lmres.adapters.watch.install",
 )
 """Modules that protection and progress recording import. They do not change torch before the worker attaches."""
+DEVICES = (
+    *("/dev/nvidia", "/dev/dxg", "/dev/kfd", "/dev/dri"),
+    *("/dev/accel", "/dev/davinci", "/dev/infiniband", "/dev/hl"),
+)
+_NO_DRIVER_STATE = (3, 34)  # CUDA_ERROR_NOT_INITIALIZED, CUDA_ERROR_STUB_LIBRARY
+_COUNTERS = (("torch._C", "_cuda_getDeviceCount"), ("torch.cuda", "_device_count_nvml"))
+"""What ``is_available`` and ``device_count`` call. Those two stay as they are, because packages keep references."""
+_VISIBLE = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
 class CannotStartWarm(BaseException):
@@ -92,7 +107,8 @@ class Warmed:
             self._environ.end()
             self._counts.end()
             sys.meta_path.remove(self)
-        if torch_refuses_forks():
+        is_bad_fork = getattr(sys.modules.get("torch.cuda"), "_is_in_bad_fork", None)
+        if is_bad_fork is not None and _in_child(is_bad_fork) != 0:  # only a fork can tell
             raise CannotStartWarm("an import uses CUDA, so torch would refuse it in a forked worker")
         for name in sorted(self._before.keys() | os.environ.keys()):
             if self._before.get(name) != os.environ.get(name):
@@ -132,26 +148,22 @@ class Warmed:
 
     def facts(self) -> dict[str, object]:
         """Return the facts from which the agent decides whether this process can become a given worker."""
-        return {
-            "read": sorted(self._environ.first.keys() - {ALL_NAMES}),
-            "listed": ALL_NAMES in self._environ.first,
-            "by": self._environ.first,
-            "set": variables_set(self._before),
-            "files": self._files(),
-            "tops": sorted({name.partition(".")[0] for name in imported() if not name.startswith(OWN)}),
-            "modules": len(sys.modules),
-        }
-
-    def _files(self) -> dict[str, list[int]]:
-        """Return the stamps of the interpreter, the site folders and each package's first file."""
-        paths = {sys.executable, *self._places.site}
+        paths = {sys.executable, *self._places.site}  # and each package's first file
         for name, module in list(sys.modules.items()):
             spec = getattr(module, "__dict__", {}).get("__spec__")
             if "." not in name and spec is not None and spec.has_location and spec.origin:
                 paths.add(spec.origin)
                 if spec.submodule_search_locations:
                     paths.add(os.path.dirname(spec.origin))  # noqa: PTH120
-        return {path: stamp for path in sorted(paths) if (stamp := file_stamp(path)) is not None}
+        return {
+            "read": sorted(self._environ.first.keys() - {ALL_NAMES}),
+            "listed": ALL_NAMES in self._environ.first,
+            "by": self._environ.first,
+            "set": variables_set(self._before),
+            "files": {path: stamp for path in sorted(paths) if (stamp := file_stamp(path)) is not None},
+            "tops": sorted({name.partition(".")[0] for name in imported() if not name.startswith(OWN)}),
+            "modules": len(sys.modules),
+        }
 
 
 class EnvironWatch:
@@ -200,10 +212,10 @@ def _random_state() -> list[object]:
 
 
 def _check_leftovers(name: str) -> None:
-    if (use := driver_in_use()) is not None:
+    if (use := _driver_in_use()) is not None:
         raise CannotStartWarm(f"import {name} {use}", name)
     if threading.active_count() == 1 and _threads() > 1:
-        in_child(lambda: 0)  # libraries that support forks end their idle threads before one: OpenBLAS does
+        _in_child(lambda: 0)  # libraries that support forks end their idle threads before one: OpenBLAS does
     if threading.active_count() > 1 or _threads() > 1:
         raise CannotStartWarm(f"import {name} starts a thread", name)
     with open(f"/proc/self/task/{os.getpid()}/children") as file:
@@ -218,3 +230,73 @@ def _threads() -> int:
         with open(f"/proc/self/task/{thread}/comm") as file:
             count += file.read() != "jemalloc_bg_thd\n"
     return count
+
+
+def _driver_in_use() -> str | None:
+    """Return how this process uses an accelerator, as the rest of a sentence. None: it does not."""
+    cuda = sys.modules.get("torch.cuda")
+    if cuda is not None and cuda.is_initialized():
+        return "initializes CUDA"
+    with contextlib.suppress(OSError):  # the driver is not loaded
+        driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
+        if driver.cuCtxGetCurrent(ctypes.byref(ctypes.c_void_p())) not in _NO_DRIVER_STATE:
+            return "initializes the CUDA driver"
+    for number in os.listdir("/proc/self/fd"):  # noqa: PTH208
+        with contextlib.suppress(OSError):
+            target = os.readlink(f"/proc/self/fd/{number}")  # noqa: PTH115
+            if target.startswith(DEVICES):
+                return f"opens {target}"
+    return None
+
+
+class DeviceCounts:
+    """Let torch count the GPUs in a child process, between ``divert`` and ``end``."""
+
+    def __init__(self) -> None:
+        self._originals: dict[tuple[str, str], Callable[[], int]] = {}
+        self._counts: dict[tuple[str | None, ...], int | None] = {}
+
+    def divert(self) -> None:
+        """Replace those of torch's functions that exist by now."""
+        for module, name in _COUNTERS:
+            original = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+            if original is not None and (module, name) not in self._originals:
+                self._originals[module, name] = original
+                setattr(sys.modules[module], name, self._diverted(module, name, original))
+
+    def end(self) -> None:
+        for (module, name), original in self._originals.items():
+            if getattr(getattr(sys.modules.get(module), name, None), "counts", None) is self:
+                setattr(sys.modules[module], name, original)
+        self._originals = {}
+
+    def _diverted(self, module: str, name: str, original: Callable[[], int]) -> Callable[[], int]:
+        server = os.getpid()
+
+        def count() -> int:
+            if os.getpid() != server:
+                return original()
+            # The import now depends on these variables, so it must be seen to read them.
+            key = (module, name, *map(os.environ.get, _VISIBLE))
+            if key not in self._counts:
+                self._counts[key] = _in_child(original)
+            # A wrong "no GPU" would stay in every warm worker, so it is not taken from the child.
+            return self._counts[key] or original()
+
+        vars(count)["counts"] = self
+        return count
+
+
+def _in_child(function: Callable[[], int]) -> int | None:
+    """Return what the function returns in a fork; None if it fails or returns a number outside of 0 to 254."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of the idle threads of a BLAS library
+        child = os.fork()
+    if child == 0:
+        code = 255
+        try:
+            code = number if 0 <= (number := int(function())) < code else code
+        finally:
+            os._exit(code)
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    return code if 0 <= code < 255 else None

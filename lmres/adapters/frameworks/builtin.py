@@ -1,6 +1,20 @@
-"""The frameworks that lmres knows."""
+"""The adapters of this process: those that lmres has, and the class that ``adapter`` in the policy names.
+
+The user's own adapter is imported as soon as torch is, which may be in the middle of the program's imports. A warm
+worker has torch before the program begins. Then the program's folder is not yet in ``sys.path``, so it is added for
+this import.
+
+Without the adapter, lmres cannot know whether a state is complete. So if the adapter fails, no state is captured or
+restored: the program trains on, and after a failure it starts by itself.
+"""
 
 from __future__ import annotations
+
+import contextlib
+import os
+import pkgutil
+import sys
+from collections.abc import Iterator
 
 from lmres.adapters.frameworks.accelerate import Accelerate
 from lmres.adapters.frameworks.ddp import Ddp
@@ -11,20 +25,41 @@ from lmres.adapters.frameworks.megatron import Megatron
 from lmres.adapters.frameworks.torchtitan import TorchTitan
 from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.spi import registry
+from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Framework
 
-FRAMEWORKS: tuple[Framework, ...] = (
-    Lightning(),
-    Accelerate(),
-    DeepSpeed(),
-    Megatron(),
-    TorchTitan(),
-    Transformers(),
-    Ddp(),
-    Fsdp2(),
-)
+FRAMEWORKS = (Lightning(), Accelerate(), DeepSpeed(), Megatron(), TorchTitan(), Transformers(), Ddp(), Fsdp2())
 
 
 def register() -> None:
     """Fill the registry. Whatever sets up capture or replay in a process calls this first."""
     registry.add(*FRAMEWORKS)
+
+
+def add_own(name: str, engine: Engine, forwards: Forwards) -> None:
+    """Put the adapter ``package.module:Class`` before the built-in ones. If that fails, protection ends."""
+    try:
+        with _program_path():
+            kind = pkgutil.resolve_name(name)
+        if not (isinstance(kind, type) and issubclass(kind, Framework)):
+            raise TypeError("it is not a subclass of lmres.adapters.frameworks.interface.Framework")
+        adapter = kind()
+        adapter.install(engine, forwards)
+        registry.add(adapter)
+    except (Exception, SystemExit) as error:
+        engine.refuse(f"the adapter {name} of the policy cannot be used: {error!r}")
+
+
+@contextlib.contextmanager
+def _program_path() -> Iterator[None]:
+    """Add the folder that Python will add to ``sys.path`` for the program, unless it has done so or will not."""
+    first = sys.argv[0]
+    folder = os.getcwd() if first == "-m" else os.path.dirname(os.path.realpath(first))  # noqa: PTH109, PTH120
+    if hasattr(sys.modules["__main__"], "__file__") or getattr(sys.flags, "safe_path", False) or folder in sys.path:
+        yield
+        return
+    sys.path.insert(0, folder)
+    try:
+        yield
+    finally:
+        sys.path.remove(folder)

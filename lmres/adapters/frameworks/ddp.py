@@ -1,22 +1,40 @@
 """Torch's ``DistributedDataParallel``: every rank has all parameters, and gradients are averaged in buckets.
 
-* DDP orders its buckets after the first backward. With three or more ranks this order affects the last bits of the
-  sums, so it is part of the state (``ddp_buckets``).
-* A communication hook may keep a state (PowerSGD). That state is not captured.
+A communication hook may keep a state (PowerSGD). That state is not captured.
+
+DDP rebuilds its buckets once, in the order in which the first gradients became ready. With three or more ranks, a
+gradient's place in its bucket decides the order of its sum, and so its last bits. So the order is part of the state.
+
+The reducer has no call that sets its buckets. But when it rebuilds them, it takes whatever the first rank broadcasts.
+So it gets a group of ours for a moment, which answers in this process (``Reducer::sync_bucket_indices`` in torch).
+
+An *order* is a list of buckets, each a list of the reducer's indices of parameters. With ``static_graph`` an empty row
+and two more follow, with what the reducer has learned in its first backward: how often each gradient is accumulated on
+this rank, and how many ranks use each parameter.
 """
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar
 
 import torch
+import torch.distributed as dist
+from torch._ops import OpOverload
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._python_dispatch import TorchDispatchMode
 
-from lmres.adapters.frameworks import ddp_buckets
 from lmres.adapters.spi.framework import Framework
 from lmres.errors import CaptureError
 from lmres.system.torch_names import NEWEST, OLDEST
+
+_known = weakref.WeakKeyDictionary[DistributedDataParallel, list[list[int]]]()
+"""The orders of modules that have rebuilt their buckets. They do not change again."""
 
 
 class Ddp(Framework):
@@ -32,14 +50,225 @@ class Ddp(Framework):
             if state is not None and not isinstance(state, torch.distributed.ProcessGroup):
                 kind = type(state).__name__
                 raise CaptureError(f"a communication hook of DDP keeps a state ({kind}), which is not captured")
-        order = ddp_buckets.bucket_order(module)
-        return [order, True] if order is not None else [ddp_buckets.coming_bucket_order(module), False]
+        order = bucket_order(module)
+        return [order, True] if order is not None else [coming_bucket_order(module), False]
 
     def restore_internals(self, module: Module, state: Any) -> None:
         order, is_agreed = state
         if order is not None:
-            ddp_buckets.restore_bucket_order(module, order, is_agreed=is_agreed)
-        ddp_buckets.move_gradients_into_buckets(module)
+            restore_bucket_order(module, order, is_agreed=is_agreed)
+        move_gradients_into_buckets(module)
 
     def inner(self, root: Module) -> Module:
         return root.module
+
+
+def bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
+    """Return the order of the buckets; None if DDP has not rebuilt them yet, or never will. Do not change it."""
+    if not getattr(ddp, "_has_rebuilt_buckets", False):
+        _known.pop(ddp, None)
+        return None
+    if ddp not in _known:
+        buckets = [bucket.parameters() for bucket in _buckets(ddp)]
+        reduced = {id(parameter) for bucket in buckets for parameter in bucket}
+        # The program may have changed ``requires_grad`` since DDP chose its parameters.
+        indices = {key: index for index, key in enumerate(k for k in map(id, ddp._module_parameters) if k in reduced)}
+        if not reduced or len(indices) < len(reduced):
+            return None
+        _known[ddp] = _with_graph(ddp, [[indices[id(parameter)] for parameter in bucket] for bucket in buckets])
+    return _known[ddp]
+
+
+def coming_bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
+    """Return the order that this rank will propose in its next forward; None if that forward rebuilds nothing.
+
+    Only the proposal of the group's first rank counts, so restore it with ``is_agreed=False``. Makes no collective.
+    """
+    if getattr(ddp, "_has_rebuilt_buckets", True) or not _rebuilds(ddp):
+        return None
+    rows: list[list[int]] = []
+
+    def read(tensor: torch.Tensor) -> None:
+        rows.append(tensor.tolist())
+        if len(rows) % 2 == 0:
+            raise _Interrupt
+
+    with _answered(ddp, read), _OnHost():
+        for _ in range(2):  # with DDP_SET_LAST_BUCKET_CAP, each call reverses what the reducer has noted
+            with contextlib.suppress(_Interrupt):
+                ddp.reducer._rebuild_buckets()
+    if not rows:
+        return None
+    if ddp.static_graph:
+        ddp.logger.set_runtime_stats_and_log()  # otherwise only the next forward logs the last backward
+    return _with_graph(ddp, _split(rows[0], rows[1]))
+
+
+def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *, is_agreed: bool = True) -> None:
+    """Put a new DDP module where it is after rebuilding its buckets in this order. Call it outside of any step.
+
+    It makes no collective, unless ``is_agreed`` is false: then all ranks take the buckets of the group's first rank.
+    Raises ValueError if the order is that of another module. Gradients keep their values, so restore them first.
+    """
+    buckets = list(itertools.takewhile(bool, order))
+    graph = order[len(buckets) + 1 :]
+    if not _rebuilds(ddp):
+        raise ValueError("the order of DDP's buckets was captured, but this DDP module never rebuilds its buckets")
+    count = len(ddp.reducer.get_backward_stats())
+    if sorted(itertools.chain(*buckets)) != list(range(count)) or [len(row) for row in graph] not in ([], [count] * 2):
+        raise ValueError(f"the captured order of DDP's buckets does not fit a module with {count} parameters")
+    if not is_agreed:
+        sizes = [len(bucket) for bucket in buckets] + [0] * (count - len(buckets))
+        rows = torch.tensor([list(itertools.chain(*buckets)), sizes], device=ddp.device)
+        dist.broadcast(rows, group=ddp.process_group, group_src=0)
+        buckets = _split(*rows.tolist())
+    order = [*buckets, [], *graph] if graph else buckets
+    if bucket_order(ddp) == order:
+        return
+    if not ddp.static_graph:
+        ddp.reducer._reset_state()  # the set-up may have made a forward without its backward
+    elif graph and not ddp._static_graph_delay_allreduce_enqueued:
+        with _without_comm_hook(ddp):
+            _teach_graph(ddp, *graph)
+    answers = iter(([*itertools.chain(*buckets), len(buckets)], [len(bucket) for bucket in buckets]))
+    with _answered(ddp, lambda tensor: tensor.copy_(torch.tensor(next(answers), device="cpu"))):
+        ddp.reducer._push_all_rebuilt_params()
+        if ddp.reducer._rebuild_buckets():
+            ddp._has_rebuilt_buckets, _known[ddp] = True, order
+
+
+def move_gradients_into_buckets(ddp: DistributedDataParallel) -> None:
+    """Make restored gradients views of the buckets again, if DDP has ``gradient_as_bucket_view``.
+
+    The reducer divides such a view by the number of ranks, but multiplies any other gradient by the inverse. The bits
+    differ, and a program with ``zero_grad(set_to_none=False)`` keeps its views.
+    """
+    if not ddp.gradient_as_bucket_view or not hasattr(ddp, "reducer"):
+        return
+    for bucket in _buckets(ddp):
+        for parameter, part in zip(bucket.parameters(), bucket.gradients(), strict=False):  # a sparse one has no part
+            if parameter.grad is not None and parameter.grad.dtype == part.dtype:
+                is_dense = torch.empty_like(parameter, device="meta").stride() == parameter.stride()
+                view = part.as_strided(parameter.shape, parameter.stride()) if is_dense else part
+                parameter.grad = view.copy_(parameter.grad.detach())
+
+
+def _rebuilds(ddp: DistributedDataParallel) -> bool:
+    return hasattr(ddp, "reducer") and (ddp.static_graph or not ddp.find_unused_parameters)
+
+
+def _split(indices: list[int], sizes: list[int]) -> list[list[int]]:
+    rest = iter(indices)
+    return [list(itertools.islice(rest, size)) for size in sizes if size]
+
+
+def _with_graph(ddp: DistributedDataParallel, buckets: list[list[int]]) -> list[list[int]]:
+    """Add what the reducer of a static graph has learned. Only its log says how often each gradient was ready."""
+    ready = ddp.static_graph and ddp._get_ddp_logging_data().get("prev_iteration_grad_ready_order_indices")
+    if not ready:
+        return buckets
+    counts, users = Counter(map(int, ready.split(","))), ddp.reducer._get_local_used_map().tolist()
+    return [*buckets, [], [counts[index] for index in range(len(users))], users]
+
+
+def _teach_graph(ddp: DistributedDataParallel, counts: list[int], users: list[int]) -> None:
+    """Take the reducer through its first backward, which has a collective of its own and allows no ``no_sync``."""
+    kept = [(parameter, parameter.grad) for parameter in ddp._module_parameters]
+    for parameter, _ in kept:
+        parameter.grad = None
+    for parameter in itertools.compress(*ddp._build_params_for_reducer()):  # the reducer needs each sparse gradient
+        parameter.grad = torch.zeros_like(parameter, layout=torch.sparse_coo)
+
+    def answer(tensor: torch.Tensor) -> None:
+        if tensor.dtype == torch.int32:  # the map of used parameters; the others are buckets
+            tensor.copy_(torch.tensor(users, device="cpu"))
+
+    try:
+        with _answered(ddp, answer):
+            ddp.reducer.prepare_for_forward()
+            ddp.reducer.prepare_for_backward([])
+            for index, count in enumerate(counts):
+                for _ in range(count):
+                    ddp.reducer._autograd_hook(index)
+            ddp.reducer._delay_all_reduce()
+        ddp._static_graph_delay_allreduce_enqueued = True
+    finally:
+        for parameter, gradient in kept:
+            parameter.grad = gradient
+
+
+@contextlib.contextmanager
+def _without_comm_hook(ddp: DistributedDataParallel) -> Iterator[None]:
+    """Give the module a new reducer that gets the hook only afterwards. A hook may count, or step an optimizer."""
+    parameters, are_sparse = ddp._build_params_for_reducer()
+    if not ddp._comm_hooks or len(parameters) != len(ddp.reducer.get_backward_stats()):
+        yield
+        return
+    ddp.reducer._remove_autograd_hooks()
+    ddp._ddp_init_helper(parameters, are_sparse, ddp._build_debug_param_to_name_mapping(parameters), True)
+    ddp.reducer._set_static_graph()
+    ddp.logger._set_static_graph()
+    try:
+        yield
+    finally:
+        for hook, state in ddp._comm_hooks:
+            dist._register_comm_hook(ddp.reducer, state, hook)
+        if ddp.mixed_precision is not None:
+            ddp.reducer._set_mixed_precision_param_dtype(ddp.mixed_precision.param_dtype)
+        if ddp._lazy_init_ran and any(hasattr(parameter, "_in_backward_optimizers") for parameter in parameters):
+            ddp.reducer._set_optimizer_in_backward()
+
+
+class _Interrupt(Exception):
+    """Stops the reducer before it changes its buckets."""
+
+
+class _LocalGroup(dist.ProcessGroup):  # type: ignore[misc]
+    """Answers a reducer's collectives in this process. ``answer`` may read and change each tensor."""
+
+    def __init__(self, rank: int, size: int, answer: Callable[[torch.Tensor], object]) -> None:
+        super().__init__(rank, size)
+        self._answer = answer
+
+    def broadcast(self, tensors: list[torch.Tensor], opts: object = None) -> dist.Work:
+        self._answer(tensors[0])
+        done = torch.futures.Future()
+        done.set_result(tensors)
+        return torch._C._distributed_c10d._create_work_from_future(done)
+
+    allreduce = broadcast
+
+
+@contextlib.contextmanager
+def _answered(ddp: DistributedDataParallel, answer: Callable[[torch.Tensor], object]) -> Iterator[None]:
+    group = _LocalGroup(ddp.process_group.rank(), ddp.process_group.size(), answer)
+    ddp.reducer._update_process_group(group)
+    try:
+        yield
+    finally:
+        ddp.reducer._update_process_group(ddp.process_group)
+
+
+class _OwnMemory(TorchDispatchMode):  # type: ignore[misc]
+    """The reducer shows its buckets only as new zeros. In this mode it shows the buckets themselves."""
+
+    def __torch_dispatch__(
+        self, function: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, object] | None = None
+    ) -> object:
+        return args[0] if function is torch.ops.aten.zeros_like.default else function(*args, **(kwargs or {}))
+
+
+class _OnHost(TorchDispatchMode):  # type: ignore[misc]
+    """The reducer sends its order through the device, and would wait for that. In this mode it stays on the host."""
+
+    def __torch_dispatch__(
+        self, function: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, object] | None = None
+    ) -> object:
+        return function(*args, **{name: "cpu" if name == "device" else each for name, each in (kwargs or {}).items()})
+
+
+def _buckets(ddp: DistributedDataParallel) -> list[dist.GradBucket]:
+    """Return the buckets; none while one for a sparse gradient is new, since the reducer cannot show that one."""
+    with contextlib.suppress(RuntimeError), _OwnMemory():
+        return list(ddp.reducer._get_zeros_like_grad_buckets())
+    return []

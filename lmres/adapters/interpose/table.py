@@ -20,7 +20,7 @@ class Patch:
 
     __slots__ = ("purpose", "reason", "targets", "when")
 
-    def __init__(self, targets: str, *, when: str, purpose: str, reason: str) -> None:
+    def __init__(self, targets: str, *, when: str = ALWAYS, purpose: str, reason: str) -> None:
         self.targets: list[str] = []
         for name in targets.split():
             self.targets.append(self.targets[-1].rpartition(".")[0] + name if name[0] == "." else name)
@@ -32,19 +32,16 @@ class Patch:
 
 FORWARDS = Patch(
     "torch.nn.modules.module.Module.__call__",
-    when=ALWAYS,
     purpose="find the models, and where a step begins; record the phase for hang reports",
     reason="a global forward hook slows every inner module, and `torch.compile` traces it",
 )
 BACKWARDS = Patch(
     "torch.autograd._engine_run_backward",
-    when=ALWAYS,
     purpose="record the phase; count the steps of a program without an optimizer",
     reason="no hook surrounds a backward",
 )
 OPTIMIZERS = Patch(
     "torch.optim.optimizer.Optimizer.__init__ .profile_hook_step",
-    when=ALWAYS,
     purpose="find the optimizers; finish a snapshot before parameters change; count steps",
     reason="no hook sees a new optimizer, or a step that raises",
 )
@@ -56,26 +53,22 @@ SCHEDULES = Patch(
 )
 SCALERS = Patch(
     "torch.amp.grad_scaler.GradScaler.__init__",
-    when=ALWAYS,
     purpose="find gradient scalers",
     reason="they have no hooks",
 )
 LOADERS = Patch(
     "torch.utils.data.dataloader._BaseDataLoaderIter.__init__ ._next_index .__next__"
     " torch.utils.data.dataloader.DataLoader.__iter__",
-    when=ALWAYS,
     purpose="know the place in the data; record waiting for input",
     reason="loaders have no hooks and no state",
 )
 FILES = Patch(
     "torch.serialization._open_zipfile_writer ._open_file_like",
-    when=ALWAYS,
     purpose="notice the program's own checkpoints; let a save finish before a restart",
     reason="`torch.save` and `torch.load` have no hooks",
 )
 WAITS = Patch(
     "torch.distributed.Work.wait torch.distributed._broadcast_coalesced",
-    when=ALWAYS,
     purpose="tell a rank that waits from one that hangs or is slow",
     reason="the dispatcher shows where a collective begins, but not who waits for it",
 )
@@ -88,13 +81,11 @@ NEW_GROUPS = Patch(
 )
 END_OF_GROUPS = Patch(
     "torch.distributed.destroy_process_group torch.distributed.distributed_c10d.destroy_process_group",
-    when=ALWAYS,
     purpose="record the wait; let gloo's threads finish, or the process may hang at its end",
     reason="no hook follows the end of a group",
 )
 CRASHES = Patch(
     "sys.excepthook",
-    when=ALWAYS,
     purpose="report an exception to the agent, then call the earlier hook",
     reason="it is Python's hook",
 )

@@ -45,6 +45,10 @@ _R = TypeVar("_R")
 ROUND_BEGAN = "steps before the present round of the outermost loop"
 """A key of ``learned``."""
 BLIND_STEPS = 3
+BLIND = (
+    "optimizer steps ran without a training forward of a module: the forward is probably inside a compiled or"
+    " transformed function. Compile the module instead, or let the program save checkpoints"
+)
 ASIDE = 1 << 30  # more than any depth of calls
 Arguments = tuple[Sequence[object], Mapping[str, object]]
 """The positional and the named arguments of a forward."""
@@ -364,7 +368,12 @@ class ProgramEngine(ReleasedEngine):
         if self.rounds.add(self.rounds.stepped_by):
             self.steps = self.rounds.count
             self.rounds.evaluation_counts |= self.phase == "setup" or not had_forward
-            self._count()
+            if self.phase == "setup" and self.checkpointer is not None and self.steps >= BLIND_STEPS:
+                self.give_up(f"{self.steps} {BLIND}")
+            if self.checkpointer is not None and self.phase == "live":
+                self.tried(f"step {self.steps} cannot be recorded", self.checkpointer.stepped, self.steps)
+                self._give_up_if_refused()
+            self._on_step(self.steps)
         if self.replica is not None or (self.checkpointer is not None and self.checkpointer.wants_head(self.steps)):
             self.stop_at_head()
 
@@ -372,18 +381,6 @@ class ProgramEngine(ReleasedEngine):
         """Let the boundary after the last step be at the head of the loop, if it is still to come."""
         if self.rounds.stepped_by is not None and self.phase == "live" and not self.loops.problem and self.outside():
             self.loops.stop_at_head(self._boundary)
-
-    def _count(self) -> None:
-        if self.phase == "setup" and self.checkpointer is not None and self.steps >= BLIND_STEPS:
-            self.give_up(
-                f"{self.steps} optimizer steps ran without a training forward of a module: the forward is probably"
-                " inside a compiled or transformed function. Compile the module instead, or let the program save"
-                " checkpoints"
-            )
-        if self.checkpointer is not None and self.phase == "live":
-            self.tried(f"step {self.steps} cannot be recorded", self.checkpointer.stepped, self.steps)
-            self._give_up_if_refused()
-        self._on_step(self.steps)
 
     def before_step(self, optimizer: torch.optim.Optimizer | None = None) -> None:
         if self.replica is not None and self.phase == "live":

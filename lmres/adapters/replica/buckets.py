@@ -12,7 +12,7 @@ from typing import TypeAlias
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from lmres.adapters.frameworks import ddp_buckets
+from lmres.adapters.frameworks import ddp as reducers
 
 DdpModules: TypeAlias = Mapping[int, DistributedDataParallel]
 """Those that join replicas, by the number of their group."""
@@ -24,8 +24,8 @@ def orders(modules: DdpModules) -> BucketOrders:
     """Return the orders that a newcomer must follow."""
     found: BucketOrders = {}
     for group, ddp in modules.items():
-        order = ddp_buckets.bucket_order(ddp)
-        found[group] = [] if order is None and ddp_buckets.coming_bucket_order(ddp) is not None else order
+        order = reducers.bucket_order(ddp)
+        found[group] = [] if order is None and reducers.coming_bucket_order(ddp) is not None else order
     return found
 
 
@@ -49,7 +49,7 @@ def put_orders(modules: DdpModules, found: BucketOrders) -> None:
     for group, ddp in modules.items():
         order = found.get(group)
         if order:
-            ddp_buckets.restore_bucket_order(ddp, order)
-            ddp_buckets.move_gradients_into_buckets(ddp)
+            reducers.restore_bucket_order(ddp, order)
+            reducers.move_gradients_into_buckets(ddp)
         elif order is not None:  # any order will do, since all take that of the first rank
             ddp.reducer._push_all_rebuilt_params()

@@ -11,7 +11,7 @@ import torch
 
 from lmres.adapters.bootstrap.assemble import build
 from lmres.adapters.bootstrap.crash import end_worker
-from lmres.adapters.bootstrap.protect import open_vault
+from lmres.adapters.bootstrap.install import open_vault
 from lmres.adapters.program.engine import Arguments
 from lmres.adapters.replica.boundary import DonorState, StepBoundary
 from lmres.adapters.replica.checks import TimedPlayer

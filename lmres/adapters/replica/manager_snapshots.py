@@ -16,7 +16,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from lmres.adapters.bootstrap.crash import end_worker
-from lmres.adapters.bootstrap.protect import open_vault
+from lmres.adapters.bootstrap.install import open_vault
 from lmres.adapters.capture import values
 from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.copy import Copier

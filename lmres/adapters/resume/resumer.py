@@ -27,7 +27,7 @@ import torch
 
 from lmres.adapters.capture import rng
 from lmres.adapters.program.engine import Arguments, ProgramEngine
-from lmres.adapters.program.outputs import clearing, hiding, places, repeats
+from lmres.adapters.program.outputs import clearing, places, repeats
 from lmres.adapters.program.route import Route, Site
 from lmres.adapters.program.source import SourceLoop
 from lmres.adapters.program.tuning import Tuning
@@ -181,7 +181,7 @@ class Resumer:
             hides = hides is None
             lessons.keep(hides=hides)
         if hides and self._moves:
-            hiding.hide(self._engine, lambda: self._sandbox.is_in_set_up)
+            clearing.hide(self._engine, lambda: self._sandbox.is_in_set_up)
             if os.environ.get("RANK", "0") == "0":
                 say("lmres: the set-up has failed, so it now runs without the checkpoints that the loop has written")
 

@@ -21,8 +21,6 @@ from inspect import getattr_static, isdatadescriptor
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-import torch
-
 _LIBRARIES = frozenset(
     ["torch", "numpy", "math", "einops", "functools", "itertools", "typing", "random", "warnings", "lmres"]
 )
@@ -140,6 +138,8 @@ def _outside(function: FunctionType, names: Collection[str]) -> Iterator[tuple[s
 
 
 def _may_be_used(value: object) -> bool:
+    import torch
+
     if isinstance(value, BuiltinFunctionType):
         holder = value.__self__
         if value.__module__ in _SYSTEM or value.__name__ in _OUTPUT:

@@ -1,23 +1,36 @@
-"""Start recording progress in this worker, before any code of the program runs."""
+"""Start recording progress in this worker, before any code of the program runs.
+
+Functions of torch and of checkpoint libraries are wrapped, so that each call of the main thread is recorded as a phase.
+A compiler does not see the wrappers. They work above or below those of ``adapters.program``.
+"""
 
 from __future__ import annotations
 
 import atexit
+import contextlib
 import faulthandler
 import fcntl
 import importlib
+import io
 import os
 import resource
 import signal
 import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from threading import get_ident
 
 import torch
+from torch.compiler import is_compiling
+from torch.utils.data import dataloader
 
+from lmres.adapters.interpose import checkpoints, patches, table
+from lmres.adapters.interpose.patches import untraced
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.signals import is_among
-from lmres.adapters.watch import phases
+from lmres.adapters.runtime.steps import around_steps
 from lmres.adapters.watch.collectives import Collectives
-from lmres.adapters.watch.marks import WorkerWatch
+from lmres.adapters.watch.marks import BACKWARD, COLLECTIVE, FORWARD, LOADER, OPTIMIZER, WorkerWatch
 from lmres.link.messages import WatchStatus
 from lmres.system import linux
 
@@ -31,7 +44,7 @@ def build(session: WorkerSession) -> WorkerWatch:
     """Wrap torch's functions and start recording. If this raises, the wrappers only pass calls on."""
     folder = os.path.join(os.path.dirname(os.path.abspath(torch.__file__)), "")  # noqa: PTH100, PTH118, PTH120
     watch = WorkerWatch(session, folder, lambda reason: session.send(WatchStatus(armed=False, reason=reason)))
-    phases.install(watch)
+    _wrap_phases(watch)
     if torch.distributed.is_available():
         Collectives(watch, session.page).install()
     number, stacks = (0, -1) if is_among(SIGNAL, b"SigCgt", b"SigIgn") else (SIGNAL, _offer_stacks())
@@ -81,3 +94,108 @@ def _offer_stacks() -> int:
     faulthandler.register(SIGNAL, file=number, all_threads=True, chain=False)
     os.register_at_fork(after_in_child=lambda: faulthandler.unregister(SIGNAL))  # the file belongs to the parent
     return number
+
+
+def _wrap_phases(watch: WorkerWatch) -> None:
+    untraced(WorkerWatch.within.__code__)
+
+    def phase(code: int, *inside: int) -> Callable[[Callable[..., object]], Callable[..., object]]:
+        """Make each call a phase, except within that phase and those ``inside``."""
+        codes, main, inside = watch.codes, watch.main, (code, *inside)
+
+        def wrap(original: Callable[..., object]) -> Callable[..., object]:
+            def call(*args: object, **kwargs: object) -> object:
+                if is_compiling() or not watch.on or codes[-1] in inside or get_ident() != main:
+                    return original(*args, **kwargs)
+                return watch.within(code, original, args, kwargs)
+
+            return call
+
+        return wrap
+
+    # The modules inside a forward are no phases of their own.
+    patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", phase(FORWARD, BACKWARD))
+    patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", phase(BACKWARD))
+    around_steps(phase(OPTIMIZER))
+    # Some programs call nothing else.
+    torch.cuda._lazy_call(lambda: patches.wrap(table.GRAPHS, torch.cuda.CUDAGraph, "replay", phase(FORWARD)))
+    patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", partial(_loading, watch, _is_fresh))
+    patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", partial(_loading, watch, lambda _: True))
+    for name in checkpoints.OPENERS:
+        patches.wrap(table.FILES, torch.serialization, name, partial(_opening, watch))
+    checkpoints.around_each(partial(_accessing, watch), "its checkpoint phases are not recorded")
+    if torch.distributed.is_available():
+        dist = torch.distributed
+        for name in ("init_process_group", "new_group", "_verify_params_across_processes"):
+            patches.wrap(table.NEW_GROUPS, dist, name, phase(COLLECTIVE), dist.distributed_c10d)
+        patches.wrap(table.END_OF_GROUPS, dist, "destroy_process_group", phase(COLLECTIVE), dist.distributed_c10d)
+        patches.wrap(table.WAITS, dist, "_broadcast_coalesced", phase(COLLECTIVE))
+        patches.wrap(table.WAITS, dist.Work, "wait", partial(_wait, watch))
+
+
+def _is_fresh(iterator: object) -> bool:
+    """Return whether the next batch may be the first one of the process that makes it."""
+    return bool(getattr(iterator, "_num_yielded", 0) <= getattr(iterator, "_num_workers", 0))
+
+
+def _loading(
+    watch: WorkerWatch, is_first: Callable[[object], bool], original: Callable[..., object]
+) -> Callable[..., object]:
+    codes, main = watch.codes, watch.main
+
+    def call(self: object) -> object:
+        if is_compiling() or not watch.on or codes[-1] == LOADER or get_ident() != main:
+            return original(self)
+        if not is_first(self):
+            return watch.within(LOADER, original, (self,), {})
+        try:
+            watch.first_batch(waits=True)
+            return watch.within(LOADER, original, (self,), {})
+        finally:
+            watch.first_batch(waits=False)
+
+    return call
+
+
+def _accessing(watch: WorkerWatch, original: Callable[..., object], saves: bool) -> Callable[..., object]:
+    def call(*args: object, **kwargs: object) -> object:
+        if is_compiling():
+            return original(*args, **kwargs)
+        with watch.accessing_files(saves=saves):
+            return original(*args, **kwargs)
+
+    return call
+
+
+def _opening(
+    watch: WorkerWatch, original: Callable[..., contextlib.AbstractContextManager[object]]
+) -> Callable[..., object]:
+    """Wrap a context manager around the work of ``torch.save`` or ``torch.load``. A save in memory pickles a tensor."""
+
+    @contextlib.contextmanager
+    def opened(target: object, *mode: str) -> Iterator[object]:
+        saves = mode != ("rb",) and not issubclass(type(target), io.BytesIO)
+        with watch.accessing_files(saves=saves), original(target, *mode) as file:
+            yield file
+
+    return lambda *args, **kwargs: opened(*args, *kwargs.values())
+
+
+def _wait(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
+    main, device = watch.main, watch.device
+    on_device = partial(device.waiting, original)
+
+    def wait(self: object, *args: object, **kwargs: object) -> object:
+        if is_compiling() or not watch.on:
+            return original(self, *args, **kwargs)
+        thread = get_ident()
+        call = on_device if thread in device.waiters else original
+        if thread != main:
+            return call(self, *args, **kwargs)
+        sync, watch.sync = watch.sync, None
+        result = watch.within(COLLECTIVE, call, (self, *args), kwargs)
+        if sync is not None:
+            watch.over(*sync)
+        return result
+
+    return wait

@@ -74,20 +74,19 @@ class DeviceTimeline:
         """True from the first collective on a device."""
         self.waiters: set[int] = set()
         """The threads whose waits get spans. Other threads wait for what the host does, such as a checkpoint."""
-        self.listeners: list[Callable[[DeviceSpan], None]] = []
+        self._reader = _SpanReader(page, on_started)
+        self.listeners = self._reader.listeners
         """The poller calls these with each completed span, in the host's order."""
         self.dropped = 0
         self._page = page
         self._device = 0
         self._spans: deque[DeviceSpan] = deque()
-        self._free: defaultdict[int, list[torch.cuda.Event]] = defaultdict(list)
         self._queued = 0
         self._listing = threading.RLock()  # a signal handler of the program may interrupt and call this again
         self._polling = threading.Lock()
         self._thread: threading.Thread | None = None
         self._over = threading.Event()
         self._in_graph = self._graph_waits = False
-        self._reader = _SpanReader(page, on_started, self.listeners, self._free)
 
     # -- the program's threads ----------------------------------------------------------------------------------------
 
@@ -195,7 +194,7 @@ class DeviceTimeline:
 
     def _record(self, span: DeviceSpan) -> torch.cuda.Event:
         try:
-            event = self._free[span.device].pop()
+            event = self._reader.free[span.device].pop()
         except IndexError:
             event = torch.cuda.Event(enable_timing=True)
         event.record(span.stream)
@@ -240,14 +239,10 @@ class DeviceTimeline:
 class _SpanReader:
     """How far the device has come. Only the poller uses it. It puts the events that it has passed into ``free``."""
 
-    def __init__(
-        self,
-        page: PageMemory,
-        on_started: Callable[[WatchedGroup, int], None],
-        listeners: list[Callable[[DeviceSpan], None]],
-        free: defaultdict[int, list[torch.cuda.Event]],
-    ) -> None:
-        self._page, self._on_started, self._listeners, self._free = page, on_started, listeners, free
+    def __init__(self, page: PageMemory, on_started: Callable[[WatchedGroup, int], None]) -> None:
+        self._page, self._on_started = page, on_started
+        self.listeners: list[Callable[[DeviceSpan], None]] = []
+        self.free: defaultdict[int, list[torch.cuda.Event]] = defaultdict(list)
         self.passed = 0
         """The events that have completed, two for each span. So it is odd inside a span."""
         self._moved_ns = 0
@@ -274,7 +269,12 @@ class _SpanReader:
             spans.popleft()
             return True
         if span.device != self._current:
-            self._use(span.device)
+            torch.cuda.set_device(span.device)  # otherwise the poller's first call would create a context on device 0
+            self._current, self._clock = span.device, (None, self._clock[1])
+            # Else this thread's queries would break a CUDA graph that is not recorded through ``torch.cuda.CUDAGraph``.
+            with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
+                driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
+                driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
         asked_ns, end = time.monotonic_ns(), span.end
         has_ended = end is not None and end.query()
         if end is not None and not has_ended:
@@ -295,26 +295,17 @@ class _SpanReader:
     def _completed(self, span: DeviceSpan) -> None:
         """Call the listeners. The span's last event is kept, because the next time is measured from it."""
         last, last_ns = self._clock
-        if self._listeners:
+        if self.listeners:
             span.begin_ns = last_ns + (_between_ns(last, span.begin) if last is not None else 0)
             span.end_ns = span.begin_ns + (_between_ns(span.begin, span.end) if span.kind != MARK else 0)
-            for listener in self._listeners:
+            for listener in self.listeners:
                 listener(span)
         self._clock = (span.end, span.end_ns)
-        free = self._free[span.device]
+        free = self.free[span.device]
         if last is not None:
             free.append(last)
         if span.kind != MARK:
             free.append(span.begin)
-
-    def _use(self, device: int) -> None:
-        """Make this the poller's device. Otherwise its first call would create a context on device 0."""
-        torch.cuda.set_device(device)
-        self._current, self._clock = device, (None, self._clock[1])
-        # Else this thread's queries would break a CUDA graph that is not recorded through ``torch.cuda.CUDAGraph``.
-        with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
-            driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
-            driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
 
 
 def _between_ns(first: torch.cuda.Event, second: torch.cuda.Event) -> int:

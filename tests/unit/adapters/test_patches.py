@@ -11,7 +11,7 @@ from lmres.adapters.interpose import patches, table
 from lmres.cli.main import main
 from tests.repository import ROOT
 
-OF_FORK_SERVER = ("bootstrap/preimport.py", "bootstrap/accelerator.py", "onpath/sitecustomize.py")
+OF_FORK_SERVER = ("bootstrap/preimport.py", "onpath/sitecustomize.py")
 OWNERS = {"kind", "base", "owner", "module", "saver", "loader"}
 """What we call a class or a module of somebody else."""
 

@@ -14,6 +14,7 @@ from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.session import Session
 from lmres.adapters.snapshots.checkpointer import Checkpointer
+from lmres.link.page import COUNTERS, COUNTERS_AT, PAGE_BYTES
 
 
 class Inner:
@@ -100,11 +101,11 @@ def test_checkpoint_asks_for_the_next_boundary() -> None:
 
 def test_progress_on_the_page() -> None:
     ours, theirs = socket.socketpair()
-    with ours, theirs, mmap.mmap(-1, attached.PAGE_BYTES) as page:
-        session = attached.WorkerSession(ours.fileno(), page)
-        attached.COUNTERS.pack_into(page, attached.COUNTERS_AT, 5, 0)
+    with ours, theirs, mmap.mmap(-1, PAGE_BYTES) as page:
+        session = attached.WorkerSession(ours.fileno(), page, may_be_helper=False)
+        COUNTERS.pack_into(page, COUNTERS_AT, 5, 0)
         Session(session).mark_progress()
-        step, moment = attached.COUNTERS.unpack_from(page, attached.COUNTERS_AT)
+        step, moment = COUNTERS.unpack_from(page, COUNTERS_AT)
         assert step == 5
         assert moment > 0
-        session.page = bytearray(attached.PAGE_BYTES)
+        session.page = bytearray(PAGE_BYTES)

@@ -154,9 +154,9 @@ class Mover:
         self._begin(iterator, loader, place, state, notes, skipped)
         if state is not None and not loader.num_workers:
             # The sampler may look at what it has loaded only at its first index, and until then it is written.
-            sampler = getattr(loader.sampler, "__dict__", {})
-            if loaded := {name: each for name, each in sampler.items() if before.get(name) is not each}:
-                _pass(iterator).load_later(state, lambda: sampler.update(loaded))
+            sampler, after = loader.sampler, getattr(loader.sampler, "__dict__", {})
+            if loaded := {name: each for name, each in after.items() if before.get(name) is not each}:
+                _pass(iterator).load_later(state, lambda: vars(sampler).update(loaded))
         lacking = count - skipped + (1 if runs_out else 0)  # only one more fetch shows the end
         self._fetch(iterator, lacking, held if not is_same else [])
         mine, is_checked = _pass(iterator), not self.is_others and state is None and not place.is_over

@@ -3,7 +3,7 @@
 Many programs name their folder by the time or by the next free number, and a new job may get another ``--out``. The new
 places show in the texts that the two set-ups have made, in the files that they have left open, and in the environment
 variables that the program names. What the loop has written to the old place is copied to the new one before the loop
-goes on, and logs get their earlier lines.
+goes on, and logs get their earlier lines. The old files are only read.
 
 1. Only what was written while a loop ran is copied, and not into a folder that had files before the run, such as
    other data.
@@ -21,12 +21,17 @@ import linecache
 import math
 import os
 import re
+import shutil
 import stat
 import sys
+import threading
+import uuid
+import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from lmres.adapters.program.outputs import copying, tensorboard
+from lmres.adapters.program.outputs import tensorboard
+from lmres.adapters.runtime import agent_link
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables.nodes import Graph
 from lmres.adapters.variables.scopes import is_program, stack
@@ -43,6 +48,10 @@ MAX_SET_UPS = 16
 MAX_FILES = 32
 MIN_NAME = 4
 """A shorter text that differs is not looked for inside of names."""
+PIECE_BYTES = 1 << 24
+POLL_S = 0.05
+PREFIX = ".lmres-"
+"""Begins the names of locks, and of copies that are not complete yet."""
 
 
 def note_loop(engine: Memory) -> None:
@@ -162,13 +171,13 @@ def _copy(engine: Memory, old: Path, new: Path) -> int:
     """Copy what is missing, unless another rank does. Return the number of files."""
     if not any(_missing(engine, old, new)):
         return 0
-    with copying.turn(old, new if old.is_dir() else new.parent) as is_mine:
+    with _turn(old, new if old.is_dir() else new.parent) as is_mine:
         work = list(_missing(engine, old, new)) if is_mine else []
         for copy, source, target in work:
             copy(source, target)
     if is_mine and old.is_dir():
-        copying.copy_folder(old, new)
-    return sum(copy is not copying.copy_folder for copy, _, _ in work)
+        _copy_folder(old, new)
+    return sum(copy is not _copy_folder for copy, _, _ in work)
 
 
 def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callable[[Path, Path], None], Path, Path]]:
@@ -182,11 +191,11 @@ def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callable[[P
         if not os.path.lexists(target):
             is_lost = is_numbered and engine.is_lost(str(source)) and source.suffix not in _LOGS
             if then.st_mtime >= began and not (is_lost or is_input or source.name.endswith("lock")):
-                yield copying.copy_folder if is_folder else copying.copy_file, source, target
+                yield _copy_folder if is_folder else copy_file, source, target
         elif stat.S_ISREG(then.st_mode) and target.is_file() and is_of_loop(engine, source):
             is_of_set_up = target.stat().st_mtime >= engine.lost_times[-1][1]
-            if is_of_set_up and copying.shared_bytes(source, target) < then.st_size and is_text(source):
-                yield copying.put_before, source, target
+            if is_of_set_up and _shared_bytes(source, target) < then.st_size and is_text(source):
+                yield _put_before, source, target
 
 
 def is_text(path: Path) -> bool:
@@ -196,10 +205,97 @@ def is_text(path: Path) -> bool:
 
 def _walk(old: Path) -> Iterator[Path]:
     """Yield the files, and each folder after its files."""
-    copying.mark_progress()
+    mark_progress()
     is_folder = old.is_dir() and not old.is_symlink()
     for each in sorted(old.iterdir()) if is_folder else ():
-        if not each.name.startswith(copying.PREFIX):
+        if not each.name.startswith(PREFIX):
             yield from _walk(each)
     if is_folder or old.is_file() or old.is_symlink():
         yield old
+
+
+@contextlib.contextmanager
+def _turn(old: Path, folder: Path) -> Iterator[bool]:
+    """Yield True if this process must copy ``old`` into ``folder``, False once another rank has done so.
+
+    The wait ends when that rank ends. If it hangs, it shows no progress, and its agent ends it."""
+    folder.mkdir(parents=True, exist_ok=True)
+    path = folder / f"{PREFIX}{zlib.crc32(bytes(old)):08x}"
+    with path.open("a+b") as lock:
+        is_first = True
+        while True:
+            try:
+                fcntl.flock(lock, (fcntl.LOCK_EX if is_first else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                is_first = False
+            except OSError:  # on a file system without locks, several ranks may make the same copy
+                break
+            threading.Event().wait(POLL_S)
+            mark_progress()
+        try:
+            yield is_first
+        finally:
+            path.unlink(missing_ok=True)
+
+
+def _copy_folder(old: Path, new: Path) -> None:
+    """Create a folder, or finish it. It gets the time of the old one, because programs sort checkpoints by it."""
+    new.mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(PermissionError):  # it belongs to another user
+        os.utime(new, (old.stat().st_mtime,) * 2)
+
+
+def copy_file(old: Path, new: Path) -> None:
+    """Copy a file or a link with its times. It appears under its name when it is complete."""
+    new.parent.mkdir(parents=True, exist_ok=True)
+    part = new.with_name(PREFIX + uuid.uuid4().hex)
+    try:
+        if old.is_symlink():
+            part.symlink_to(old.readlink())
+            status = old.lstat()
+            os.utime(part, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
+        else:
+            with part.open("wb") as target:
+                target.writelines(_pieces(old))
+            shutil.copystat(old, part)
+        part.replace(new)
+    finally:
+        part.unlink(missing_ok=True)
+
+
+def _shared_bytes(old: Path, new: Path) -> int:
+    """Return the length of the lines with which both files begin."""
+    shared = 0
+    with old.open("rb") as earlier, new.open("rb") as later:
+        while (line := earlier.readline(PIECE_BYTES)) and later.read(len(line)) == line:
+            shared += len(line)
+    mark_progress()
+    return shared
+
+
+def _put_before(old: Path, new: Path) -> None:
+    """Put the lines of ``old`` before those of ``new``. Lines with which both begin, such as a header, stay once.
+
+    The file is changed in place, because the program may have it open."""
+    with new.open("r+b") as later:
+        later.seek(_shared_bytes(old, new))
+        own = later.read()
+        # The file grows first: a full disk then destroys nothing, and other ranks append behind the moved lines.
+        later.seek(old.stat().st_size)
+        os.posix_fallocate(later.fileno(), 0, later.tell() + len(own))
+        later.write(own)
+        later.seek(0)
+        later.writelines(_pieces(old))
+
+
+def _pieces(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        while piece := file.read(PIECE_BYTES):
+            yield piece
+            mark_progress()
+
+
+def mark_progress() -> None:
+    if (worker := agent_link.current()) is not None:
+        worker.mark_progress()

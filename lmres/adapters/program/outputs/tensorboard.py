@@ -16,7 +16,7 @@ import functools
 import os
 import socket
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -91,25 +91,22 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
 def _is_alone(module: ModuleType, folder: str, step: int, writers: dict[str, int]) -> bool:
     """Return whether only these processes have written values from this step on."""
     try:
-        others = [file for file in Path(folder).iterdir() if "tfevents" in file.name and not _is_of(file, writers)]
-        if sum(file.stat().st_size for file in others) > MAX_OTHER_BYTES:
-            return False
-        events = (module.Event.FromString(record) for file in others for record in _records(file.read_bytes()))
-        return not any(event.step >= step and event.HasField("summary") for event in events)
+        size = 0
+        for file in (file for file in Path(folder).iterdir() if "tfevents" in file.name):
+            made_s, _, rest = file.name.removeprefix("events.out.tfevents.").partition(".")
+            # In a container, an older run may have had the same pid.
+            if any(rest.startswith(f"{writer}.") and int(made_s) >= since_s for writer, since_s in writers.items()):
+                continue
+            size += file.stat().st_size
+            if size > MAX_OTHER_BYTES:
+                return False
+            data, at = file.read_bytes(), 0
+            while at < len(data):
+                end = at + _HEAD_BYTES + int.from_bytes(data[at : at + 8], "little")
+                event, at = module.Event.FromString(data[at + _HEAD_BYTES : end]), end + _TAIL_BYTES
+                if event.step >= step and event.HasField("summary"):
+                    return False
+        return True
     except Exception as error:  # the folder is not on a disk, or a file is damaged
         pass_on(error)
         return False
-
-
-def _is_of(file: Path, writers: dict[str, int]) -> bool:
-    """Return whether one of these processes made the file. In a container, an older run may have had the same pid."""
-    made_s, _, rest = file.name.removeprefix("events.out.tfevents.").partition(".")
-    return any(rest.startswith(f"{writer}.") and int(made_s) >= since_s for writer, since_s in writers.items())
-
-
-def _records(data: bytes) -> Iterator[bytes]:
-    at = 0
-    while at < len(data):
-        end = at + _HEAD_BYTES + int.from_bytes(data[at : at + 8], "little")
-        yield data[at + _HEAD_BYTES : end]
-        at = end + _TAIL_BYTES

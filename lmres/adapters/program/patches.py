@@ -1,4 +1,8 @@
-"""Patch backwards, steps, gradient scalers and schedulers. If an optimizer contains others, only its step counts."""
+"""Patch torch, so that the engine sees forwards, backwards, steps, gradient scalers and schedulers.
+
+A patch asks ``is_compiling`` first, so a compiler that traces the program never sees it. Only the worker process is
+patched, and a forked child switches the patches off. If an optimizer contains others, only its own step counts.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +11,14 @@ import functools
 import inspect
 import sys
 import threading
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
 
 import torch
 from torch.compiler import is_compiling
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.utils import _pytree as pytree
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
@@ -25,8 +30,75 @@ from lmres.adapters.spi.framework import shield
 from lmres.adapters.spi.outside import inner_code
 from lmres.adapters.variables.scopes import is_program, module_of
 
+_R = TypeVar("_R")
 _CREATES_GRAPH = 3
 """The place of ``create_graph`` among the arguments of a backward."""
+
+
+class ForwardPatch:
+    """Patches the forwards of the modules that the program calls, not of the modules inside them."""
+
+    def __init__(self, engine: ProgramEngine) -> None:
+        original = torch.nn.Module.__call__
+        transformed, traced = torch._C._functorch.peek_interpreter_stack, torch._C._get_tracing_state
+        main = threading.get_ident()
+        self._engine = engine
+        self._within = False
+
+        @patches.replacing(table.FORWARDS, torch.nn.Module, "__call__")
+        def __call__(module: torch.nn.Module, *args: object, **kwargs: object) -> object:
+            if is_compiling() or engine.inside or threading.get_ident() != main or transformed() is not None:
+                return original(module, *args, **kwargs)
+            if traced() is None:
+                self.begin(module, args, kwargs)
+            with engine.ours:
+                result = original(module, *args, **kwargs)
+            self.end(module, result)
+            return result
+
+    def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        """Tell the engine that a forward begins."""
+        if self._engine.resumer is not None:
+            self._engine.resumer.before_module(module)
+        if self._within or not torch.is_grad_enabled():
+            return
+        # The wrapper of a training model may itself be in evaluation mode.
+        counts = module.training or self._engine.rounds.evaluation_counts
+        trains = counts or any(part.training for part in module.children())
+        if trains and (module._modules or module._parameters) and any(map(_is_trained, module.parameters())):
+            self._engine.forward(module, (args, kwargs))
+
+    def end(self, module: torch.nn.Module, result: object) -> None:
+        """Watch which backward uses this forward. With one optimizer no graph is used after the step."""
+        if len(self._engine.objects.optimizers) != 1 and torch.is_grad_enabled():
+            use = functools.partial(self._engine.boundaries.used, self._engine.boundaries.number)
+            for tensor in _tensors(result):
+                if tensor.grad_fn is not None:
+                    tensor.register_hook(use)
+
+    def skipped(self, module: torch.nn.Module) -> None:
+        """Do nothing: no forward is skipped."""
+
+    def within(self, method: Callable[..., _R], *args: object, **kwargs: object) -> _R:
+        """Run code of the program that belongs to the current forward: forwards inside it are not boundaries."""
+        outer, self._within = self._within, True
+        try:
+            return method(*args, **kwargs)
+        finally:
+            self._within = outer
+
+
+def _is_trained(parameter: torch.Tensor) -> bool:
+    """Programs also run a model without values, to count its operations or its memory."""
+    return bool(parameter.requires_grad) and not parameter.is_meta and type(parameter).__name__ != "FakeTensor"
+
+
+def _tensors(output: object) -> Iterator[torch.Tensor]:
+    for leaf in [output] if torch.is_tensor(output) else pytree.tree_leaves(output):
+        if torch.is_tensor(leaf):
+            yield leaf
+        else:  # an object of the program, such as a dataclass
+            yield from (value for value in getattr(leaf, "__dict__", {}).values() if torch.is_tensor(value))
 
 
 class _InnerStep:
@@ -35,7 +107,7 @@ class _InnerStep:
     optimizer: Any = None
 
 
-def install(engine: ProgramEngine) -> None:
+def patch_steps(engine: ProgramEngine) -> None:
     objects, inner = engine.objects, _InnerStep()
 
     def built(registry: WeakRegistry, made: Optimizer | LRScheduler) -> None:
