@@ -124,11 +124,9 @@ class HeldOutput:
     """Store standard output and error in memory until the worker begins, then print them."""
 
     def __init__(self) -> None:
-        self._kept = []
-        for number in (1, 2):
-            memory = linux.memfd_create("lmres-warm")
+        self._kept = [linux.memfd_create("lmres-warm") for _ in range(2)]
+        for number, memory in enumerate(self._kept, start=1):
             os.dup2(memory, number)
-            self._kept.append(memory)
 
     def check(self) -> None:
         """Raise CannotStartWarm if there is more output than can be stored."""

@@ -33,8 +33,7 @@ class TorchTitan(Framework):
         else:
             owner, made = trainer, trainer.step - 1
             owner.step = step + 1
-        lost = "the state lacks TorchTitan's count of tokens"
-        return Counters(is_of_loop=True, steps=step - made, lost=lost)
+        return Counters(is_of_loop=True, steps=step - made, lost="the state lacks TorchTitan's count of tokens")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
         optimizers = "torchtitan.components.optim.optimizer", "torchtitan.components.optimizer.optimizer"  # 0.4, 0.3

@@ -10,6 +10,7 @@ Functions that it calls are checked too: every function that one of its names co
 from __future__ import annotations
 
 import builtins
+import contextlib
 import dis
 import enum
 import functools
@@ -127,10 +128,8 @@ def _outside(function: FunctionType, names: Collection[str]) -> Iterator[tuple[s
     closure = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=False))
     for name in names:
         if name in closure:
-            try:
+            with contextlib.suppress(ValueError):  # not assigned yet
                 yield name, closure[name].cell_contents
-            except ValueError:  # not assigned yet
-                continue
         else:
             yield name, function.__globals__.get(name, getattr(builtins, name, None))
     yield from (("a default argument", value) for value in function.__defaults__ or ())

@@ -119,8 +119,8 @@ def _wrap_phases(watch: WorkerWatch) -> None:
     around_steps(phase(OPTIMIZER))
     # Some programs call nothing else.
     torch.cuda._lazy_call(lambda: patches.wrap(table.GRAPHS, torch.cuda.CUDAGraph, "replay", phase(FORWARD)))
-    patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", partial(_loading, watch, _is_fresh))
-    patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", partial(_loading, watch, lambda _: True))
+    patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", partial(_loading, watch))
+    patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", partial(_loading, watch))
     for name in checkpoints.OPENERS:
         patches.wrap(table.FILES, torch.serialization, name, partial(_opening, watch))
     checkpoints.around_each(partial(_accessing, watch), "its checkpoint phases are not recorded")
@@ -133,20 +133,14 @@ def _wrap_phases(watch: WorkerWatch) -> None:
         patches.wrap(table.WAITS, dist.Work, "wait", partial(_wait, watch))
 
 
-def _is_fresh(iterator: object) -> bool:
-    """Return whether the next batch may be the first one of the process that makes it."""
-    return bool(getattr(iterator, "_num_yielded", 0) <= getattr(iterator, "_num_workers", 0))
-
-
-def _loading(
-    watch: WorkerWatch, is_first: Callable[[object], bool], original: Callable[..., object]
-) -> Callable[..., object]:
+def _loading(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
     codes, main = watch.codes, watch.main
 
     def call(self: object) -> object:
         if is_compiling() or not watch.on or codes[-1] == LOADER or get_ident() != main:
             return original(self)
-        if not is_first(self):
+        # Each worker has made its first batch. A loader itself has neither count.
+        if getattr(self, "_num_yielded", 0) > getattr(self, "_num_workers", 0):
             return watch.within(LOADER, original, (self,), {})
         try:
             watch.first_batch(waits=True)
