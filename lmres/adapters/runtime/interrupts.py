@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from types import FrameType
 
-_HOLDERS = ("/runtime/signals.py", "/resume/handlers.py")
+_HOLDERS = ("/runtime/signals.py", "/snapshots/handlers.py")
 """Their frames stand between an interrupted one and the program's handler."""
 
 
