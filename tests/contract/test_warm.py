@@ -622,7 +622,7 @@ def test_a_process_that_cannot_become_the_worker_starts_cold_in_place(pair: Pair
     script = pair.write("main.py", "import os; print(os.environ['RANK'], os.getsid(0) == os.getpid())")
     pair.finish(pair.launch(script))
     pair.warm_up()
-    pair.watched.monitor.token = pair.token + "too long for the room"
+    pair.server._token = pair.token + "too long for the room"
     worker = pair.launch(script)
     assert forked(worker)
     ran = pair.finish(worker)
