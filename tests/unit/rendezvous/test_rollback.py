@@ -56,7 +56,7 @@ def test_no_later_plan_takes_an_abandoned_step(story):
     rolled_back(story)
     assert held(story.forms().exits("b", -9, step=12), "12/2").commits().recovery_step == 12
     asks(story.forms(), 20, 2)
-    assert "abandoned" in held(story, "13/3").waits().declined.reason
+    assert "abandoned" in held(story, "13/3").waits().record.reason
     asks(story, 20, 3)
     plan = held(story, "21/3", f"{FILES} 0@20/3^1 1@20/3^1").commits()
     assert (plan.recovery_step, plan.recovery_origin) == (20, 3)
@@ -68,7 +68,7 @@ def test_no_later_plan_takes_an_abandoned_step(story):
 )
 def test_a_step_that_is_not_kept_is_declined_with_those_that_are(story, step, more, why):
     request = asks(story, step)
-    reason = held(story, files=f"{FILES} {more}").waits().declined.reason
+    reason = held(story, files=f"{FILES} {more}").waits().record.reason
     assert why in reason and "25, 20, 10" in reason
     assert story.waits().is_steady and not rollback_result(story.view, request, "run").restarted
 
@@ -77,7 +77,7 @@ def test_files_that_are_not_read_yet_are_waited_for_but_never_end_the_run(story)
     asks(story, 10)
     held(story, files="", unlisted="no answer")
     assert story.waits(state_overdue=True).for_state
-    assert "no answer" in story.waits(files_overdue=True).declined.reason
+    assert "no answer" in story.waits(files_overdue=True).record.reason
 
 
 def test_the_last_finite_state_is_taken_again_although_nan_has_followed_it(story):
@@ -119,7 +119,7 @@ def test_a_withdrawn_request_and_a_program_that_has_ended_restart_nothing(story)
     assert held(story).waits().is_steady
     story.put(story.keys.of(Done, 1, "a"), Done(generation=1, node_id="a", incarnation="a.1"))
     asks(story, 10, 2)
-    assert story.waits().declined is not None
+    assert story.waits().record is not None
 
 
 def test_the_command_fails_if_the_step_turns_out_to_be_damaged(story):
