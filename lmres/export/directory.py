@@ -102,7 +102,7 @@ def _read_step(storage: Storage[Place], folder: Place, run_id: str) -> KeptStep 
     damaged: list[Damage] = []
     for path in manifests:
         try:
-            its_run, copy = layout.open_manifest(storage, path)
+            its_run, copy, _ = layout.open_manifest(storage, path)
         except FileNotFoundError:
             continue
         except (RecordError, PermissionError) as error:

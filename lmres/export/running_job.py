@@ -16,8 +16,7 @@ from pathlib import Path
 from lmres.errors import ConfigError, LmresError, VaultAway
 from lmres.export.directory import Directory
 from lmres.export.steps import KeptStep
-from lmres.gemini.client.hold import StepHold
-from lmres.gemini.client.source import VaultSource, ask_vaults
+from lmres.gemini.client.source import StepHold, VaultSource, ask_vaults
 from lmres.gemini.files.layout import run_folder
 from lmres.gemini.protocol.inventory import Copy, Key
 from lmres.gemini.reading import StepSource

@@ -12,7 +12,7 @@ from typing import Protocol
 import xxhash
 
 from lmres.errors import ConfigError, TransferError, VaultError
-from lmres.gemini.files.bucket import is_outage
+from lmres.gemini.files.bucket.failures import is_outage
 from lmres.gemini.files.damage import Damage
 from lmres.gemini.protocol.inventory import Copy, Key, StatePart, newest_first
 from lmres.gemini.reading import StepSource

@@ -85,6 +85,25 @@ def copy_with_digest(source: memoryview, target: memoryview, on_progress: Callab
     return hasher.hexdigest()
 
 
+def _create(capacity: int, name: str) -> int:
+    try:
+        fd = linux.memfd_create(name, may_be_sealed=True)
+        os.ftruncate(fd, capacity)
+    except OSError as error:
+        raise MemoryRefused(f"a memory segment of {capacity} bytes cannot be created: {error}") from error
+    fcntl.fcntl(fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
+    return fd
+
+
+def _adopt(capacity: int, fd: int) -> int:
+    """Check an existing segment. Its size must be sealed: reading memory that shrinks would kill this process."""
+    with contextlib.suppress(OSError):  # not a memory segment
+        if os.fstat(fd).st_size == capacity and fcntl.fcntl(fd, linux.F_GET_SEALS) & linux.F_SEAL_SHRINK:
+            return fd
+    os.close(fd)
+    raise VaultError(f"this descriptor is not a memory segment of {capacity} bytes")
+
+
 class Segment:
     """One ``memfd``. ``charged``: the bytes that count against the limit."""
 
@@ -93,29 +112,10 @@ class Segment:
         self.capacity = whole_pages(capacity)
         self.charged = 0
         self._lock = threading.Lock()
-        self._readers = 0
-        self._closed = False
+        self.readers = 0
+        self.is_closed = False
         self._map: mmap.mmap | None = None
-        if fd is not None:
-            self._adopt(fd)
-            return
-        try:
-            self.fd = linux.memfd_create(name, may_be_sealed=True)
-            os.ftruncate(self.fd, self.capacity)
-        except OSError as error:
-            raise MemoryRefused(f"a memory segment of {self.capacity} bytes cannot be created: {error}") from error
-        fcntl.fcntl(self.fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
-
-    def _adopt(self, fd: int) -> None:
-        """Use an existing segment. Its size must be sealed: reading memory that shrinks would kill this process."""
-        try:
-            fits = os.fstat(fd).st_size == self.capacity and fcntl.fcntl(fd, linux.F_GET_SEALS) & linux.F_SEAL_SHRINK
-        except OSError:  # not a memory segment
-            fits = False
-        if not fits:
-            os.close(fd)
-            raise VaultError(f"this descriptor is not a memory segment of {self.capacity} bytes")
-        self.fd = fd
+        self.fd = _create(self.capacity, name) if fd is None else _adopt(self.capacity, fd)
 
     def touch(self, start: int = 0, end: int | None = None) -> None:
         """Allocate pages, which takes about a second per GiB. Raises MemoryRefused if the system has too little."""
@@ -143,52 +143,33 @@ class Segment:
         with self._lock:
             if self._map is None:
                 self._map = mmap.mmap(self.fd, self.capacity, mmap.MAP_SHARED)
-            whole = memoryview(self._map)
-        try:
-            return whole[start : self.capacity if end is None else end]
-        finally:
-            whole.release()
-
-    @property
-    def readers(self) -> int:
-        return self._readers
-
-    @property
-    def is_closed(self) -> bool:
-        return self._closed
+            with memoryview(self._map) as whole:
+                return whole[start:end]
 
     def acquire(self) -> bool:
         """Keep the descriptor open until ``release``. Return False if it is already closed."""
         with self._lock:
-            if self._closed:
+            if self.is_closed:
                 return False
-            self._readers += 1
+            self.readers += 1
             return True
 
     def release(self) -> None:
         with self._lock:
-            self._readers -= 1
-            last = self._closed and self._readers == 0
-        if last:
+            self.readers -= 1
+            last = self.is_closed and self.readers == 0
+        if last and self.capacity > _LARGE_BYTES:
+            threading.Thread(target=self._free, name="free", daemon=True).start()
+        elif last:
             self._free()
 
     def close(self) -> None:
         """Return the memory to the system as soon as it has no reader. Thread-safe."""
-        with self._lock:
-            if self._closed:
-                return
-            self._closed = True
-            last = self._readers == 0
-        if last:
-            self._free()
+        if self.acquire():
+            self.is_closed = True
+            self.release()
 
     def _free(self) -> None:
-        if self.capacity > _LARGE_BYTES:
-            threading.Thread(target=self._free_now, name="free", daemon=True).start()
-        else:
-            self._free_now()
-
-    def _free_now(self) -> None:
         """Free the memory. This takes half a second per GiB, mostly without the interpreter lock."""
         if self._map is not None:
             with contextlib.suppress(OSError), memoryview(self._map) as view:
@@ -223,44 +204,32 @@ class SegmentPool:
 
     def __init__(self, room: Callable[[int], MemoryRoom]) -> None:
         self._room = room
-        self._lock = threading.Lock()
-        self._held = 0
+        self._lock = threading.RLock()
+        self.held = 0
         self._spare: list[Segment] = []
         self.allocated = 0
         """The bytes of all segments that were ever created."""
 
     @property
-    def held(self) -> int:
-        return self._held
-
-    @property
     def room(self) -> MemoryRoom:
-        return self._room(self._held)
+        return self._room(self.held)
 
-    def take(self, capacities: list[int], what: str) -> list[Segment]:
-        """Return new segments without allocated pages, all or none. Raises MemoryRefused with the numbers."""
-        wanted = sum(map(whole_pages, capacities))
+    def take(self, capacity: int, what: str) -> Segment:
+        """Return a new segment without allocated pages. Raises MemoryRefused with the numbers."""
+        wanted = whole_pages(capacity)
         with self._lock:
-            room = self._room(self._held)
+            room = self.room
             # Spare segments stay if their memory would not be enough, or they would be allocated again and again.
             if not room.fits(wanted) and room.fits(wanted - sum(segment.charged for segment in self._spare)):
-                self._drop_spare()
-                room = self._room(self._held)
+                self.unspare(self._spare)
+                room = self.room
             if not room.fits(wanted):
                 raise MemoryRefused(room.refusal(wanted, what))
-            segments: list[Segment] = []
-            try:
-                for capacity in capacities:
-                    segments.append(Segment(capacity))
-            except MemoryRefused:
-                for segment in segments:
-                    segment.close()
-                raise
-            for segment in segments:
-                segment.charged = segment.capacity
-                self._held += segment.capacity
+            segment = Segment(wanted)
+            segment.charged = wanted
+            self.held += wanted
             self.allocated += wanted
-            return segments
+            return segment
 
     def take_touched(self, capacity: int, what: str, on_progress: Callable[[], None] = _nothing) -> Segment:
         """Return one segment with allocated pages, a spare one if its size fits. Raises MemoryRefused."""
@@ -271,7 +240,7 @@ class SegmentPool:
                 best = min(fits, key=lambda s: s.capacity)
                 self._spare.remove(best)
                 return best
-        (segment,) = self.take([capacity], what)
+        segment = self.take(capacity, what)
 
         def touch(start: int) -> None:
             segment.touch(start, start + _TOUCH_BYTES)
@@ -289,31 +258,21 @@ class SegmentPool:
         """Keep the segment for reuse. If there are more than ``most`` spare ones, close the oldest."""
         with self._lock:
             self._spare.append(segment)
-            gone = self._spare.pop(0) if most is not None and len(self._spare) > most else None
-            if gone is not None:
-                self._held -= gone.charged
-        if gone is not None:
-            gone.close()
+            if most is not None and len(self._spare) > most:
+                self.give_back(self._spare.pop(0))
 
     def unspare(self, segments: Iterable[Segment]) -> None:
         """Free those of these segments that are still spare."""
         with self._lock:
-            left = [segment for segment in segments if segment in self._spare]
-            self._spare = [segment for segment in self._spare if segment not in left]
-        for segment in left:
-            self.give_back(segment)
+            for segment in set(segments).intersection(self._spare):
+                self._spare.remove(segment)
+                self.give_back(segment)
 
     def give_back(self, segment: Segment) -> None:
         with self._lock:
-            self._held -= segment.charged
+            self.held -= segment.charged
             segment.charged = 0
         segment.close()
-
-    def _drop_spare(self) -> None:
-        for segment in self._spare:
-            self._held -= segment.charged
-            segment.close()
-        self._spare.clear()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -338,13 +297,11 @@ class PartIndex:
             self._places.setdefault(part.digest, []).append(place)
         return place
 
-    def remove(self, place: PartPlace) -> None:
+    def remove(self, places: Iterable[PartPlace]) -> None:
         with self._lock:
-            places = self._places.get(place.part.digest, [])
-            if place in places:
-                places.remove(place)
-            if not places:
-                self._places.pop(place.part.digest, None)
+            for place in places:
+                if others := [other for other in self._places.pop(place.part.digest, ()) if other is not place]:
+                    self._places[place.part.digest] = others
 
     def has(self, part: StatePart) -> bool:
         with self._lock:
@@ -358,17 +315,11 @@ class PartIndex:
     @contextmanager
     def reading(self, digest: str, *, but: Segment | None = None) -> Iterator[PartPlace | None]:
         """Yield a place that holds this part and keep it open meanwhile; None if there is none."""
-        place = self.acquire(digest, but=but)
+        with self._lock:
+            places = self._places.get(digest, ())
+            place = next((each for each in places if each.segment is not but and each.segment.acquire()), None)
         try:
             yield place
         finally:
             if place is not None:
                 place.segment.release()
-
-    def acquire(self, digest: str, *, but: Segment | None = None) -> PartPlace | None:
-        """Like ``reading``, but the caller releases the segment."""
-        with self._lock:
-            for place in self._places.get(digest, ()):
-                if place.segment is not but and place.segment.acquire():
-                    return place
-        return None

@@ -39,12 +39,7 @@ def remove(view: memoryview) -> bool:
 
 
 def _advise(view: memoryview, advice: int) -> bool:
-    if not len(view):
-        return True
-    try:
-        madvise = ctypes.CDLL(None, use_errno=True).madvise
-    except (OSError, AttributeError):
-        return False
+    madvise = ctypes.CDLL(None, use_errno=True).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     holder = (ctypes.c_void_p * 16)()  # room for a Py_buffer, which begins with the address
     ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(view), holder, 0)  # ``from_buffer`` refuses a read-only view

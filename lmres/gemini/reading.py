@@ -75,21 +75,17 @@ class FilesSource:
     def _writer(self, rank: int, part: str) -> Copy:
         """Return the snapshot whose files have this part."""
         copy = self.copy(rank)
-        holder = copy if part in copy.has else self._holder(copy) or self._search(copy)
-        if holder is None:
-            raise StateError(f"{self._directory} has no file with the parameters of rank {rank} at {self.key}")
-        return holder
-
-    def _holder(self, copy: Copy) -> Copy | None:
-        return next((c for c in list(self._copies.values()) if "shared" in c.has and c.shared == copy.shared), None)
-
-    def _search(self, copy: Copy) -> Copy | None:
-        """Read more manifests until one has this shared part: of the named writers, of the first ranks, of all."""
-        for ranks in (self._writers, range(FIRST_RANKS), None):
-            self._scan(None if ranks is None else [rank for rank in ranks if rank not in self._copies])
-            if holder := self._holder(copy):
-                return holder
-        return None
+        if part in copy.has:
+            return copy
+        searches: list[Collection[int] | None] = [self._writers, range(FIRST_RANKS), None]  # None: all ranks
+        while True:
+            for other in list(self._copies.values()):
+                if "shared" in other.has and other.shared == copy.shared:
+                    return other
+            if not searches:
+                raise StateError(f"{self._directory} has no file with the parameters of rank {rank} at {self.key}")
+            ranks = searches.pop(0)
+            self._scan(None if ranks is None else [each for each in ranks if each not in self._copies])
 
     def _scan(self, ranks: Collection[int] | None) -> None:
         found = layout.scan(self._directory, self._run_id, ranks, only=self.key)

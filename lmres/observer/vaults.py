@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lmres.errors import VaultAway
-from lmres.gemini.client.hold import StepHold
+from lmres.gemini.client.source import StepHold
 from lmres.gemini.protocol.messages import VaultPeer
 from lmres.observer.client import RunAddress
 from lmres.rendezvous.protocol.groups import group_view, training

@@ -18,7 +18,7 @@ from typing import Any
 
 from lmres.errors import DurableError
 from lmres.gemini.files import job
-from lmres.gemini.files.folder import Folder
+from lmres.gemini.files.storage import Folder
 from lmres.gemini.files.write import write_snapshot
 from lmres.gemini.protocol.limits import MemoryRoom
 from lmres.gemini.vault import fetch, persisting, ranks, restoring, saving

@@ -15,7 +15,7 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import mark
 from lmres.gemini.protocol.inventory import MAX_COPIES, Holdings, Key, to_report
-from lmres.gemini.protocol.messages import SetAside
+from lmres.gemini.protocol.messages import SaveSnapshots, SetAside
 from lmres.gemini.protocol.restore import RestoreChoice, choose
 from lmres.gemini.protocol.retention import Retention
 from lmres.policy.schema import parse_policy
@@ -255,7 +255,7 @@ def test_files_of_other_histories_are_not_touched_and_displace_none(stack: ExitS
     train(node, node.reserving(0, 3, SIZE), 1, 2, 3, 4)
     until(lambda: {key for key in keys(files) if key[1] == 3} == {(3, 3), (4, 3)}, "its own old steps are removed")
     node.vault.freeze(3)
-    node.vault.save(4, 3, (0,))
+    node.vault.save(SaveSnapshots(Key(4, 3), (0,)))
     assert until(lambda: node.told("saved"), "it is saved")[0]["problem"] == ""
     assert tree(files).items() >= before.items()
 
@@ -319,7 +319,7 @@ def test_a_new_job_continues_from_the_saved_step_and_from_a_banned_one_last(stac
     def end_with(step: int) -> None:
         node = writing_node(stack, tmp_path / str(step), files)
         node.vault.freeze(0)
-        node.vault.save(step, 1, (0,))
+        node.vault.save(SaveSnapshots(Key(step, 1), (0,)))
         assert until(lambda: node.told("saved"), "it is saved")[0]["problem"] == ""
 
     assert next_job() == (705, 1)

@@ -10,6 +10,8 @@ import pytest
 from lmres.errors import StateError, VaultError
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.budget import memory_factor
+from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.messages import SaveSnapshots
 from tests.contract.slow_vault_kit import (
     OWN,
     SIZE,
@@ -73,7 +75,7 @@ def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: Exi
         with gate(owner, "digest"):
             capture(worker, 2, size=SIZE)
             assert not is_flushed(worker, 2)
-            owner.vault.save(2, 1, (0,))  # it has no fixed time here
+            owner.vault.save(SaveSnapshots(Key(2, 1), (0,)))  # it has no fixed time here
             reached(owner, "digest")
             assert owner.safe_step() == 1 and not is_flushed(worker, 2)
         reached(holder, "link")

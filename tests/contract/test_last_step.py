@@ -8,6 +8,8 @@ import pytest
 from lmres.cli.main import main
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
+from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.messages import SaveSnapshots
 from tests.contract.export_kit import lmres
 from tests.contract.saving_kit import on_disk, saved, writing
 from tests.contract.vault_kit import RUN, SIZE, capture, group_of, wait_grant
@@ -59,7 +61,7 @@ def test_the_last_step_is_marked_as_finished(
         grant = wait_grant(worker)
         node.vault.freeze(1)
         capture(worker, 3, size=SIZE, grant=grant)
-    node.vault.save(last, 1, (0,), is_finished=True)
+    node.vault.save(SaveSnapshots(Key(last, 1), (0,), is_finished=True))
     assert saved(node) == ""
     for lists_all in (True, False):
         marked = {(c.step, c.place) for c in node.vault.freeze(1, lists_all=lists_all) if c.is_finished}

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from lmres.gemini.files import layout
-from lmres.gemini.files.folder import Folder
+from lmres.gemini.files.storage import Folder
 from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks
-from lmres.gemini.protocol.messages import Prepare, SetAside
+from lmres.gemini.protocol.messages import Prepare, SaveSnapshots, SetAside
 from lmres.gemini.reading import FilesSource
 from lmres.gemini.vault.fetch import DurableFiles
 from tests.contract.slow_vault_kit import (
@@ -121,7 +121,7 @@ def test_vaults_name_the_writer_and_restore_from_it(stack: ExitStack, tmp_path: 
     group.until_safe(1)
     for node, rank in zip(group.nodes, ranks, strict=True):
         if how == "stop":
-            node.vault.save(1, 1, (rank,), sharing=(21,), shared_by=(20,))
+            node.vault.save(SaveSnapshots(Key(1, 1), (rank,), sharing=(21,), shared_by=(20,)))
         elif how == "set aside":
             where = {"directories": (str(files),), "for_good": False, "within_s": BOUND_S}
             node.vault.set_aside(SetAside(key=Key(1, 1), ranks=(rank,), sharing=(21,), shared_by=(20,), **where))

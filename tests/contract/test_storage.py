@@ -26,7 +26,7 @@ from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.place import Place, place_of
 from lmres.gemini.files.storage import probe, storage_of
 from lmres.gemini.protocol.inventory import Doubt, Key
-from lmres.gemini.protocol.messages import Prepare
+from lmres.gemini.protocol.messages import Prepare, SaveSnapshots
 from lmres.gemini.reading import FilesSource
 from tests.contract import vault_kit
 from tests.contract.durable_kit import RUN, check_whole, make
@@ -112,7 +112,7 @@ def test_marks_and_removal(directory: str) -> None:
     assert layout.prune(directory, RUN, {(30, 1)}) == layout.Pruned(removed=(Key(20, 1),), problems=())
     assert layout.prune(directory, RUN, {(30, 1)}).removed == () and names(folders[20]) == []
     for step, banned in ((30, [40]), (40, [])):
-        write.ban_after(directory, RUN, make(step=step).image)
+        layout.ban_after(directory, RUN, make(step=step).image)
         for ranks in (None, [0]):
             images = layout.scan(directory, RUN, ranks).copies
             assert [image.step for image in images if image.is_banned] == banned
@@ -187,7 +187,7 @@ def test_vaults_save_to_a_bucket_and_others_restore_from_it(server: S3Server, tm
         group = training(stack, tmp_path / "one", 2, alike=True, **files)
         group.until_safe(1)
         for rank, node in enumerate(group.nodes):
-            node.vault.save(1, 1, (rank,), sharing=(1,))
+            node.vault.save(SaveSnapshots(Key(1, 1), (rank,), sharing=(1,)))
             assert saved(node) == ""
         group.close()
         again = group_of(stack, tmp_path / "two", 2, copies=1, **files)

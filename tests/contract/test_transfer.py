@@ -26,11 +26,12 @@ from tests.waiting import BOUND_S, until
 
 MB = 1 << 20
 LENGTH = 24 * MB + 5
+USUAL = PullLimits()
 QUICK = PullLimits(idle_s=0.3, attempts=3)
 HUNDRED = StatePart(digest="0" * 32, length=100)
 
 
-def pull(port: int, part: StatePart, into: memoryview | None = None, *, limits: PullLimits | None = None) -> None:
+def pull(port: int, part: StatePart, into: memoryview | None = None, *, limits: PullLimits = USUAL) -> None:
     with Puller("127.0.0.1", port, run_id=RUN, limits=limits) as puller:
         puller.pull(part, memory(part.length) if into is None else into)
 
@@ -67,7 +68,7 @@ def test_two_pulls_at_once_over_kept_connections(parts: Parts) -> None:
             for thread in threads:
                 thread.join(BOUND_S)
             assert all(into[: len(data)] == data for _, data, into in wanted)
-        assert server.connections <= 8
+        assert len(server.connections) <= 8
 
 
 # -- the network fails
@@ -166,7 +167,7 @@ def test_a_restarted_server_is_used_again(parts: Parts) -> None:
         port = server.port
         puller = Puller("127.0.0.1", port, run_id=RUN, limits=PullLimits(attempts=1))
         puller.pull(part, into)
-    until(lambda: server.connections == 0, "the port is free")
+    until(lambda: len(server.connections) == 0, "the port is free")
     into[:MB] = bytes(MB)
     listener = until(lambda: _listen(port), "the port can be used again")
     with serving(parts, listener=listener), puller:
@@ -302,7 +303,7 @@ def test_invalid_clients_cost_only_their_connection(parts: Parts, words: bytes, 
             with contextlib.suppress(ConnectionResetError):
                 assert sock.recv(100) == b""
         pull(server.port, part)
-        until(lambda: server.connections == 0, "all are gone")
+        until(lambda: len(server.connections) == 0, "all are gone")
 
 
 def test_a_client_that_requests_but_does_not_read_is_disconnected(parts: Parts) -> None:
@@ -311,7 +312,7 @@ def test_a_client_that_requests_but_does_not_read_is_disconnected(parts: Parts) 
         shake_hands(sock, PARTS, None)
         sock.sendall(pack(GetPart(run_id=RUN, digest=part.digest, start=0, length=LENGTH)) * 4)
         until(lambda: not parts.all_released(), "it is held")
-        until(lambda: server.connections == 0, "it is dropped")
+        until(lambda: len(server.connections) == 0, "it is dropped")
         assert parts.all_released()
 
 
@@ -319,7 +320,7 @@ def test_clients_over_the_limit_wait_for_their_turn(parts: Parts) -> None:
     data = noise(LENGTH)
     part = parts.add(data)
     into = memory(LENGTH)
-    with serving(parts, connections=2) as server:
+    with serving(parts, max_connections=2) as server:
         pull(server.port, part, into, limits=PullLimits(idle_s=0.3, attempts=9))
         assert into[:LENGTH] == data
 
@@ -339,7 +340,7 @@ def test_closing_the_server_ends_everything_in_bounded_time(parts: Parts) -> Non
         for sock in socks[:3]:
             shake_hands(sock, PARTS, None)
             sock.sendall(pack(GetPart(run_id=RUN, digest=part.digest, start=0, length=LENGTH)))
-        until(lambda: server.connections == 4, "all are served")
+        until(lambda: len(server.connections) == 4, "all are served")
         server.close()
         until(lambda: not parts_threads(), "all threads have ended", 4)
         for sock in socks:

@@ -3,7 +3,7 @@
 from contextlib import closing
 from pathlib import Path
 
-from lmres.gemini.client.hold import StepHold
+from lmres.gemini.client.source import StepHold
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Doubt, Key, newest_first
 from lmres.gemini.protocol.messages import Prepare

@@ -53,7 +53,7 @@ def test_vaults_that_captured_different_steps_meet_at_the_gate(stack: ExitStack,
         capture(workers[step % 2], step, size=SIZE)
     not_before = until(lambda: early.agreed.not_before, "a back-off")
     capture(late, not_before + 1, size=SIZE)
-    until(lambda: group.nodes[1].told("captured")[-1]["step"] == not_before + 1, "the later snapshot")
+    until(lambda: group.nodes[1].status()["ranks"]["1"]["newest"] == [not_before + 1, 1], "the later snapshot")
     capture(early, not_before, size=SIZE)
     until(lambda: early.agreed.not_before > not_before, "the next back-off")
     step = not_before + 1

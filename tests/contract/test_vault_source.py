@@ -10,8 +10,7 @@ import pytest
 
 from lmres.errors import StateError, TransferError, VaultAway
 from lmres.gemini.client import source as source_module
-from lmres.gemini.client.hold import StepHold
-from lmres.gemini.client.source import VaultSource, ask_vaults
+from lmres.gemini.client.source import StepHold, VaultSource, ask_vaults
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Key

@@ -7,7 +7,7 @@ Rules:
 2. Every call returns in bounded time, with an answer or a ``VaultError``. If the vault is dead, it fails at once.
 3. Events of the vault arrive as calls of ``on_event(kind, fields)``, from a thread of this module:
 
-   - ``captured``, ``restored``, ``durable``: a snapshot was captured, restored or written to files.
+   - ``restored``, ``durable``: a snapshot was restored, or written to files.
    - ``safe``: the first safe snapshot that this vault holds. ``forced_safe``: a forced step is safe.
    - ``copies``: how many copies exist, of how many.
    - ``verified``: the newest verified key, about once a second.
@@ -30,8 +30,7 @@ import socket
 import struct
 import subprocess
 import threading
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -41,10 +40,10 @@ import xxhash
 
 from lmres.errors import RecordError, VaultError
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.inventory import Copy
 from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions
 from lmres.gemini.wire import unix
-from lmres.gemini.wire.channel import MessageReader, pack
+from lmres.gemini.wire.channel import MessageReader, pack, read_message
 from lmres.system import oom_score
 from lmres.system.daemon import start_detached
 from lmres.system.storage_url import is_url
@@ -65,20 +64,32 @@ class Vault:
 
     def __init__(
         self,
-        sock: socket.socket,
-        welcome: messages.AgentWelcome,
-        reader: MessageReader,
+        path: Path,
+        options: VaultOptions,
         process: subprocess.Popen[bytes] | None,
         on_event: Events,
+        wait_s: float,
     ) -> None:
+        """Connect to the vault at this path. Raises OSError or RecordError if none of this run and node is there."""
+        self._sock = unix.connect(path, wait_s)
+        self._reader = MessageReader(self._sock)
+        try:
+            self._sock.sendall(pack(messages.AgentHello(options)))
+            welcome = read_message(self._sock.recv, messages.MAX_MESSAGE_BYTES)
+            if not isinstance(welcome, messages.AgentWelcome):
+                raise RecordError(f"expected a welcome, received {welcome!r:.200}")
+        except BaseException:
+            self._sock.close()
+            raise
+        # The reading thread may wait forever, but a writer must not. So only sending has a timeout.
+        self._sock.settimeout(None)
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("@ll", int(CALL_S), 0))
         self.pid = welcome.pid
         self.address = welcome.address
         self.port = welcome.port
         self.adopted = process is None
         self.listed = messages.Frozen(copies=(), ever=False, problem="")
         """The last answer to ``freeze`` or ``snapshots``."""
-        self._sock = sock
-        self._reader = reader
         self._process = process
         self._on_event = on_event
         self._send_lock = threading.Lock()
@@ -92,44 +103,26 @@ class Vault:
         self._thread.start()
 
     @classmethod
-    def start(cls, options: VaultOptions, *, state_dir: Path, on_event: Events, timeout_s: float = START_S) -> Vault:
+    def start(cls, options: VaultOptions, *, state_dir: Path, on_event: Events) -> Vault:
         """Adopt the running vault, or start a new one. Raises VaultError if neither works."""
-        end_s = time.monotonic() + timeout_s
         path = state_dir / SOCKET_NAME
-        adopted = cls._adopt(path, options, on_event, timeout_s=min(timeout_s, CALL_S))
-        if adopted is not None:
-            return adopted
+        with contextlib.suppress(OSError, RecordError):
+            return cls(path, options, None, on_event, CALL_S)
         process = _spawn(path, options)
         try:
-            sock = unix.connect(path, max(0.1, end_s - time.monotonic()))
-            welcome, reader = _hello(sock, options, max(0.1, end_s - time.monotonic()))
+            return cls(path, options, process, on_event, START_S)
         except (OSError, RecordError) as error:
             process.kill()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(5.0)
-            tail = _tail(state_dir / LOG_NAME)
+            tail = "(none)"
+            with contextlib.suppress(OSError):
+                tail = (state_dir / LOG_NAME).read_text(errors="replace").strip().rpartition("\n")[2] or "(empty)"
             raise VaultError(f"the vault did not start ({error}); the last line of its log: {tail}") from error
-        return cls(sock, welcome, reader, process, on_event)
-
-    @classmethod
-    def _adopt(cls, path: Path, options: VaultOptions, on_event: Events, *, timeout_s: float) -> Vault | None:
-        """Connect to the running vault of the same run, node and address at this path, if there is one."""
-        try:
-            sock = unix.connect(path, timeout_s)
-        except OSError:
-            return None
-        try:
-            welcome, reader = _hello(sock, options, timeout_s)
-        except (OSError, RecordError):
-            sock.close()
-            return None
-        return cls(sock, welcome, reader, None, on_event)
-
-    # -- calls
 
     def assign(self, assignment: Assignment) -> None:
         """Set the task of a generation. If there is something to restore, ``prepare`` comes first."""
-        self._call(messages.Assign(assignment), CALL_S)
+        self._call(messages.Assign(assignment))
 
     def freeze(self, generation: int, *, lists_all: bool = True) -> tuple[Copy, ...]:
         """Stop captures until the next ``assign``. Return all snapshots in memory and in files.
@@ -140,7 +133,7 @@ class Vault:
 
     def snapshots(self) -> tuple[Copy, ...]:
         """Return all snapshots in memory, and in files as far as they are listed."""
-        return self._copies(self._call(messages.GetSnapshots(), CALL_S))
+        return self._copies(self._call(messages.GetSnapshots()))
 
     def _copies(self, frozen: messages.Result) -> tuple[Copy, ...]:
         if not isinstance(frozen, messages.Frozen):
@@ -150,37 +143,19 @@ class Vault:
 
     def prepare(self, prepare: Prepare) -> None:
         """Start to load the snapshots to restore, and return at once. Events report the result."""
-        self._call(messages.Load(prepare), CALL_S)
+        self._call(messages.Load(prepare))
 
-    def save(
-        self,
-        step: int,
-        origin: int,
-        ranks: Sequence[int],
-        sharing: Sequence[int] = (),
-        shared_by: Sequence[int] = (),
-        is_finished: bool = False,
-    ) -> None:
-        """Start to write these snapshots to files, or to wait for copies on other hosts. ``saved`` reports the result.
-
-        See ``messages.SaveSnapshots`` for the other arguments.
-        """
-        order = messages.SaveSnapshots(
-            key=Key(step, origin),
-            ranks=tuple(ranks),
-            sharing=tuple(sharing),
-            shared_by=tuple(shared_by),
-            is_finished=is_finished,
-        )
-        self._call(order, CALL_S)
+    def save(self, order: messages.SaveSnapshots) -> None:
+        """Start to write snapshots to files, or to wait for copies on other hosts. ``saved`` reports the result."""
+        self._call(order)
 
     def set_aside(self, order: messages.SetAside) -> None:
         """Start to write a state that the run gives up. Call it before ``prepare`` and ``assign`` drop that state."""
-        self._call(order, CALL_S)
+        self._call(order)
 
     def limit(self, fraction: float) -> None:
         """Change how much of the host's memory the vault may use. This applies from the next request for memory on."""
-        self._call(messages.Limit(fraction), CALL_S)
+        self._call(messages.Limit(fraction))
 
     def status(self) -> dict[str, Any]:
         """Return the vault's status. Raises VaultError if the process does not work.
@@ -222,7 +197,7 @@ class Vault:
                 self._process.kill()
                 with contextlib.suppress(subprocess.TimeoutExpired):  # it may wait for a disk that does not answer
                     self._process.wait(timeout_s)
-        self._close()
+        self.release()
 
     def release(self) -> None:
         """Disconnect without ending the vault. It runs on until an agent connects again or its linger time is over."""
@@ -230,15 +205,10 @@ class Vault:
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
         self._thread.join(5.0)
-        self._close()
-
-    # -- inside
-
-    def _close(self) -> None:
         self._sock.close()
         self._reader.close()
 
-    def _call(self, order: messages.Order, timeout_s: float) -> messages.Result:
+    def _call(self, order: messages.Order, timeout_s: float = CALL_S) -> messages.Result:
         what = type(order).__name__
         with self._changed:
             self._number += 1
@@ -291,23 +261,6 @@ class Vault:
             self._on_event(kind, fields)
 
 
-def _hello(sock: socket.socket, options: VaultOptions, timeout_s: float) -> tuple[messages.AgentWelcome, MessageReader]:
-    """Introduce the agent. Raises OSError or RecordError."""
-    sock.settimeout(timeout_s)
-    sock.sendall(pack(messages.AgentHello(options)))
-    reader = MessageReader(sock)
-    found = reader.read()
-    if found is None:
-        raise RecordError("it closed the connection")
-    message, _ = found
-    if not isinstance(message, messages.AgentWelcome):
-        raise RecordError(f"expected a welcome, received {message!r:.200}")
-    # The reading thread may wait forever, but a writer must not. So only sending has a timeout.
-    sock.settimeout(None)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("@ll", int(CALL_S), 0))
-    return message, reader
-
-
 def _spawn(path: Path, options: VaultOptions) -> subprocess.Popen[bytes]:
     """Start the process. The socket is bound here, so that early connections wait in the listen queue."""
     try:
@@ -329,9 +282,3 @@ def _spawn(path: Path, options: VaultOptions) -> subprocess.Popen[bytes]:
         )
     except OSError as error:
         raise VaultError(f"the vault process cannot be started: {error}") from error
-
-
-def _tail(path: Path) -> str:
-    with contextlib.suppress(OSError):
-        return path.read_text(errors="replace").strip().rpartition("\n")[2] or "(empty)"
-    return "(none)"

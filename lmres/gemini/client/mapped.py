@@ -63,6 +63,14 @@ class Restored:
     fetch_ms: float
     other: StepSource | None = None
 
+    @staticmethod
+    def of(found: messages.SnapshotFound, fds: list[int]) -> Restored:
+        shared, own = _map_readonly(fds[0], found.shared_length), _map_readonly(fds[1], found.own_length)
+        size, (step, origin) = len(shared) + len(own), found.key
+        return Restored(
+            step=step, origin=origin, source=found.source, shared=shared, own=own, bytes=size, fetch_ms=found.fetch_ms
+        )
+
 
 class MappedBuffers:
     """The buffers that the present vault has sent. The client's thread changes them, and the program's reads them."""
@@ -122,10 +130,6 @@ class Descriptor:
         self.fd = fd
         self._file = _file_of(fd)
 
-    @property
-    def is_ours(self) -> bool:
-        return self.is_same(self.fd)
-
     def is_same(self, fd: int) -> bool:
         """Return whether ``fd`` refers to the same file."""
         try:
@@ -134,7 +138,7 @@ class Descriptor:
             return False
 
     def close(self) -> None:
-        if self.is_ours:
+        if self.is_same(self.fd):
             os.close(self.fd)
 
 
@@ -146,7 +150,7 @@ def map_writable(fd: int, length: int, *, touch: bool = True) -> memoryview:
     return view[:length]
 
 
-def map_readonly(fd: int, length: int) -> memoryview:
+def _map_readonly(fd: int, length: int) -> memoryview:
     """Map a part to restore. Its page faults take nearly as long as its copy, so a thread takes them beforehand."""
     view = memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED, mmap.PROT_READ))
 

@@ -1,4 +1,4 @@
-"""Read the snapshots of one key from the vaults of a run, in a worker or in the command line.
+"""Read the snapshots of one key from the vaults of a run, and have them keep a step meanwhile (``vault.holds``).
 
 Rules:
 
@@ -12,73 +12,31 @@ Rules:
 
 from __future__ import annotations
 
-import socket
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from contextlib import AbstractContextManager, closing
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import TypeVar
 
-from lmres.errors import PartMissing, RecordError, StateError, TransferError, VaultAway, VaultError
+from lmres.errors import PartMissing, StateError, TransferError, VaultAway, VaultError
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.messages import OldGroup, VaultOptions, VaultPeer
 from lmres.gemini.reading import FilesSource, StepSource
+from lmres.gemini.vault.replication.locator import VaultVisit
 from lmres.gemini.vault.replication.transfer import Puller, PullLimits
-from lmres.gemini.wire.channel import pack, read_message
 from lmres.system.auth import Secret, read_secret
-from lmres.system.handshake import VAULT, shake_hands
 
 ASK_S = 10.0
+_PING_S = 2.0
 _AT_ONCE = 32
 _MAX_PULLERS = 4
 """A vault serves a limited number of connections, so a reader keeps few of them open."""
 _MAX_SHOWN = 3
 _RANKS_READ = 64
 """A worker needs fewer old ranks than this, unless the group has shrunk to a small part."""
-_Answer = TypeVar("_Answer")
 _Found = TypeVar("_Found")
-
-
-class VaultVisit:
-    """A reader's connection to the control port of a vault. All methods raise VaultAway."""
-
-    def __init__(self, peer: VaultPeer, *, run_id: str, secret: Secret | None, timeout_s: float = ASK_S) -> None:
-        self._name = f"the vault of {peer.node_id} at {peer.address}:{peer.port}"
-        try:
-            self._sock = socket.create_connection((peer.address, peer.port), timeout=timeout_s)
-        except OSError as error:
-            raise VaultAway(f"{self._name} can not be reached ({error})") from error
-        try:
-            shake_hands(self._sock, VAULT, secret, timeout_s=timeout_s)
-            self._sock.settimeout(timeout_s)
-            welcome = self.ask(messages.VaultHello(run_id=run_id, node_id=""), messages.VaultWelcome)
-        except (OSError, VaultAway) as error:
-            self.close()
-            if isinstance(error, VaultAway):
-                raise
-            raise VaultAway(f"{self._name} does not accept the connection ({error})") from error
-        self.parts_port = welcome.parts_port
-
-    def ask(self, message: messages.VaultMessage, expected: type[_Answer]) -> _Answer:
-        try:
-            self._sock.sendall(pack(message))
-            answer = read_message(self._sock.recv, messages.MAX_MESSAGE_BYTES)
-        except (OSError, RecordError) as error:
-            raise VaultAway(f"{self._name} does not answer ({error})") from error
-        if not isinstance(answer, expected):
-            why = answer.why if isinstance(answer, messages.ClientRefused) else f"it sent {answer!r:.100}"
-            raise VaultAway(f"{self._name} refuses: {why}")
-        return answer
-
-    def close(self) -> None:
-        self._sock.close()
-
-    def __enter__(self) -> VaultVisit:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,7 +57,7 @@ def ask_vaults(
 
     def ask(peer: VaultPeer) -> VaultContents:
         try:
-            with VaultVisit(peer, run_id=run_id, secret=secret, timeout_s=timeout_s) as visit:
+            with closing(VaultVisit(peer, run_id=run_id, secret=secret, timeout_s=timeout_s)) as visit:
                 answer = visit.ask(messages.WhichSnapshots(key), messages.Snapshots)
         except VaultAway as error:
             return VaultContents(peer=peer, problem=str(error))
@@ -109,7 +67,8 @@ def ask_vaults(
         return list(pool.map(ask, vaults))
 
 
-class VaultSource:
+@dataclass(eq=False)
+class VaultSource(AbstractContextManager["VaultSource"]):
     """A ``StepSource`` for the memory of these vaults. It is thread-safe, until ``close``.
 
     ``likely``: returns the ids of the nodes that probably have a rank's snapshot, the best first. ``fallback``: serves
@@ -119,25 +78,18 @@ class VaultSource:
     has failed may still have it.
     """
 
-    def __init__(
-        self,
-        vaults: Iterable[VaultPeer],
-        run_id: str,
-        key: Key,
-        *,
-        secret: Secret | None = None,
-        likely: Callable[[int], Iterable[str]] = lambda _: (),
-        fallback: StepSource | None = None,
-        timeout_s: float = ASK_S,
-    ) -> None:
-        self.key = key
-        self._run_id = run_id
-        self._secret = secret
-        self._likely = likely
-        self._fallback = fallback
-        self._timeout_s = timeout_s
+    vaults: Iterable[VaultPeer]
+    run_id: str
+    key: Key
+    _: KW_ONLY
+    secret: Secret | None = None
+    likely: Callable[[int], Iterable[str]] = lambda _: ()
+    fallback: StepSource | None = None
+    timeout_s: float = ASK_S
+
+    def __post_init__(self) -> None:
         self._lock = threading.Lock()
-        self._unasked = {peer.node_id: peer for peer in vaults}
+        self._unasked = {peer.node_id: peer for peer in self.vaults}
         self._copies: dict[int, Copy] = {}
         self._holders: dict[StatePart, list[VaultContents]] = {}
         self._failed: dict[str, str] = {}  # by node id, why its vault is not used any more
@@ -173,16 +125,13 @@ class VaultSource:
 
     def file_of(self, rank: int, part: str) -> str:
         is_in_memory = self._holder_of(self.copy(rank).part(part)) is not None
-        return "" if is_in_memory or self._fallback is None else self._fallback.file_of(rank, part)
+        return "" if is_in_memory or self.fallback is None else self.fallback.file_of(rank, part)
 
     def close(self) -> None:
         """Close the connections. A later read opens new ones."""
         with self._lock:
             while self._pullers:
                 self._pullers.popitem()[1].close()
-
-    def __enter__(self) -> VaultSource:
-        return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
@@ -192,15 +141,13 @@ class VaultSource:
         with self._lock:
             batches = self._batches(rank)
             while (found := find()) is None and (batch := next(batches, None)) is not None:
-                answers = ask_vaults(
-                    batch, self.key, run_id=self._run_id, secret=self._secret, timeout_s=self._timeout_s
-                )
+                answers = ask_vaults(batch, self.key, run_id=self.run_id, secret=self.secret, timeout_s=self.timeout_s)
                 for contents in answers:
                     self._note(contents)
             return found
 
     def _batches(self, rank: int) -> Iterator[list[VaultPeer]]:
-        for node_id in self._likely(rank):
+        for node_id in self.likely(rank):
             if node_id in self._unasked:
                 yield [self._unasked.pop(node_id)]
         while self._unasked:
@@ -222,9 +169,9 @@ class VaultSource:
         node_id = holder.peer.node_id
         with self._lock:  # a puller is taken out while it is used, so that no other thread closes it
             puller = self._pullers.pop(node_id, None)
-        limits = PullLimits(idle_s=self._timeout_s, attempts=3)
+        limits = PullLimits(idle_s=self.timeout_s, attempts=3)
         puller = puller or Puller(
-            holder.peer.address, holder.parts_port, run_id=self._run_id, secret=self._secret, limits=limits
+            holder.peer.address, holder.parts_port, run_id=self.run_id, secret=self.secret, limits=limits
         )
         try:
             puller.read(part, offset, into)
@@ -245,9 +192,9 @@ class VaultSource:
 
     def _fall_back(self, what: str, use: Callable[[StepSource], _Found]) -> _Found:
         problems, is_final = list(self._failed.values())[:_MAX_SHOWN], not self._failed
-        if self._fallback is not None:
+        if self.fallback is not None:
             try:
-                return use(self._fallback)
+                return use(self.fallback)
             except VaultError as error:
                 problems.append(str(error))
                 is_final = is_final and isinstance(error, StateError)
@@ -275,3 +222,49 @@ def old_ranks(old: OldGroup, key: Key, options: VaultOptions, *, reader: int) ->
         likely=likely,
         fallback=None if directory is None else FilesSource(directory, options.run_id, key, one_by_one=_RANKS_READ),
     )
+
+
+class StepHold(AbstractContextManager["StepHold"]):
+    """Holds a step (None: the newest that all ranks have in memory) until ``close``. Raises VaultAway.
+
+    ``coordinator``: the vault of slot 0. ``in_memory``: else only its files are held. ``key``: what stays in memory, if
+    anything. ``directory``: where the vaults write files.
+    """
+
+    def __init__(
+        self, coordinator: VaultPeer, step: int | None, *, run_id: str, secret: Secret | None, in_memory: bool = True
+    ) -> None:
+        self._visit = VaultVisit(coordinator, run_id=run_id, secret=secret, timeout_s=ASK_S)
+        try:
+            held = self._visit.ask(messages.HoldStep(step, in_memory), messages.StepHeld)
+        except VaultAway:
+            self._visit.close()
+            raise
+        self.key: Key | None = held.key
+        self.directory = held.directory
+        self._lost = ""
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+        threading.Thread(target=self._renew, name="lmres-hold", daemon=True).start()
+
+    def why_lost(self) -> str:
+        """Ask the coordinator, and return why the hold has ended; "" if it has not."""
+        with self._lock:
+            if not self._lost and not self._closed.is_set():
+                try:
+                    self._visit.ask(messages.Ping(), messages.Pong)
+                except VaultAway as error:
+                    self._lost = str(error)
+            return self._lost
+
+    def close(self) -> None:
+        with self._lock:
+            self._closed.set()
+            self._visit.close()
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _renew(self) -> None:
+        while not self._closed.wait(_PING_S) and not self.why_lost():
+            pass

@@ -30,11 +30,10 @@ from pathlib import Path
 from typing import Any
 
 from lmres.errors import RecordError, StateError, VaultAway, VaultError
-from lmres.gemini.client.mapped import Descriptor, Grant, MappedBuffers, Restored, map_readonly, map_writable
+from lmres.gemini.client.mapped import Descriptor, Grant, MappedBuffers, Restored, map_writable
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Replayed
 from lmres.gemini.protocol.coordinator import AgreedSteps
-from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.limits import STEP_HASHES_BYTES, round_limit_s
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import MessageReader, close_all, pack
@@ -135,8 +134,6 @@ class WorkerVault:
         if self._hashes_file is not None:
             self._hashes_file.close()
 
-    # -- memory
-
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str = "") -> None:
         """Ask this vault and later ones for buffers of this size. Call it again if a part has grown.
 
@@ -164,8 +161,6 @@ class WorkerVault:
         if self._step_hashes is None:
             raise VaultError(self._off or self._disconnected)
         return self._step_hashes
-
-    # -- snapshots
 
     def poll_grant(self, step: int | None = None) -> Grant | None:
         """Return the buffer to write now, or None to skip this capture. The same one is returned until it is used.
@@ -207,10 +202,6 @@ class WorkerVault:
         """Hand over a buffer that is completely written. The vault computes the digests and makes it readable.
 
         Args:
-            grant: The buffer.
-            step: The step whose state it has.
-            shared_length: The bytes that are written to its shared part.
-            own_length: The same for its own part.
             finite: Whether the parameters are finite.
             all_finite: Whether the whole shared part is.
             layout: Only ranks with the same text can be replicas, whose shared parts are compared.
@@ -301,8 +292,6 @@ class WorkerVault:
         self._requests.pace = messages.Pace(interval, wanted, replay_interval, overhead)
         self._send_or_skip(self._requests.pace)
 
-    # -- the snapshot to continue from
-
     def await_restore(
         self, timeout_s: float = 600.0, on_progress: Callable[[], None] = lambda: None
     ) -> Restored | None:
@@ -328,15 +317,13 @@ class WorkerVault:
             return restore.snapshot
         from lmres.gemini.client.source import old_ranks  # few workers need all that it imports
 
-        source = old_ranks(answer.old, Key(answer.step, answer.origin), answer.options, reader=self.rank)
+        source = old_ranks(answer.old, answer.key, answer.options, reader=self.rank)
         return replace(restore.snapshot, other=restore.sources.enter_context(source))
 
     def _release_restored(self) -> None:
         """Drop the restored snapshot. The system gets the memory of a donor's back only with the last mapping."""
         self._restore.snapshot = None
         self._restore.sources.close()
-
-    # -- to the vault
 
     def _check(self) -> None:
         if self._off:
@@ -407,7 +394,7 @@ class WorkerVault:
             self._connection = connection
         try:
             hashes = self._hashes_file
-            connection.send(self._hello, [hashes.fd] if hashes is not None and hashes.is_ours else [])
+            connection.send(self._hello, [hashes.fd] if hashes is not None and hashes.is_same(hashes.fd) else [])
             while not self._off and (found := connection.reader.read()) is not None:
                 message, fds = found
                 try:
@@ -442,6 +429,7 @@ class WorkerVault:
                 self._buffers.map(message, fds)
             case messages.GrantBuffer():
                 self._buffers.granted(message)
+                return  # without the lock, which the training takes
             case messages.RoundLimit():
                 self.round_s = max(self.round_s, message.round_s)
             case messages.Schedule(steps=steps):  # a new vault sends no intervals until it knows them
@@ -454,30 +442,17 @@ class WorkerVault:
             case messages.Flushed():
                 if forced is not None and forced == _Forced(message.step, _Phase.FLUSHING):
                     forced.phase = _Phase.FLUSHED
-            case messages.Loading() | messages.SnapshotFound() | messages.SnapshotNotFound():
-                self._handle_restore(message, fds)
+            case messages.Loading():
+                self._restore.loadings += 1
+            case messages.SnapshotNotFound():
+                self._requests.restore, self._restore.answer = None, message
+            case messages.SnapshotFound():
+                self._restore.snapshot = restored = Restored.of(message, fds)
+                self.round_s = max(self.round_s, round_limit_s(restored.bytes))
+                self._requests.restore, self._restore.answer = None, message
             case _:
                 raise RecordError(f"the vault sent {message!r:.100} to a worker")
-
-    def _handle_restore(
-        self, message: messages.Loading | messages.SnapshotFound | messages.SnapshotNotFound, fds: list[int]
-    ) -> None:
-        if isinstance(message, messages.SnapshotFound):
-            self.round_s = max(self.round_s, round_limit_s(message.bytes))
-            self._restore.snapshot = Restored(
-                step=message.step,
-                origin=message.origin,
-                source=message.source,
-                shared=map_readonly(fds[0], message.shared_length),
-                own=map_readonly(fds[1], message.own_length),
-                bytes=message.bytes,
-                fetch_ms=message.fetch_ms,
-            )
         with self._changed:
-            if isinstance(message, messages.Loading):
-                self._restore.loadings += 1
-            else:
-                self._requests.restore, self._restore.answer = None, message
             self._changed.notify_all()
 
     def _welcomed(self, pid: int, step_hashes: int) -> None:
@@ -491,7 +466,6 @@ class WorkerVault:
             return
         with self._changed:
             self._disconnected, self._forced = "", None
-            self._changed.notify_all()
         for request in (self._requests.sizes, self._requests.pace, self._requests.restore):
             if request is not None:
                 self._send_or_skip(request)

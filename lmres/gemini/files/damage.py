@@ -78,15 +78,10 @@ def skipped(found: Iterable[Damage], restored: int) -> list[str]:
     for damage in sorted(dict.fromkeys(found), key=lambda damage: (-damage.step, damage.kind == "missing")):
         if damage.kind != "missing" or damage.step > restored:
             steps.setdefault(damage.step, []).append(damage)
-    lines = [explain(files, _instead(step, restored)) for step, files in list(steps.items())[:_MAX_LINES]]
+    lines = []
+    for step, files in list(steps.items())[:_MAX_LINES]:
+        how = f" instead of step {step}" if step > restored else ", which does not need it"
+        lines.append(explain(files, f"Step {restored} is used{how}" if restored else "No saved step is used"))
     if len(steps) > _MAX_LINES:
         lines[-1] += ". 'lmres checkpoints verify' names the files of more such steps"
     return lines
-
-
-def _instead(step: int, restored: int) -> str:
-    if not restored:
-        return "No saved step is used"
-    if step > restored:
-        return f"Step {restored} is used instead of step {step}"
-    return f"Step {restored} is used, which does not need it"

@@ -1,16 +1,6 @@
 """The job that writes the snapshots of one step to one directory. Vaults and ``lmres.enable`` write only through it.
 
-Its reason says what it does beside writing:
-
-============  ==========================================================  ==================================
-reason        when                                                        beside writing
-============  ==========================================================  ==================================
-``PERIODIC``  during the training (``vault.persisting``)
-``ENABLED``   during the training (``lmres.enable``)                      makes room
-``STOP``      the host is about to go (``vault.saving``)                  discards newer steps, makes room
-``FINISH``    the training has reached its end                            the same, and marks it as finished
-set aside     the run goes on without this state (``setting_aside``)      marks it
-============  ==========================================================  ==================================
+Its reason says what it does beside writing. The package's README lists the reasons with their callers.
 """
 
 from __future__ import annotations
@@ -18,13 +8,13 @@ from __future__ import annotations
 import errno
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket.parallel import in_parallel
 from lmres.gemini.files.place import Place
-from lmres.gemini.files.write import ban_after, mark, write_snapshot
+from lmres.gemini.files.write import mark, write_snapshot
 from lmres.gemini.protocol.inventory import Copy, Key
 from lmres.gemini.protocol.retention import Retention
 
@@ -55,17 +45,6 @@ STOP = WriteReason(discards_newer=True, makes_room=True)
 FINISH = replace(STOP, marks_after=(layout.FINISHED,))
 
 
-def setting_aside(*, for_good: bool, is_abandoned: bool) -> WriteReason:
-    """Return the reason for a state that the run drops. ``for_good``: its files are never removed.
-
-    An abandoned state gets its marks first: the run may end at any time, and neither continue from it nor remove it.
-    """
-    return WriteReason(
-        marks_before=(layout.BANNED, layout.SET_ASIDE) if is_abandoned else (),
-        marks_after=(layout.SET_ASIDE,) if for_good else (),
-    )
-
-
 @dataclass(slots=True, eq=False)
 class SnapshotToWrite:
     """A snapshot and its memory. ``fds``, ``shared_by``: see ``write_snapshot``. The job sets the other two fields."""
@@ -77,37 +56,28 @@ class SnapshotToWrite:
     is_written: bool = False
 
 
+@dataclass(eq=False)
 class WriteJob:
     """Writes snapshots of one key, several at once. One thread calls ``run``, and any other may call ``cancel``."""
 
-    def __init__(
-        self,
-        reason: WriteReason,
-        directory: str | Place,
-        run_id: str,
-        key: Key,
-        snapshots: Sequence[SnapshotToWrite],
-        *,
-        retention: Retention,
-        known: Copy | None = None,
-        may_remove: Callable[[], bool] = lambda: True,
-        on_progress: Callable[[], None] = lambda: None,
-    ) -> None:
-        """
-        Args:
-            retention: What stays even if the job makes room.
-            known: Any snapshot of this key. It names the history if ``snapshots`` is empty.
-            may_remove: Asked before the job makes room.
-            on_progress: Called after every few megabytes, by the threads that write.
-        """
-        self.key, self.snapshots = key, snapshots
-        self._reason, self._directory, self._run_id = reason, directory, run_id
-        self._retention, self._may_remove, self._on_progress = retention, may_remove, on_progress
-        self._known = snapshots[0].copy if snapshots else known
-        self._cancel = threading.Event()
-        self._errors: list[Exception] = []
-        self._room_lock = threading.Lock()
-        self._has_made_room: bool | None = None
+    reason: WriteReason
+    directory: str | Place
+    run_id: str
+    key: Key
+    snapshots: Sequence[SnapshotToWrite]
+    _: KW_ONLY
+    retention: Retention
+    """What stays even if the job makes room."""
+    known: Copy | None = None
+    """Any snapshot of this key. It names the history if ``snapshots`` is empty."""
+    may_remove: Callable[[], bool] = lambda: True
+    """Asked before the job makes room."""
+    on_progress: Callable[[], None] = lambda: None
+    """Called after every few megabytes, by the threads that write."""
+    _cancel: threading.Event = field(default_factory=threading.Event)
+    _errors: list[Exception] = field(default_factory=list)
+    _room_lock: threading.Lock = field(default_factory=threading.Lock)
+    _has_made_room: bool | None = None
 
     @property
     def is_cancelled(self) -> bool:
@@ -119,22 +89,23 @@ class WriteJob:
 
     def run(self) -> None:
         """Do the job. A snapshot that fails does not stop the others. Raises the first error (DurableError)."""
-        if self._reason.discards_newer and self._known is not None:
-            layout.discard_after(self._directory, self._run_id, self._known)
+        known = self.snapshots[0].copy if self.snapshots else self.known
+        if self.reason.discards_newer and known is not None:
+            layout.discard_after(self.directory, self.run_id, known)
             try:
-                ban_after(self._directory, self._run_id, self._known)
+                layout.ban_after(self.directory, self.run_id, known)
             except DurableError as error:
                 self._errors.append(error)
-        self._mark(self._reason.marks_before)
+        self._mark(self.reason.marks_before)
         in_parallel(self._write, self.snapshots, min(_WRITERS, len(self.snapshots)))
         if all(snapshot.is_written for snapshot in self.snapshots):
-            self._mark(self._reason.marks_after)
+            self._mark(self.reason.marks_after)
         if self._errors:
             raise self._errors[0]
 
     def _mark(self, names: Sequence[str]) -> None:
         for name in names:
-            mark(self._directory, self._run_id, self.key, name)
+            mark(self.directory, self.run_id, self.key, name)
 
     def _write(self, snapshot: SnapshotToWrite) -> None:
         try:
@@ -150,11 +121,11 @@ class WriteJob:
     def _write_once(self, snapshot: SnapshotToWrite) -> None:
         def moved(read_bytes: int) -> None:
             snapshot.read_bytes = read_bytes
-            self._on_progress()
+            self.on_progress()
 
         folder = write_snapshot(
-            self._directory,
-            run_id=self._run_id,
+            self.directory,
+            run_id=self.run_id,
             copy=snapshot.copy,
             fds=snapshot.fds,
             shared_by=snapshot.shared_by,
@@ -168,11 +139,11 @@ class WriteJob:
     def _make_room(self, error: DurableError, history: int) -> bool:
         """Remove old steps if that may help against this error, once for all snapshots. Return whether any went."""
         may_be_full = not isinstance(error.__cause__, OSError) or error.__cause__.errno in _MAY_BE_FULL
-        if not self._reason.makes_room or not may_be_full or self.is_cancelled:
+        if not self.reason.makes_room or not may_be_full or self.is_cancelled:
             return False
         with self._room_lock:
             if self._has_made_room is None:
-                self._has_made_room = self._may_remove() and layout.prune_history(
-                    self._directory, self._run_id, history, self._retention, for_room=True
+                self._has_made_room = self.may_remove() and layout.prune_history(
+                    self.directory, self.run_id, history, self.retention, for_room=True
                 )
             return self._has_made_room

@@ -99,9 +99,6 @@ class Pruned:
     refused: str = ""
 
 
-# -- names
-
-
 @overload
 def run_folder(directory: Path, run_id: str) -> Path: ...
 @overload
@@ -140,9 +137,6 @@ def key_of(folder: Place) -> Key | None:
     found = _STEP.fullmatch(folder.name)
     key = Key(int(found[1]), int(found[2])) if found else None
     return key if key is not None and step_folder(folder.parent, key) == folder else None
-
-
-# -- manifests
 
 
 class _Part(msgspec.Struct):
@@ -188,8 +182,11 @@ def encode_manifest(run_id: str, copy: Copy, shared_by: int | None = None) -> by
     return json.dumps({**fields, "check": _check(fields)}, indent=1).encode() + b"\n"
 
 
-def _decode_manifest(data: bytes) -> tuple[str, Copy, int | None]:
-    """Return the run id, the snapshot and ``shared_by`` of a manifest. Raises ``RecordError`` if it is not valid."""
+def open_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy, int | None]:
+    """Return the run id, the snapshot and ``shared_by`` of a manifest. Raises OSError or RecordError."""
+    if storage.size(path) > _MAX_MANIFEST_BYTES:
+        raise RecordError(f"the manifest has more than {_MAX_MANIFEST_BYTES} bytes")
+    data = storage.read_small(path)
     try:
         fields = json.loads(data)
         version = fields["version"]
@@ -225,9 +222,6 @@ def _decode_manifest(data: bytes) -> tuple[str, Copy, int | None]:
 
 def _check(fields: dict[str, object]) -> str:
     return xxhash.xxh3_64_hexdigest(json.dumps(fields, sort_keys=True).encode())
-
-
-# -- reading
 
 
 @dataclass(slots=True)
@@ -269,10 +263,10 @@ class _Reader:
             self._note(folder, error)
         return []
 
-    def entries_of(self, folder: Place, ranks: Collection[int]) -> list[Place]:
-        """Return the marks of a step and the manifests of these ranks, without listing the files of all others."""
+    def existing(self, paths: Iterable[Place]) -> list[Place]:
+        """Return those of these files that exist, without listing all others."""
         found = []
-        for path in _names_in(folder, ranks):
+        for path in paths:
             try:
                 self.storage.look(path)
                 found.append(path)
@@ -283,19 +277,29 @@ class _Reader:
 
     def read_ahead(self, entries: Iterable[Place]) -> None:
         """Announce that the manifests among these entries of steps will be read."""
+        self.storage.ahead(self._check_manifest, (path for path in entries if _is_manifest(path.name)))
 
-        def read(path: Place) -> None:
-            key, name = key_of(path.parent), _RANK.fullmatch(path.name)
-            if key is not None and name is not None:
-                _read_manifest(self.storage, path.parent, self.run_id, key, int(name[1]))
+    def _check_manifest(self, path: Place) -> None:
+        key, name = key_of(path.parent), _RANK.fullmatch(path.name)
+        if key is not None and name is not None:
+            self._check_data(path.parent, self._manifest(path.parent, key, int(name[1]))[0])
 
-        self.storage.ahead(read, (path for path in entries if _is_manifest(path.name)))
+    def _manifest(self, folder: Place, key: Key, rank: int) -> tuple[Copy, int | None]:
+        """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError."""
+        its_run, copy, shared_by = open_manifest(self.storage, folder / manifest_name(rank))
+        if its_run != self.run_id:
+            raise Misplaced(f"it belongs to the run {its_run!r:.100}")
+        if (copy.key, copy.rank) != (key, rank):
+            raise Misplaced(f"it says {copy.key}, rank {copy.rank}, but it is stored as {key}, rank {rank}")
+        return copy, shared_by
+
+    def _check_data(self, folder: Place, copy: Copy) -> None:
+        _check_size(self.storage, data_file(folder, copy), copy)
+        self.storage.check_readable(data_file(folder, copy))
 
     def _is_torn(self, manifest: Place) -> bool:
-        key, name = key_of(manifest.parent), _RANK.fullmatch(manifest.name)
         try:
-            if key is not None and name is not None:
-                _read_manifest(self.storage, manifest.parent, self.run_id, key, int(name[1]))
+            self._check_manifest(manifest)
         except (OSError, RecordError) as error:  # ``copy`` reports what says nothing about the file's content
             return isinstance(error, (FileNotFoundError, RecordError)) and not isinstance(error, UnknownFormat)
         return False
@@ -312,14 +316,16 @@ class _Reader:
         return found
 
     def copy(self, folder: Place, key: Key, rank: int) -> Copy | None:
-        files = [folder / manifest_name(rank)]
-        if files[0] in self._unfinished:
-            self._skip(Damage(file=str(files[0]), problem="is not completely written", kind="missing", step=key.step))
+        path = folder / manifest_name(rank)
+        if path in self._unfinished:
+            self._skip(Damage(file=str(path), problem="is not completely written", kind="missing", step=key.step))
             return None
         try:
-            copy, shared_by = _read_manifest(self.storage, folder, self.run_id, key, rank, checking=files.append)
+            copy, shared_by = self._manifest(folder, key, rank)
+            path = data_file(folder, copy)
+            self._check_data(folder, copy)
         except (OSError, RecordError) as error:
-            self._note(files[-1], error, key.step)
+            self._note(path, error, key.step)
             return None
         if shared_by is not None:
             self.writers.add(shared_by)
@@ -351,10 +357,6 @@ def _reader(directory: str | Place, run_id: str) -> tuple[_Reader, Place]:
     return _Reader(storage_of(run), run_id), run
 
 
-def _names_in(folder: Place, ranks: Collection[int]) -> list[Place]:
-    return [folder / name for name in (*_MARKS, *map(manifest_name, ranks))]
-
-
 def with_marks(copy: Copy, names: Collection[str]) -> Copy:
     """Return the snapshot with the marks that are among these names in the folder of its step."""
     return replace(copy, is_aside=SET_ASIDE in names, is_banned=BANNED in names, is_finished=FINISHED in names)
@@ -377,8 +379,9 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
         reader.storage.ahead(reader.storage.list, steps.values())
         listed = {key: reader.entries(folder) for key, folder in steps.items()}
     elif ranks:
-        reader.storage.ahead(reader.storage.look, (path for each in steps.values() for path in _names_in(each, ranks)))
-        listed = {key: reader.entries_of(folder, ranks) for key, folder in steps.items()}
+        sought = {key: [steps[key] / name for name in (*_MARKS, *map(manifest_name, ranks))] for key in steps}
+        reader.storage.ahead(reader.storage.look, (path for paths in sought.values() for path in paths))
+        listed = {key: reader.existing(paths) for key, paths in sought.items()}
     else:
         listed = {}
     reader.read_ahead(path for entries in listed.values() for path in entries)
@@ -402,15 +405,18 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
     )
 
 
-def set_aside_after(directory: str | Place, run_id: str, copy: Copy) -> list[Place]:
-    """Return the folders of the newer steps of this snapshot's history that are set aside."""
-    (reader, run), found = _reader(directory, run_id), []
-    for key, folder in reader.steps(run).items():
-        if key > copy.key and folder / SET_ASIDE in (entries := reader.entries(folder)):
-            copies = (reader.copy(folder, key, rank) for rank in reader.ranks(entries))
-            if next((other.root for other in copies if other is not None), None) == copy.root:
-                found.append(folder)
-    return found
+def ban_after(directory: str | Place, run_id: str, copy: Copy) -> None:
+    """Let the next job prefer this snapshot's step to newer ones that are set aside. Raises DurableError."""
+    reader, run = _reader(directory, run_id)
+    try:
+        for key, folder in reader.steps(run).items():
+            if key > copy.key and folder / SET_ASIDE in (entries := reader.entries(folder)):
+                copies = (reader.copy(folder, key, rank) for rank in reader.ranks(entries))
+                if next((other.root for other in copies if other is not None), None) == copy.root:
+                    storage_of(folder).put(folder / BANNED)
+        storage_of(run).remove(step_folder(run, copy.key) / BANNED)
+    except OSError as error:
+        raise DurableError(f"the next job may continue from another step than {copy.step}: {error}") from error
 
 
 def read_part(
@@ -461,46 +467,9 @@ def _opened(folder: Place, copy: Copy, part: str) -> Iterator[tuple[Storage[Plac
         raise DamagedFile(Damage.of(path, error, copy.step)) from error
 
 
-def open_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy]:
-    """Return the run id and the snapshot that a manifest names, wherever it is. Raises OSError or RecordError."""
-    return _load_manifest(storage, path)[:2]
-
-
-def _load_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy, int | None]:
-    if storage.size(path) > _MAX_MANIFEST_BYTES:
-        raise RecordError(f"the manifest has more than {_MAX_MANIFEST_BYTES} bytes")
-    return _decode_manifest(storage.read_small(path))
-
-
-def _read_manifest(
-    storage: Storage[Place],
-    folder: Place,
-    run_id: str,
-    key: Key,
-    rank: int,
-    *,
-    checking: Callable[[Place], None] = lambda _: None,
-) -> tuple[Copy, int | None]:
-    """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError if it is not complete.
-    ``checking`` gets the file beside the manifest before that is checked."""
-    its_run, copy, shared_by = _load_manifest(storage, folder / manifest_name(rank))
-    if its_run != run_id:
-        raise Misplaced(f"it belongs to the run {its_run!r:.100}")
-    if (copy.key, copy.rank) != (key, rank):
-        raise Misplaced(f"it says {copy.key}, rank {copy.rank}, but it is stored as {key}, rank {rank}")
-    path = data_file(folder, copy)
-    checking(path)
-    _check_size(storage, path, copy)
-    storage.check_readable(path)
-    return copy, shared_by
-
-
 def _check_size(storage: Storage[Place], path: Place, copy: Copy) -> None:
     if (size := storage.size(path)) != (wanted := data_bytes(copy)):
         raise RecordError(f"it has {size} bytes but should have {wanted}")
-
-
-# -- removing
 
 
 def prune(

@@ -35,13 +35,18 @@ def probe(directory: str | Path) -> Probed:
     folder = Path(directory) / f".probe-{secrets.token_hex(8)}"
     path, data, renames, doing = folder / "written", secrets.token_bytes(64), True, "create a folder"
     made: list[Path] = []
+    unwritable: OSError | None = None
     try:
         made = make_folder(folder)
         doing = "write a file"
         with path.open("xb", buffering=0) as file:
             file.write(data)
             sync(file.fileno())
-            unwritable = _append(file.fileno(), data)
+            try:
+                os.write(file.fileno(), data)
+                sync(file.fileno())
+            except OSError as error:
+                unwritable = error
         doing = "rename a file"
         if renames := try_rename(path, folder / "renamed"):
             path = folder / "renamed"
@@ -63,15 +68,6 @@ def probe(directory: str | Path) -> Probed:
             for each in made:
                 each.rmdir()
     return Probed(renames=renames)
-
-
-def _append(fd: int, data: bytes) -> OSError | None:
-    try:
-        os.write(fd, data)
-        sync(fd)
-    except OSError as error:
-        return error
-    return None
 
 
 def try_rename(path: Path, to: Path) -> bool:

@@ -1,4 +1,4 @@
-"""What the files of snapshots need from the place where they are kept: a folder (``folder``) or a URL (``bucket``).
+"""What the files of snapshots need from the place where they are kept: a folder (``Folder``) or a URL (``bucket``).
 
 Errors are those of a file system. FileNotFoundError proves that there is no such file. PermissionError lasts until a
 person acts. Any other OSError may pass.
@@ -6,15 +6,23 @@ person acts. Any other OSError may pass.
 
 from __future__ import annotations
 
+import contextlib
+import os
+import secrets
+import shutil
+import stat
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+from lmres.errors import RecordError
 from lmres.gemini.files import mount
-from lmres.gemini.files.bucket import Bucket
-from lmres.gemini.files.folder import Folder
+from lmres.gemini.files.bucket.storage import Bucket
 from lmres.gemini.files.place import Place, Url, place_of
 
 P = TypeVar("P", bound=Place)
+_READ_BYTES = 4 << 20
+_REMOVED = ".gone-"
 
 
 class Storage(Protocol[P]):
@@ -54,6 +62,68 @@ class Storage(Protocol[P]):
 
     def sweep(self, parent: P) -> Sequence[str]:
         """Finish the removal of folders in this one, and return the problems."""
+
+
+class Folder:
+    """The files in a folder of this host. It remembers nothing, and each call waits as long as the disk does."""
+
+    def list(self, folder: Path) -> Sequence[Path]:
+        return sorted(folder.iterdir())
+
+    def look(self, path: Path) -> None:
+        path.lstat()
+
+    def size(self, path: Path) -> int:
+        found = path.lstat()
+        if not stat.S_ISREG(found.st_mode):  # a pipe must not be opened, since that may wait forever
+            raise RecordError(f"{path.name} is not a plain file")
+        return found.st_size
+
+    def check_readable(self, path: Path) -> None:
+        if not os.access(path, os.R_OK):
+            path.open("rb").close()  # raises the reason
+
+    def read_small(self, path: Path) -> bytes:
+        return path.read_bytes()
+
+    def read(self, path: Path, offset: int, into: memoryview, reached: Callable[[int], None] = lambda _: None) -> None:
+        with path.open("rb") as file:
+            file.seek(offset)
+            for start in range(0, len(into), _READ_BYTES):
+                with into[start : start + _READ_BYTES] as view:
+                    if file.readinto(view) != len(view):
+                        raise RecordError(f"{path.name} has fewer than {offset + len(into)} bytes")
+                    reached(start + len(view))
+
+    def ahead(self, call: Callable[[Path], object], paths: Iterable[Path]) -> None:
+        """Nothing is read in advance."""
+
+    def put(self, path: Path, data: bytes = b"") -> None:
+        with contextlib.suppress(FileExistsError):
+            mount.create(path, data)
+        mount.sync_folder(path.parent)
+
+    def remove(self, path: Path) -> None:
+        if path.exists():
+            path.unlink(missing_ok=True)  # another host may be faster
+
+    def remove_folder(self, folder: Path, first: Callable[[str], bool]) -> None:
+        if not mount.try_rename(folder, folder.with_name(f"{_REMOVED}{folder.name}-{secrets.token_hex(4)}")):
+            for path in sorted(folder.iterdir(), reverse=True):
+                if first(path.name):
+                    path.unlink(missing_ok=True)
+            shutil.rmtree(folder)
+
+    def sweep(self, parent: Path) -> Sequence[str]:
+        problems = []
+        for gone in parent.glob(f"{_REMOVED}*"):  # also those that an earlier call has left
+            try:
+                shutil.rmtree(gone)
+            except FileNotFoundError:
+                pass
+            except OSError as error:
+                problems.append(f"{gone} cannot be removed: {error}")
+        return problems
 
 
 def storage_of(place: Place) -> Storage[Place]:

@@ -26,24 +26,12 @@ from pathlib import Path
 import xxhash
 
 from lmres.errors import DurableError
-from lmres.gemini.files.bucket import Bucket
-from lmres.gemini.files.layout import (
-    BANNED,
-    DRAFT,
-    data_bytes,
-    data_file,
-    data_parts,
-    encode_manifest,
-    manifest_name,
-    run_folder,
-    scan,
-    set_aside_after,
-    step_folder,
-)
+from lmres.gemini.files import layout
+from lmres.gemini.files.bucket.storage import Bucket
 from lmres.gemini.files.mount import is_on_local_disk, make_folder, set_direct, sync, sync_folder, try_rename
 from lmres.gemini.files.place import Place, Url
 from lmres.gemini.files.storage import storage_of
-from lmres.gemini.protocol.inventory import Copy, Key, StatePart
+from lmres.gemini.protocol.inventory import Copy, Key
 
 CHUNK_BYTES = 4 << 20
 _TEMPORARY = ".part-"
@@ -70,15 +58,19 @@ def write_snapshot(
         shared_by: The rank that writes the shared part, if that is another one.
         moved: Gets after every few megabytes how many bytes have been read from the memory.
     """
-    folder = step_folder(run_folder(directory, run_id), copy.key)
-    manifest = encode_manifest(run_id, copy, shared_by)
+    folder = layout.step_folder(layout.run_folder(directory, run_id), copy.key)
+    manifest = layout.encode_manifest(run_id, copy, shared_by)
     data = _Data(copy, fds, cancel or threading.Event(), moved)
     if isinstance(folder, Url):
         return _upload(folder, run_id, data, manifest)
     writer = _FolderWriter(folder, data)
     try:
         make_folder(folder)
-        writer.check_room()
+        if (free := _free_bytes(folder)) is not None and free < data.total:
+            raise DurableError(
+                f"{copy.key}, rank {copy.rank} needs {data.total} bytes in {folder}, "
+                f"{free} are free: remove files or give another directory"
+            )
         writer.write(manifest)
     except _Cancelled:
         return None
@@ -95,24 +87,13 @@ def write_snapshot(
 
 def mark(directory: str | Place, run_id: str, key: Key, name: str) -> None:
     """Put an empty file in the folder of a step, also if its snapshots come only later. Raises DurableError."""
-    folder = step_folder(run_folder(directory, run_id), key)
+    folder = layout.step_folder(layout.run_folder(directory, run_id), key)
     try:
         if isinstance(folder, Path):
             make_folder(folder)
         storage_of(folder).put(folder / name)
     except OSError as error:
         raise DurableError(f"{folder} cannot be marked as {name}: {error.strerror or error}") from error
-
-
-def ban_after(directory: str | Place, run_id: str, copy: Copy) -> None:
-    """Let the next job prefer this snapshot's step to newer ones that are set aside. Raises DurableError."""
-    try:
-        for folder in set_aside_after(directory, run_id, copy):
-            storage_of(folder).put(folder / BANNED)
-        own = step_folder(run_folder(directory, run_id), copy.key) / BANNED
-        storage_of(own).remove(own)
-    except OSError as error:
-        raise DurableError(f"the next job may continue from another step than {copy.step}: {error}") from error
 
 
 class _Cancelled(Exception):
@@ -125,9 +106,9 @@ class _Data:
     def __init__(
         self, copy: Copy, fds: Mapping[str, int], cancel: threading.Event, moved: Callable[[int], None]
     ) -> None:
-        self.copy, self.done, self.total = copy, 0, data_bytes(copy)
+        self.copy, self.done, self.total = copy, 0, layout.data_bytes(copy)
         self._fds, self._cancel, self._moved = fds, cancel, moved
-        self._left = [name for name in data_parts(copy) if copy.part(name).length]
+        self._left = [name for name in layout.data_parts(copy) if copy.part(name).length]
         self._start = 0  # in the first part that is left
         self._hasher = xxhash.xxh3_128()
 
@@ -144,7 +125,12 @@ class _Data:
             into = into[got:]
             self._start += got
             if self._start == part.length:
-                self._end_part(part)
+                if (digest := self._hasher.hexdigest()) != part.digest:
+                    raise DurableError(
+                        f"{self.copy.key}, rank {self.copy.rank} is not written: its memory has changed ({part.length} "
+                        f"bytes should have the digest {part.digest} and have {digest})"
+                    )
+                self._hasher, self._start, self._left = xxhash.xxh3_128(), 0, self._left[1:]
             self.done += got
             self._moved(self.done)
 
@@ -164,16 +150,6 @@ class _Data:
             raise DurableError(f"the memory to write ends {self.copy.part(name).length - self._start} bytes early")
         return got if self._fds[name] == fd else self._read(name, into)
 
-    def _end_part(self, part: StatePart) -> None:
-        if (digest := self._hasher.hexdigest()) != part.digest:
-            raise DurableError(
-                f"{self.copy.key}, rank {self.copy.rank} is not written: its memory has changed ({part.length} "
-                f"bytes should have the digest {part.digest} and have {digest})"
-            )
-        self._hasher.reset()
-        self._start = 0
-        del self._left[0]
-
 
 def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | None:
     """Write one snapshot to a URL.
@@ -182,14 +158,14 @@ def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | Non
     it does not count, and it is removed with its step.
     """
     bucket, copy = Bucket(folder), data.copy
-    path = folder / manifest_name(copy.rank)
-    draft = folder / f"{DRAFT}{path.name}.0"
+    path = folder / layout.manifest_name(copy.rank)
+    draft = folder / f"{layout.DRAFT}{path.name}.0"
     try:
         if not bucket.is_atomic:
-            if scan(folder.parent.parent, run_id, [copy.rank], copy.key).copies:
+            if layout.scan(folder.parent.parent, run_id, [copy.rank], copy.key).copies:
                 return folder  # writing it again would put it at risk
             bucket.put(draft)
-        bucket.upload(folder / data_file(folder, copy).name, data.total, data.fill)
+        bucket.upload(folder / layout.data_file(folder, copy).name, data.total, data.fill)
         data.check_cancel()
         bucket.put(path, manifest)
         if not bucket.is_atomic:
@@ -206,21 +182,16 @@ class _FolderWriter:
 
     def __init__(self, folder: Path, data: _Data) -> None:
         self._folder, self._data = folder, data
-        self._manifest = folder / manifest_name(data.copy.rank)
-        self._file = folder / data_file(folder, data.copy).name
+        self._manifest = folder / layout.manifest_name(data.copy.rank)
+        self._file = folder / layout.data_file(folder, data.copy).name
         self._unfinished: list[Path] = []
-
-    def check_room(self) -> None:
-        free, copy = _free_bytes(self._folder), self._data.copy
-        if free is not None and free < self._data.total:
-            raise DurableError(
-                f"{copy.key}, rank {copy.rank} needs {self._data.total} bytes in {self._folder}, "
-                f"{free} are free: remove files or give another directory"
-            )
 
     def write(self, manifest: bytes) -> None:
         """Write both files. The draft of the manifest is first: it shows whether this file system renames."""
-        draft, temporary = self._hidden(DRAFT, self._manifest.name), self._hidden(_TEMPORARY, self._manifest.name)
+        draft, temporary = (
+            self._hidden(layout.DRAFT, self._manifest.name),
+            self._hidden(_TEMPORARY, self._manifest.name),
+        )
         self._create(draft, [memoryview(manifest)])
         if try_rename(draft, temporary):
             self._unfinished = [temporary]
@@ -255,7 +226,7 @@ class _FolderWriter:
         if not self._file.is_file() or self._file.stat().st_size != self._data.total:
             return False
         with self._file.open("rb") as file:
-            for part in map(copy.part, data_parts(copy)):
+            for part in map(copy.part, layout.data_parts(copy)):
                 hasher = xxhash.xxh3_128()
                 for start in range(0, part.length, CHUNK_BYTES):
                     self._data.check_cancel()

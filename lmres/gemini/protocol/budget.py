@@ -17,7 +17,8 @@ copies that have nothing in common with the local state. So what is learned late
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
@@ -80,17 +81,10 @@ class MemoryBudget:
     needed_bytes: int = 0
 
 
-def distinct_bytes(ranks: Sequence[RankNeed]) -> int:
-    """Return the bytes of one buffer for these ranks, if replicas store their shared part once."""
-    shared: dict[Hashable, int] = {}
-    for rank in ranks:
-        shared[rank.content] = max(shared.get(rank.content, 0), rank.shared)
-    return sum(shared.values()) + sum(rank.own for rank in ranks)
-
-
 def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
     """Return what fits into ``limit`` bytes."""
-    state, copies = distinct_bytes(needs.ranks), sum(needs.copies)
+    shared = {rank.content: rank.shared for rank in sorted(needs.ranks, key=lambda rank: rank.shared)}  # the largest
+    state, copies = sum(shared.values()) + sum(rank.own for rank in needs.ranks), sum(needs.copies)
     separate = max(state, sum(rank.shared + rank.own for rank in needs.ranks))
     expected = needs.peers * state if needs.expected_copies is None else needs.expected_copies
     most = BUFFERS_WITH_ANCHORS if needs.replay else BUFFERS_PER_RANK
@@ -150,10 +144,5 @@ def match_sizes(wanted: Iterable[int], there: Iterable[int]) -> tuple[list[int],
 
     A buffer serves only its own size. A larger one would take memory that the budget has given to something else.
     """
-    missing, left = [], list(there)
-    for size in wanted:
-        if size in left:
-            left.remove(size)
-        else:
-            missing.append(size)
-    return missing, left
+    needed, present = Counter(wanted), Counter(there)
+    return list((needed - present).elements()), list((present - needed).elements())

@@ -13,7 +13,8 @@ on, because replay needs two older snapshots (``certify``). The rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
@@ -47,95 +48,30 @@ TRANSITIONS: Final = frozenset(
 )
 
 
-class BufferTable:
-    """The states and keys of one rank's buffers."""
+@dataclass(slots=True, eq=False)
+class Buffer:
+    """The state of one buffer. ``key``: of its filled or sealed snapshot. ``pins``: how many readers protect it."""
 
-    __slots__ = ("_keys", "_pins", "_states")
+    state: BufferState = BufferState.EMPTY
+    key: Key | None = None
+    pins: int = 0
 
-    def __init__(self, count: int = BUFFERS_PER_RANK) -> None:
-        self._states = [BufferState.EMPTY] * count
-        self._keys: list[Key | None] = [None] * count
-        self._pins = [0] * count
+    def move(self, state: BufferState, key: Key | None = None) -> None:
+        assert (self.state, state) in TRANSITIONS, f"a buffer cannot go from {self.state} to {state}"
+        self.state, self.key = state, key
 
-    def __len__(self) -> int:
-        return len(self._states)
+    def is_free(self, reusable: Callable[[Key], bool]) -> bool:
+        """Return whether the buffer may be overwritten. ``reusable``: see ``coordinator.GroupVerdict.reusable``."""
+        is_unneeded = self.state is BufferState.SEALED and self.key is not None and reusable(self.key)
+        return not self.pins and (self.state is BufferState.EMPTY or is_unneeded)
 
-    def state(self, buffer: int) -> BufferState:
-        return self._states[buffer]
 
-    def key(self, buffer: int) -> Key | None:
-        """Return the key of the filled or sealed snapshot in this buffer."""
-        return self._keys[buffer]
+def grantable(buffers: Sequence[Buffer], reusable: Callable[[Key], bool], among: Iterable[int]) -> int | None:
+    """Return the index of the buffer to write next, or None. Empty ones come first, then that with the oldest key.
 
-    def sealed(self) -> Iterator[tuple[int, Key]]:
-        for buffer, (state, key) in enumerate(zip(self._states, self._keys, strict=True)):
-            if state is BufferState.SEALED and key is not None:
-                yield buffer, key
-
-    def find(self, key: Key) -> int | None:
-        """Return the buffer in which this key is filled or sealed."""
-        return self._keys.index(key) if key in self._keys else None
-
-    @property
-    def granted(self) -> int | None:
-        return self._states.index(BufferState.GRANTED) if BufferState.GRANTED in self._states else None
-
-    @property
-    def newest(self) -> Key | None:
-        return max((key for _, key in self.sealed()), default=None)
-
-    def grantable(self, reusable: Callable[[Key], bool], among: Container[int] | None = None) -> int | None:
-        """Return the buffer to write next, or None. Empty ones come first, then that with the oldest reusable key.
-
-        ``reusable``: see ``coordinator.GroupVerdict.reusable``. ``among``: the buffers that have memory, None for all.
-        """
-        if self.granted is not None:
-            return None
-        buffers = [
-            buffer for buffer in range(len(self)) if (among is None or buffer in among) and not self._pins[buffer]
-        ]
-        empty = next((buffer for buffer in buffers if self._states[buffer] is BufferState.EMPTY), None)
-        if empty is not None:
-            return empty
-        free = [(key, buffer) for buffer, key in self.sealed() if buffer in buffers and self.is_free(buffer, reusable)]
-        return min(free)[1] if free else None
-
-    def is_free(self, buffer: int, reusable: Callable[[Key], bool]) -> bool:
-        """Return whether a sealed buffer may be overwritten."""
-        key = self._keys[buffer]
-        return (
-            self._states[buffer] is BufferState.SEALED and key is not None and not self._pins[buffer] and reusable(key)
-        )
-
-    def grant(self, buffer: int) -> None:
-        assert self._pins[buffer] == 0
-        self._move(buffer, BufferState.GRANTED, None)
-
-    def fill(self, buffer: int, key: Key) -> None:
-        assert key not in self._keys
-        self._move(buffer, BufferState.FILLED, key)
-
-    def seal(self, buffer: int) -> None:
-        self._move(buffer, BufferState.SEALED, self._keys[buffer])
-
-    def put(self, buffer: int, key: Key) -> None:
-        """Mark an empty buffer as sealed, after a complete snapshot from elsewhere was loaded into it."""
-        self._move(buffer, BufferState.SEALED, key)
-
-    def clear(self, buffer: int) -> None:
-        if self._states[buffer] is not BufferState.EMPTY:
-            self._move(buffer, BufferState.EMPTY, None)
-
-    def pin(self, buffer: int) -> None:
-        """Protect a sealed buffer from being overwritten while it is read."""
-        assert self._states[buffer] is BufferState.SEALED
-        self._pins[buffer] += 1
-
-    def unpin(self, buffer: int) -> None:
-        assert self._pins[buffer] > 0
-        self._pins[buffer] -= 1
-
-    def _move(self, buffer: int, state: BufferState, key: Key | None) -> None:
-        assert (self._states[buffer], state) in TRANSITIONS, f"buffer {buffer}: {self._states[buffer]} to {state}"
-        self._states[buffer] = state
-        self._keys[buffer] = key
+    ``among``: the buffers that have memory.
+    """
+    if any(buffer.state is BufferState.GRANTED for buffer in buffers):
+        return None
+    free = [index for index in among if buffers[index].is_free(reusable)]
+    return min(free, key=lambda index: buffers[index].key or Key(-1, -1), default=None)

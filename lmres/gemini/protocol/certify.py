@@ -8,9 +8,8 @@ The vaults and workers report digests, and the coordinator only compares them. T
 - *Replay.* A wrong result that an all-reduce has spread is the same in all states. So at an interval each rank computes
   one part of the model again, on inputs that are derived from the step, and the results of replicas are compared.
 
-*Which ranks are replicas* is learned: those of the same layout whose digests agreed at the first compared key or at the
-restored one. Ranks that never agreed (a sharded optimizer, parameters of their own) are reported as not covered and are
-never accused.
+The package's README says how the replicas are learned, and when replay certifies a key. Ranks that never agreed are
+reported as not covered, and are never accused.
 
 *A difference that the program itself makes* is no corruption, and comparing stops. It is taken for the program's if
 
@@ -26,11 +25,6 @@ resume has made the difference.
 Replays are compared only among ranks that once agreed on this part of the model, since a module may hold values of its
 own rank. A part with *generated* parameters does not depend on the state, so all ranks that have it are compared: those
 of pure FSDP too. The stages of a pipeline have different parts, and each goes through its own.
-
-*Certified by replay.* A replay shows that one part was computed correctly until then, and nothing about the other
-parts. So a state is certified once *every* part has passed at or after its step. Two keys older than the safe one are
-kept for this: the *anchor*, which is certified, and the *candidate*, which becomes the anchor when the last part has
-passed.
 """
 
 from __future__ import annotations
@@ -176,7 +170,7 @@ class LearnedChecks:
 
 @dataclass(slots=True)
 class _Group:
-    """The vaults whose ranks are compared, and the results that are not taken yet. ``by_node``: their ranks."""
+    """The vaults whose ranks are compared, and the results that the agent has not heard of yet. ``by_node``: ranks."""
 
     members: frozenset[str]
     by_node: dict[str, frozenset[int]] = field(default_factory=dict)
@@ -188,9 +182,10 @@ class _Group:
     def ranks(self) -> frozenset[int]:
         return frozenset().union(*self.by_node.values())
 
-    @property
-    def has_all_reported(self) -> bool:
-        return self.members <= self.by_node.keys()
+    def cover(self, check: Literal["state", "replay"], ranks: frozenset[int], reason: str = "") -> None:
+        """Report that a check covers these ranks, and no others."""
+        alone = tuple(sorted(self.ranks - ranks))
+        self.coverage.append(Covered(check=check, ranks=tuple(sorted(ranks)), alone=alone, reason=reason))
 
     @property
     def has_room(self) -> bool:
@@ -198,7 +193,7 @@ class _Group:
 
 
 class Certifier:
-    """Runs both checks for the coordinator of one generation."""
+    """Runs both checks, ``states`` and ``replays``, for the coordinator of one generation."""
 
     def __init__(
         self,
@@ -223,31 +218,9 @@ class Certifier:
         """
         self.learned = learned or LearnedChecks()
         self._origin, self._base, self._late = origin, base, late
-        self._group = _Group(members)
-        self._states = _StateCheck(self._group, self.learned, base=base, holds_back=holds_back)
-        self._replays = _ReplayCheck(self._group, self.learned, origin=origin, base=base, certified=certified)
-
-    @property
-    def verified(self) -> set[Key]:
-        """The recent keys whose replicas agree."""
-        return self._states.verified
-
-    @property
-    def anchor(self) -> Key | None:
-        return self._replays.anchor
-
-    @property
-    def kept(self) -> tuple[Key, ...]:
-        """The keys older than the safe one that must not be overwritten."""
-        return self._replays.kept
-
-    @property
-    def replayed_share(self) -> float:
-        """The fraction of its parameters whose modules were compared, on the rank where it is least."""
-        return self._replays.replayed_share
-
-    def set_members(self, members: frozenset[str]) -> None:
-        self._group.members = members
+        self.group = _Group(members)
+        self.states = _StateCheck(self.group, self.learned, base=base, holds_back=holds_back)
+        self.replays = _ReplayCheck(self.group, self.learned, origin=origin, base=base, certified=certified)
 
     def take(
         self,
@@ -259,17 +232,17 @@ class Certifier:
         replays: Iterable[tuple[int, Replayed]],
     ) -> None:
         """Add what a vault reports. ``ranks``: those of this vault. ``room``: it has memory for the two kept keys."""
-        self._group.by_node[node_id] = frozenset(ranks)
-        self._group.rooms[node_id] = room
-        self._states.take({key: of for key, of in prints.items() if key.origin == self._origin or key == self._base})
-        self._replays.take(replays)
+        self.group.by_node[node_id] = frozenset(ranks)
+        self.group.rooms[node_id] = room
+        self.states.take({key: of for key, of in prints.items() if key.origin == self._origin or key == self._base})
+        self.replays.take(replays)
 
     def allows(self, key: Key, safe: Key | None) -> bool:
         """Return whether a key that all vaults have may become safe. ``safe``: the newest good key before it."""
-        knew_replicas = self._states.knows_replicas
-        is_allowed = self._states.allows(key, safe, self.kept)
-        if self._late and not knew_replicas and self._states.knows_replicas:
-            self._replays.skip_to(key.step)  # some ranks reported their earlier ones to the coordinator that died
+        knew_replicas = self.states.knows_replicas
+        is_allowed = self.states.allows(key, safe, self.replays.kept)
+        if self._late and not knew_replicas and self.states.knows_replicas:
+            self.replays.skip_to(key.step)  # some ranks reported their earlier ones to the coordinator that died
         return is_allowed
 
     def excuses(self, key: Key, safe: Key | None) -> bool:
@@ -277,39 +250,30 @@ class Certifier:
 
         Replicas are not learned from such a key, since checksums cannot be compared with every digest.
         """
-        return not self._states.knows_replicas or self.allows(key, safe)
+        return not self.states.knows_replicas or self.allows(key, safe)
 
     def advanced(self, safe: Key | None) -> None:
         """Update the kept keys and compare replays, after each report. ``safe``: the key that is safe now."""
-        states = self._states
+        states = self.states
         states.find_not_finite(safe)
         is_in_buffers = safe is not None and (self._late or safe == self._base or safe.origin == self._origin)
-        self._replays.choose_candidate(safe, is_usable=is_in_buffers and safe not in states.differing)
+        self.replays.choose_candidate(safe, is_usable=is_in_buffers and safe not in states.differing)
         if safe is not None:
             if not states.differing and (states.replica_sets is not None or not self._late):  # else a key shows them
-                self._replays.compare(safe, states.replica_sets or ())
+                self.replays.compare(safe, states.replica_sets or ())
             states.forget_before(safe)
-
-    def take_findings(self) -> list[ReplicaMismatch]:
-        """Return the findings since the last call."""
-        findings, self._group.findings = self._group.findings, []
-        return findings
-
-    def take_coverage(self) -> list[Covered]:
-        """Return how the coverage has changed since the last call."""
-        coverage, self._group.coverage = self._group.coverage, []
-        return coverage
 
     def hand_on(self) -> LearnedChecks:
         """Return what the next generation needs to know."""
-        first = min(self._states.differing.items(), default=None)
+        first = min(self.states.differing.items(), default=None)
         is_undecided = first is not None and not _outvoted(_groups(first[1]))
-        part, step, ranks = self._replays.suspected
+        is_equal = self.states.has_passed and bool(self.states.replica_sets) and first is None
+        part, step, ranks = self.replays.suspected
         return replace(
             self.learned,
             questioned=first if is_undecided else self.learned.questioned,
             differed=first or self.learned.differed,
-            were_equal=self._states.were_equal_to_the_end,
+            were_equal=self.states.were_equal or is_equal,
             doubted=part,
             doubted_at=step,
             doubted_on=ranks,
@@ -322,20 +286,16 @@ class _StateCheck:
     def __init__(self, group: _Group, learned: LearnedChecks, *, base: Key | None, holds_back: bool) -> None:
         self._group, self._learned, self._base, self._holds_back = group, learned, base, holds_back
         self.replica_sets: _ReplicaSets | None = None
-        self.verified: set[Key] = set()
+        self.verified: set[Key] = set()  # the recent keys whose replicas agree
         self.differing: dict[Key, dict[int, str]] = {}
         self._digests: dict[Key, dict[int, StateDigest]] = {}
-        self._were_equal = base is not None and learned.were_equal  # and no key has been compared since
-        self._has_passed = False
+        self.were_equal = base is not None and learned.were_equal  # and no key has been compared since
+        self.has_passed = False
 
     @property
     def knows_replicas(self) -> bool:
         """Whether the replicas are learned, or can be learned from the base."""
         return self.replica_sets is not None or self._base is not None
-
-    @property
-    def were_equal_to_the_end(self) -> bool:
-        return self._were_equal or (self._has_passed and bool(self.replica_sets) and not self.differing)
 
     def take(self, reported: Mapping[Key, Mapping[int, StateDigest]]) -> None:
         for key, found in reported.items():
@@ -351,19 +311,21 @@ class _StateCheck:
         if key in self.differing:
             return not self._holds_back
         if self.replica_sets is None and self._base is not None:
-            self._learn_base(self._base)
+            of_base = self._digests.get(self._base, {})
+            if self._learn(of_base, by_layout=False) == self._group.ranks and all(e.finite for e in of_base.values()):
+                self.verified.add(self._base)
         reported = _comparable(self._digests.get(key, {}))
         if self.replica_sets is None and reported:
             self._learn(reported, by_layout=True)
         replicas = list(self._replicas(reported))
         unequal = [group for group in replicas if len({reported[rank].digest for rank in group}) > 1]
         is_finite = not any(reported[rank].digest == NOT_FINITE for group in unequal for rank in group)
-        if len(unequal) > 1 and is_finite and not self._were_equal:
+        if len(unequal) > 1 and is_finite and not self.were_equal:
             self._stop_comparing(f"at {key} several shards differ from their replicas at once")
             return True
         if not unequal:
             if replicas and key != self._base:
-                self._were_equal, self._has_passed = False, True
+                self.were_equal, self.has_passed = False, True
             self._split_by_layout(reported)
             alone = self._group.ranks - frozenset().union(*replicas)
             if replicas and not alone and all(reported[rank].finite for rank in self._group.ranks):
@@ -386,7 +348,7 @@ class _StateCheck:
         all_differ = len(groups) > 2 and all(len(group) == 1 for group in groups) and NOT_FINITE not in digests.values()
         earlier = [found for found in (self._learned.questioned, self._learned.differed) if found is not None]
         is_again = any((then.step, known) == (key.step, digests) for then, known in earlier)
-        if (all_differ or is_again) and not self._were_equal:
+        if (all_differ or is_again) and not self.were_equal:
             why = "all replicas differ from each other" if all_differ else "replicas differ in the same way as before"
             self._stop_comparing(f"at {key} {why}")
             return True
@@ -400,53 +362,34 @@ class _StateCheck:
         return not self._holds_back
 
     def _stop_comparing(self, reason: str) -> None:
-        """Stop comparing states: the program makes the difference."""
         self.replica_sets = ()
-        self._group.coverage.append(
-            Covered(check="state", ranks=(), alone=tuple(sorted(self._group.ranks)), reason=reason)
-        )
+        self._group.cover("state", frozenset(), reason)
 
-    def _learn_base(self, base: Key) -> None:
-        reported = self._digests.get(base, {})
-        self._learn(reported, by_layout=False)
-        covered = frozenset().union(*(self.replica_sets or ()))
-        if covered == self._group.ranks and all(entry.finite for entry in reported.values()):
-            self.verified.add(base)
-
-    def _learn(self, reported: Mapping[int, StateDigest], *, by_layout: bool) -> None:
+    def _learn(self, reported: Mapping[int, StateDigest], *, by_layout: bool) -> frozenset[int]:
+        """Take ranks with the same digest for replicas. Return those that have one."""
         found: dict[tuple[str, str], set[int]] = {}
         for rank, entry in reported.items():
             found.setdefault((entry.layout if by_layout else "", entry.digest), set()).add(rank)
         self.replica_sets = tuple(frozenset(ranks) for ranks in found.values() if len(ranks) > 1)
         covered = frozenset().union(*self.replica_sets)
-        alone = tuple(sorted(self._group.ranks - covered))
-        self._group.coverage.append(Covered(check="state", ranks=tuple(sorted(covered)), alone=alone))
+        self._group.cover("state", covered)
+        return covered
 
     def _replicas(self, reported: Mapping[int, StateDigest]) -> Iterator[list[int]]:
         """Yield each group of ranks that must hold the same state now."""
         for known in self.replica_sets or ():
-            by_layout: dict[str, list[int]] = {}
-            for rank in sorted(known & reported.keys()):
-                by_layout.setdefault(reported[rank].layout, []).append(rank)
-            yield from (ranks for ranks in by_layout.values() if len(ranks) > 1)
+            yield from _same_layout(known & reported.keys(), reported)
 
     def _split_by_layout(self, reported: Mapping[int, StateDigest]) -> None:
         """Separate ranks that no longer hold the same tensors. They are not compared in a replay either."""
         split: list[frozenset[int]] = []
         for known in self.replica_sets or ():
-            if not known <= reported.keys():
-                split.append(known)  # their layouts are not known yet
-                continue
-            by_layout: dict[str, set[int]] = {}
-            for rank in sorted(known):
-                by_layout.setdefault(reported[rank].layout, set()).add(rank)
-            split += [frozenset(ranks) for ranks in by_layout.values() if len(ranks) > 1]
+            is_reported = known <= reported.keys()
+            split += map(frozenset, _same_layout(known, reported)) if is_reported else [known]
         before, after = (frozenset().union(*sets) for sets in (self.replica_sets or (), split))
         self.replica_sets = tuple(split) if self.replica_sets is not None else None
         if before != after:
-            alone = tuple(sorted(self._group.ranks - after))
-            reason = "the other ranks no longer hold the same tensors"
-            self._group.coverage.append(Covered(check="state", ranks=tuple(sorted(after)), alone=alone, reason=reason))
+            self._group.cover("state", after, "the other ranks no longer hold the same tensors")
 
     def _attribute_earlier(self, key: Key, now: Mapping[int, StateDigest]) -> None:
         """Find out who was wrong in an earlier generation: the rank that now gets another digest for the same step."""
@@ -510,12 +453,8 @@ class _ReplayCheck:
 
         A replay on a state with a flipped bit would look like wrong computing. Generated parameters need no state.
         """
-        everyone = self._group.ranks
-        complete = [
-            step
-            for step, replays in self._replays.items()
-            if self._group.has_all_reported and everyone <= replays.keys()
-        ]
+        everyone, has_all_reported = self._group.ranks, self._group.members <= self._group.by_node.keys()
+        complete = [step for step, replays in self._replays.items() if has_all_reported and everyone <= replays.keys()]
         for step in sorted(self._replays):
             is_open = step > max(complete, default=-1)
             if step > safe.step and (is_open or not all(each.is_generated for each in self._replays[step].values())):
@@ -535,8 +474,7 @@ class _ReplayCheck:
         covered = frozenset(rank for ranks in equals for rank in ranks)
         if not self._has_reported_coverage and able:
             self._has_reported_coverage = True
-            alone = tuple(sorted(self._group.ranks - covered))
-            self._group.coverage.append(Covered(check="replay", ranks=tuple(sorted(covered)), alone=alone))
+            self._group.cover("replay", covered)
         key, well, equal = Key(step, self._origin), True, set[int]()
         for ranks in equals:
             unsteady = tuple(rank for rank in ranks if not replays[rank].steady)
@@ -582,15 +520,13 @@ class _ReplayCheck:
         part = part_name(replays[first].what)
         circles = self._learned.circles.setdefault(part, {})
         for group in (group for group in groups if len(group) > 1):
-            if circles.keys().isdisjoint(group) and group in outvoted and self._is_one_node(group, without=groups[0]):
+            nodes = (ranks for ranks in self._group.by_node.values() if not ranks.issuperset(groups[0]))
+            if circles.keys().isdisjoint(group) and group in outvoted and any(map(frozenset(group).issubset, nodes)):
                 self._estrange(part, frozenset(group), replays[first].step)
                 continue
             number = next((circles[rank] for rank in group if rank in circles), group[0])
             circles.update({rank: number for rank in group if rank not in circles})
         yield from map(list, _groups({rank: str(circles.get(rank, circles.get(first))) for rank in replays}))
-
-    def _is_one_node(self, group: tuple[int, ...], *, without: tuple[int, ...]) -> bool:
-        return any(ranks.issuperset(group) and not ranks.issuperset(without) for ranks in self._group.by_node.values())
 
     @property
     def replayed_share(self) -> float:
@@ -696,6 +632,11 @@ def _comparable(reported: Mapping[int, StateDigest]) -> dict[int, StateDigest]:
         rank: entry if entry.digest else replace(entry, digest=stored.get(entry.checksum, entry.checksum))
         for rank, entry in reported.items()
     }
+
+
+def _same_layout(ranks: Iterable[int], reported: Mapping[int, StateDigest]) -> list[list[int]]:
+    """Return the groups of two or more of these ranks that hold the same tensors, by their lowest rank."""
+    return sorted(list(group) for group in _groups({rank: reported[rank].layout for rank in ranks}) if len(group) > 1)
 
 
 def _groups(values: Mapping[int, str]) -> tuple[tuple[int, ...], ...]:

@@ -4,14 +4,8 @@ One vault of the group is the coordinator. Every vault reports to it which snaps
 of them with the same verdict. Reports only add facts, and each verdict replaces the last one, so both may be late,
 lost, repeated or out of order.
 
-- A *key* is a captured step (``inventory.Key``).
-- A key is *complete* in a vault if it is sealed for all ranks of the vault, and all vaults that must hold copies have
-  them.
-- A key is *safe* if it is complete in every vault. The newest safe key never goes back to an older one.
-- A key is *aborted* if some vault will never have it. That is final, unless the workers force its step.
-- A buffer may be overwritten only if ``GroupVerdict.reusable`` allows it. So every vault always has the newest safe
-  key. This holds for copies of other nodes' snapshots too, so each of them needs two buffers. A vault that dropped its
-  copy of the safe key for a newer one would lose both if the owner failed before the newer key was safe.
+The package's README defines *complete*, *safe* and *aborted*. A buffer may be overwritten only if
+``GroupVerdict.reusable`` allows it. So every vault always has the newest safe key.
 
 *Backing off.* Each vault has one spare buffer. If vaults capture different steps, all these keys are aborted. If the
 vaults then hear of it at different steps, the next keys are aborted too, and a fast training would never be protected.
@@ -118,7 +112,7 @@ class GroupVerdict:
     - ``delete``: keys whose files are no longer needed, or will never be complete.
     - ``kept``: keys older than the safe one that must not be overwritten.
     - ``anchor``: the kept key that is certified by replay.
-    - ``replayed_share``: how much of the model replay has compared (``Certifier.replayed_share``).
+    - ``replayed_share``: how much of the model replay has compared (``certify``).
     - ``verified``: the safe, kept and persisted keys whose replicas agree.
     - ``last_finite``: the safe key, if no vault has had finite parameters since. It is persisted, and its files stay.
     - ``unlike``: the newest key at which ranks that store their shared part once have differed, and training goes on.
@@ -167,9 +161,6 @@ class _Member:
     interval: int = 0
     replay_interval: int = 0
 
-    def has_missed(self, key: Key) -> bool:
-        return key.step <= self.settled_step and key not in self.complete
-
 
 @dataclass(slots=True)
 class _NamedSteps:
@@ -207,39 +198,30 @@ class _NamedSteps:
             self.not_before = max(self.not_before, self.newest + 1 + self.margin)
 
 
+@dataclass(kw_only=True, eq=False)
 class Coordinator:
-    """Decides for the vaults of one generation, from their reports."""
+    """Decides for the vaults of one generation, from their reports.
 
-    def __init__(
-        self,
-        *,
-        members: frozenset[str],
-        safe: Key | None = None,
-        durable_interval: int | None = None,
-        retention: Retention = Retention(),  # noqa: B008
-        has_files: bool = False,
-        certifier: Certifier | None = None,
-    ) -> None:
-        """Raises ValueError for a setting that is out of range.
+    ``members``: the ids of the group's nodes. ``safe``: at first the restored key. ``durable_interval``: steps between
+    two keys that are written to files. ``has_files``: there is a directory, also if no key is written by steps.
+    """
 
-        Args:
-            members: The ids of the group's nodes.
-            safe: The restored key, None if the generation began at step 0.
-            durable_interval: Steps between two keys that are written to files, None to write none by steps.
-            retention: Which keys stay in files.
-            has_files: There is a directory, also if no key is written by steps.
-            certifier: Compares replicas, None to compare nothing.
-        """
-        if not members:
+    members: frozenset[str]
+    safe: Key | None = None
+    durable_interval: int | None = None
+    retention: Retention = Retention()  # noqa: RUF009
+    has_files: bool = False
+    certifier: Certifier | None = None
+
+    def __post_init__(self) -> None:
+        if not self.members:
             raise ValueError("coordinator: a group needs at least one vault")
-        if durable_interval is not None and durable_interval < 1:
-            raise ValueError(f"coordinator: durable interval must be at least 1, found {durable_interval}")
-        self.members, self.safe, self.certifier = members, safe, certifier
-        self.durable_interval, self.keep_every, self.has_files = durable_interval, retention.every, has_files
-        self.files = FileOrders(retention)
+        if self.durable_interval is not None and self.durable_interval < 1:
+            raise ValueError(f"coordinator: durable interval must be at least 1, found {self.durable_interval}")
+        self.files = FileOrders(self.retention)
         self.not_kept: list[int] = []
         """Multiples of ``keep_every`` that were missed, until the owner has reported them."""
-        self._restored = safe
+        self._restored = self.safe
         self._heard: dict[str, _Member] = {}
         self._steps = _NamedSteps(newest=self._safe_step)
         self._seen: set[Key] = set()
@@ -274,6 +256,12 @@ class Coordinator:
 
     def verdict(self) -> GroupVerdict:
         """Return the current verdict. Its number rises if it differs from the last one."""
+        safe, certifier = self.safe, self.certifier
+        replayed = certifier.replays.kept if certifier else ()
+        kept = tuple(key for key in (*replayed, *sorted(self._held_keys.difference(replayed))) if safe and key <= safe)
+        verified = certifier.states.verified & {safe, *kept, *self.files.persist} if certifier else ()
+        # Nothing is deleted until it is known that the program can continue from the restored state.
+        deletable = self.files.deletable() if safe is None or safe != self._restored else ()
         now = GroupVerdict(
             number=self._last.number,
             safe=self.safe,
@@ -290,11 +278,11 @@ class Coordinator:
             wants_files=self.files.is_time,
             in_files=self.files.in_files,
             is_failing=self.files.is_failing,
-            delete=tuple(key for key in self._deletable() if key.step not in self._held_steps),
-            kept=self._kept(),
-            anchor=self._anchor(),
-            replayed_share=self.certifier.replayed_share if self.certifier is not None else 0.0,
-            verified=self._verified(),
+            delete=tuple(key for key in deletable if key.step not in self._held_steps),
+            kept=kept,
+            anchor=certifier.replays.anchor if certifier and certifier.replays.anchor in kept else None,
+            replayed_share=certifier.replays.replayed_share if certifier else 0.0,
+            verified=tuple(sorted(verified)),
             last_finite=self._last_finite(),
             unlike=self._unlike,
         )
@@ -361,7 +349,9 @@ class Coordinator:
         self.files.judge(self.members, self.safe, self._last_finite())
         if self.certifier is not None:
             self.certifier.advanced(self.safe)
-        missed = {key for key in self._seen if any(member.has_missed(key) for member in members)}
+        missed = {
+            key for key in self._seen if any(key.step <= m.settled_step and key not in m.complete for m in members)
+        }
         if missed:
             for key in missed:
                 self._abort(key)
@@ -374,26 +364,22 @@ class Coordinator:
 
     def _find_safe(self, complete: set[Key]) -> None:
         """Make the newest key safe that is complete everywhere and whose replicas agree."""
-        good = self.safe
+        good, every = self.safe, self.retention.every
         # In order: if the replicas differ at one key, a later key does not make up for it.
         for key in sorted(filter(self._is_undecided, complete)):
-            if self.certifier is None or self.certifier.allows(key, good):
-                self._keep_if_lasting(key, good)
-                good = key
-            else:
+            if self.certifier is not None and not self.certifier.allows(key, good):
                 self._abort(key)
+                continue
+            if is_lasting(key.step, every):
+                self.files.order(key)
+            if every and good is not None and (passed := (key.step - 1) // every * every) > good.step:
+                self.not_kept.append(passed)
+            good = key
         if good is not None and good != self.safe:
             if is_due(good, self.safe, self.durable_interval):
                 self.files.make_due(good)
             self._make_safe(good)
             self._steps.succeeded(good.step)
-
-    def _keep_if_lasting(self, key: Key, before: Key | None) -> None:
-        if is_lasting(key.step, self.keep_every):
-            self.files.order(key)
-        if self.keep_every and before is not None:
-            passed = (key.step - 1) // self.keep_every * self.keep_every
-            self.not_kept += [passed] if passed > before.step else []
 
     def _judge_unstored(self, members: list[_Member]) -> None:
         """Compare the keys that cannot become complete, because a rank differs from the one that stores for it."""
@@ -405,7 +391,6 @@ class Coordinator:
                 self._abort(key)
 
     def _make_safe(self, key: Key) -> None:
-        """Make this key the safe one, and forget older ones."""
         self.safe = key
         for known in (self._seen, self._aborted, *(member.complete for member in self._heard.values())):
             known.difference_update([other for other in known if other <= key])
@@ -418,22 +403,3 @@ class Coordinator:
         if self.safe is None or (self.durable_interval is None and not self.has_files) or not self.has_heard_all:
             return None
         return self.safe if all(self._heard[node_id].not_finite > self.safe.step for node_id in self.members) else None
-
-    def _kept(self) -> tuple[Key, ...]:
-        kept = self.certifier.kept if self.certifier is not None else ()
-        kept = (*kept, *sorted(self._held_keys.difference(kept)))
-        return tuple(key for key in kept if self.safe is not None and key <= self.safe)
-
-    def _anchor(self) -> Key | None:
-        return self.certifier.anchor if self.certifier is not None and self.certifier.anchor in self._kept() else None
-
-    def _verified(self) -> tuple[Key, ...]:
-        if self.certifier is None:
-            return ()
-        named = {*self._kept(), *self.files.persist} | ({self.safe} if self.safe is not None else set())
-        return tuple(sorted(named & self.certifier.verified))
-
-    def _deletable(self) -> tuple[Key, ...]:
-        if self._restored is not None and self.safe == self._restored:
-            return ()  # it is not known yet whether the program can continue from this state
-        return self.files.deletable()

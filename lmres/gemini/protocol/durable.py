@@ -103,11 +103,6 @@ class FileOrders:
     def note_time(self, *, is_over: bool) -> None:
         self.is_time = is_over
 
-    def take_news(self) -> list[FilesNews]:
-        """Return what was not announced yet."""
-        news, self.news = self.news, []
-        return news
-
     def make_due(self, key: Key) -> None:
         self._due = key
 
@@ -121,7 +116,9 @@ class FileOrders:
         if safe is None:
             return
         if self._busy.isdisjoint(members):
-            self._abandon([key for key in self._failed if key < safe])
+            for key in sorted(key for key in self._failed if key < safe):
+                del self._failed[key]
+                self._abandoned, self._settled = (*self._abandoned, key)[-_MAX_ABANDONED:], max(self._settled, key)
             if self._due == safe or (self.is_time and self._shared.get(safe, {}).keys() >= set(members)):
                 self.order(safe)
         if last_finite is not None:
@@ -160,9 +157,3 @@ class FileOrders:
         elif failed is None and self.is_failing and written is not None and written > self._settled:
             self.is_failing = False
             self.news.append(FilesNews(in_files=written))
-
-    def _abandon(self, keys: list[Key]) -> None:
-        self._abandoned = (*self._abandoned, *sorted(keys))[-_MAX_ABANDONED:]
-        self._settled = max([self._settled, *keys])
-        for key in keys:
-            del self._failed[key]

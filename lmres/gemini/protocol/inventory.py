@@ -1,19 +1,8 @@
 """Records about saved training state, shared by vaults, agents and the choice of the step to restore.
 
-A *snapshot* is the training state of one rank at one step. It has two parts:
-
-- ``shared``: the tensors that replicas have bit for bit (parameters, optimizer state);
-- ``own``: a safetensors header over all tensors, then the tensors of this rank only. So own + shared is a valid
-  safetensors file.
-
-A part is identified by its content, that is, by digest and length. So the ``shared`` part of one rank can restore every
-replica of that rank.
-
-A *key* names the snapshots of one step: the step and its origin, the number of the generation that captured it.
-Snapshots with different keys are never combined, not even for the same step.
-
-A *history* is all states that descend from one start of the training, also those that were rolled back. It is named by
-the origin of that start. A run that goes on without its state begins another history.
+The package's README defines *snapshot*, *part*, *key* and *history*. The ``own`` part is a safetensors header over all
+tensors, then the tensors of this rank only. So own + shared is a valid safetensors file. Snapshots with different keys
+are never combined, not even for the same step. A history is named by the origin of its start.
 """
 
 from __future__ import annotations
@@ -143,8 +132,7 @@ class Copy:
 
     def part(self, name: str) -> StatePart:
         assert name in PART_NAMES
-        part: StatePart = getattr(self, name)
-        return part
+        return self.shared if name == "shared" else self.own
 
     def parts(self) -> Iterator[tuple[str, StatePart]]:
         return ((name, self.part(name)) for name in PART_NAMES)
@@ -277,23 +265,14 @@ def complete_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
     by_key: dict[Key, list[Copy]] = {key: [] for key in newest_first(files)}
     for copy in files:
         by_key[copy.key].append(copy)
-    return {
-        key: replace(
-            copies[0],
-            for_all=True,
-            finite=all(copy.finite for copy in copies),
-            trust="verified" if all(copy.trust == "verified" for copy in copies) else "unverified",
-        )
-        for key, copies in by_key.items()
-        if _is_complete(copies)
-    }
-
-
-def _is_complete(copies: list[Copy]) -> bool:
-    count = copies[0].world_size
-    held = {part for copy in copies for part in copy.held()}
-    has_all_ranks = count > 0 and sum(copy.rank < count for copy in copies) == count
-    return has_all_ranks and all(copy.shared in held for copy in copies)
+    complete = {}
+    for key, copies in by_key.items():
+        count, held = copies[0].world_size, {part for copy in copies for part in copy.held()}
+        has_all_ranks = count > 0 and sum(copy.rank < count for copy in copies) == count
+        if has_all_ranks and all(copy.shared in held for copy in copies):
+            trust: Trust = "verified" if all(copy.trust == "verified" for copy in copies) else "unverified"
+            complete[key] = replace(copies[0], for_all=True, finite=all(copy.finite for copy in copies), trust=trust)
+    return complete
 
 
 def to_report(memory: Collection[Copy], files: Collection[Copy]) -> tuple[Copy, ...]:

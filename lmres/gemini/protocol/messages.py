@@ -310,12 +310,10 @@ class SnapshotFound(VaultMessage):
     ``old``: it is the donor's. The worker reads the other old ranks itself, with the vault's ``options``.
     """
 
-    step: Count
-    origin: Count
+    key: Key
     source: str
     shared_length: Count
     own_length: Count
-    bytes: Count
     fetch_ms: Number
     old: OldGroup | None = None
     options: VaultOptions | None = None
@@ -352,7 +350,7 @@ class SaveSnapshots(VaultMessage):
 
     key: Key
     ranks: tuple[Count, ...]
-    sharing: tuple[Count, ...]
+    sharing: tuple[Count, ...] = ()
     shared_by: tuple[Count, ...] = ()
     is_finished: bool = False
 

@@ -13,7 +13,8 @@ domain.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 
@@ -43,10 +44,12 @@ def placement(
         raise ValueError("placement: a node is named twice")
     partners: dict[str, list[str]] = {h.node_id: [] for h in order}
     for members in groups([h.node_id for h in order], copies):
-        for node_id, holders in _within(_apart(members, domain, copies), copies):
-            partners[node_id] = holders
+        ring = _apart(members, domain, copies)
+        for i, node_id in enumerate(ring):  # in a group of ``copies`` nodes, the next ones are all others
+            partners[node_id] = [ring[(i + k) % len(ring)] for k in range(1, min(copies, len(ring)))]
     _fill_up(partners, [h.node_id for h in spare], domain, copies)
-    _move_apart(partners, list(domain), domain, copies)
+    while _move_apart(partners, domain, copies):  # it ends, since each move leaves one copy less in its own domain
+        pass
     return {h.node_id: tuple(sorted(partners[h.node_id])) for h in order}
 
 
@@ -58,66 +61,33 @@ def groups(node_ids: Sequence[str], copies: int) -> list[list[str]]:
     return [g for g in dealt if g]
 
 
-def _within(members: Sequence[str], copies: int) -> Iterator[tuple[str, list[str]]]:
-    """Yield each node with its holders: the next ones in the ring. In a group of ``copies`` nodes these are all."""
-    size = len(members)
-    for i, node_id in enumerate(members):
-        yield node_id, [members[(i + k) % size] for k in range(1, min(copies, size))]
-
-
 def _apart(members: Sequence[str], domain: Mapping[str, str], copies: int) -> list[str]:
     """Order a group so that close neighbours are in different domains, as far as a greedy choice finds it."""
-    left, ring = list(members), [members[0]]
-    left.remove(members[0])
+    left, ring = list(members[1:]), [members[0]]
     while left:
         near = [domain[n] for n in ring[-(copies - 1) :]] if copies > 1 else []
-        sizes = {d: sum(domain[n] == d for n in left) for d in {domain[n] for n in left}}
+        sizes = Counter(domain[n] for n in left)
         ring.append(min(left, key=lambda n: (near.count(domain[n]), -sizes[domain[n]], n)))
         left.remove(ring[-1])
     return ring
 
 
-def _loads(partners: Mapping[str, Sequence[str]]) -> dict[str, int]:
-    loads: dict[str, int] = {}
-    for holders in partners.values():
-        for holder in holders:
-            loads[holder] = loads.get(holder, 0) + 1
-    return loads
-
-
 def _fill_up(partners: dict[str, list[str]], spare: Sequence[str], domain: Mapping[str, str], copies: int) -> None:
     """Let standbys hold the copies for which there are too few active nodes."""
-    loads = _loads(partners)
+    loads = Counter[str]()
     for node_id, holders in partners.items():
-        while len(holders) < copies - 1:
-            free = [s for s in spare if s not in holders]
-            if not free:
-                break
+        for _ in range(min(copies - 1 - len(holders), len(spare))):
             near = [domain[n] for n in (node_id, *holders)]
-            chosen = min(free, key=lambda s: (domain[s] in near, loads.get(s, 0), s))
-            holders.append(chosen)
-            loads[chosen] = loads.get(chosen, 0) + 1
+            holders.append(min(set(spare) - set(holders), key=lambda s: (domain[s] in near, loads[s], s)))
+            loads[holders[-1]] += 1
 
 
-def _move_apart(partners: dict[str, list[str]], nodes: Sequence[str], domain: Mapping[str, str], copies: int) -> None:
-    """Move copies that would be lost together with their domain, until no move is possible.
+def _move_apart(partners: dict[str, list[str]], domain: Mapping[str, str], copies: int) -> bool:
+    """Move copies that would be lost together with their domain. Return whether any moved, which may free room.
 
-    ``nodes``: active ones first. Each move frees room on a node, so others may follow. The loop ends, because each move
-    leaves one such copy less.
+    ``domain``: has the active nodes first.
     """
-    loads = _loads(partners)
-    while _move_some_apart(partners, loads, nodes, domain, copies):
-        pass
-
-
-def _move_some_apart(
-    partners: dict[str, list[str]],
-    loads: dict[str, int],
-    nodes: Sequence[str],
-    domain: Mapping[str, str],
-    copies: int,
-) -> bool:
-    moved = False
+    loads, moved = Counter(holder for holders in partners.values() for holder in holders), False
     hopeless: set[frozenset[str]] = set()  # outside these domains no node has room, until the next move
     for node_id, holders in partners.items():
         for i, holder in enumerate(holders):
@@ -127,17 +97,11 @@ def _move_some_apart(
             near += [domain[n] for n in holders[i + 1 :]]
             if frozenset(near) in hopeless:
                 continue
-            free = [
-                (loads.get(n, 0), rank, n)
-                for rank, n in enumerate(nodes)
-                if domain[n] not in near and loads.get(n, 0) < 2 * (copies - 1)
-            ]
+            free = [n for n in domain if domain[n] not in near and loads[n] < 2 * (copies - 1)]
             if free:
-                chosen = min(free)[2]
+                holders[i], moved = min(free, key=loads.__getitem__), True
                 loads[holder] -= 1
-                loads[chosen] = loads.get(chosen, 0) + 1
-                holders[i] = chosen
-                moved = True
+                loads[holders[i]] += 1
                 hopeless.clear()
             else:
                 hopeless.add(frozenset(near))

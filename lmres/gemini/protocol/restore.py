@@ -15,10 +15,11 @@ A key of another number of ranks is complete if all its old ranks are, since eac
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import groupby, islice
 from typing import Literal, TypeAlias
 
 from lmres.gemini.protocol.inventory import (
@@ -103,6 +104,8 @@ def choose(
     ``reshards``: a key of another topology may be chosen.
     """
     stock = holdings if isinstance(holdings, Stock) else Stock.of(holdings)
+    if trusted is not None:
+        doubts = (*doubts, Doubt(step=trusted[0], origin=trusted[1], until=sys.maxsize))
     refused: list[str] = []
     incomplete: list[Key] = []
     other: Copy | None = None
@@ -114,11 +117,11 @@ def choose(
             if old.world_size != len(slots) * local_world_size:
                 homes, size = dict.fromkeys(range(old.nodes), ""), old.local_world_size
         step = stock.step(key, own, size)
+        why = _excluded(step, banned, doubts)
         if not step.by_rank:
-            if other is None and _is_in_files(stock.copies[key]):
-                other = None if _excluded(key, step, banned, trusted, doubts) else stock.copies[key][0]
+            if other is None and not why and stock.is_in_files(key):
+                other = stock.copies[key][0]
             continue
-        why = _excluded(key, step, banned, trusted, doubts)
         if len(refused) >= _MAX_SHOWN and step.for_all is None and len(step.by_rank) < len(homes) * size:
             refused.append(f"{_key_text(key)} is incomplete")  # only counted; a search would read all other keys
             incomplete += [] if why else [key]
@@ -166,9 +169,6 @@ def copies_of(holdings: Iterable[Holdings], key: tuple[int, int], ranks: Iterabl
     return tuple(c for h in holdings for c in h.copies if c.key == key and (c.rank in wanted or c.for_all))
 
 
-# -- stock ------------------------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stock:
     """All reported copies, by key. Thousands of nodes report some hundred thousand, so little is done for each.
@@ -214,6 +214,10 @@ class Stock:
     def has_files(self) -> bool:
         return any(copy.place == "durable" and copy.has for copies in self.copies.values() for copy in copies)
 
+    def is_in_files(self, key: Key) -> bool:
+        files = {copy.rank: copy for copy in self.copies[key] if copy.place == "durable"}
+        return any(copy.for_all for copy in self.copies[key]) or bool(complete_in_files(files.values()))
+
     def step(self, key: Key, topology: str, local_world_size: int) -> _Step:
         """Return the copies of one key by rank. A decision asks again for each group that it considers."""
         if (key, topology, local_world_size) not in self._steps:
@@ -228,9 +232,15 @@ class Stock:
             pairs: Iterable[tuple[Copy, str]] = zip(copies, self.nodes[of], strict=True)
             if homes is not None and of != key:
                 pairs = ((copies[i], node) for i, node in enumerate(self.nodes[of]) if node in homes)
-            for c, node in pairs:
-                if c.shared.digest in digests or c.own.digest in digests:
-                    places.add(c, node, digests)
+            for copy, node in pairs:
+                if copy.shared.digest not in digests and copy.own.digest not in digests:
+                    continue
+                for content in [(part.digest, part.length) for part in copy.held() if part.digest in digests]:
+                    if copy.place == "durable":
+                        places.durable.add(content)
+                    else:
+                        places.nodes[content][node] = None
+                        places.ranks[content].add(copy.rank)
         return places
 
 
@@ -280,25 +290,11 @@ class _Step:
 
 @dataclass(frozen=True, slots=True)
 class _Places:
-    """``memory``: for each part (digest and length), the nodes that hold it and the ranks whose snapshots have it."""
+    """For each part (digest and length): the ``nodes`` that have it in memory, and the ``ranks`` whose it is there."""
 
-    memory: dict[tuple[str, int], tuple[dict[str, None], set[int]]] = field(default_factory=dict)
+    nodes: defaultdict[tuple[str, int], dict[str, None]] = field(default_factory=lambda: defaultdict(dict))
+    ranks: defaultdict[tuple[str, int], set[int]] = field(default_factory=lambda: defaultdict(set))
     durable: set[tuple[str, int]] = field(default_factory=set)
-
-    def add(self, copy: Copy, node: str, digests: Set[str]) -> None:
-        for name in copy.has:
-            part = getattr(copy, name)
-            if part.digest not in digests:
-                continue
-            content = part.digest, part.length
-            if copy.place == "durable":
-                self.durable.add(content)
-                continue
-            if content not in self.memory:
-                self.memory[content] = {}, set()
-            nodes, ranks = self.memory[content]
-            nodes[node] = None
-            ranks.add(copy.rank)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -309,6 +305,9 @@ class _Availability:
     missing: tuple[str, ...] = ()
     trust: Trust = "unverified"
     holders: tuple[Collection[str], ...] = ()
+
+    def distance(self) -> tuple[int, int, bool]:
+        return len(self.missing), _FARTHEST[self.source], self.trust != "verified"
 
 
 def _find(stock: Stock, step: _Step, slots: Mapping[int, str]) -> dict[int, _Availability]:
@@ -325,7 +324,10 @@ def _find(stock: Stock, step: _Step, slots: Mapping[int, str]) -> dict[int, _Ava
     files = [] if step.for_all is None else [_Availability(source="durable", trust=step.for_all[0].trust)]
     for homes in (set(away.values()), None):  # another node seldom has a part in a copy of another key
         places = stock.places(digests, step.key, homes)
-        found = {rank: _best(places, copies[rank], home, files) for rank, home in away.items()}
+        found = {}
+        for rank, home in away.items():  # the nearest complete copy counts; vaults may disagree about the digests
+            candidates = [*(_availability(places, copy, home) for copy in copies[rank]), *files]
+            found[rank] = min(candidates, key=_Availability.distance, default=_Availability(missing=PART_NAMES))
         if not any(copies[rank] and (f.missing or f.source == "durable") for rank, f in found.items()):
             break
     return found
@@ -345,20 +347,12 @@ def _trust_at_home(copies: Sequence[Copy], parts: Mapping[str, int]) -> Trust | 
     return best.trust
 
 
-def _best(places: _Places, copies: list[Copy], home: str, files: list[_Availability]) -> _Availability:
-    """Return the nearest complete copy of one rank's snapshot. Vaults may disagree about its digests."""
-    if not copies:
-        return files[0] if files else _Availability(missing=PART_NAMES)
-    candidates = [*(_availability(places, copy, home) for copy in copies), *files]
-    return min(candidates, key=lambda f: (len(f.missing), _FARTHEST[f.source], f.trust != "verified"))
-
-
 def _availability(places: _Places, copy: Copy, home: str) -> _Availability:
     sources: list[Source] = ["local"]
     missing, others = [], []
     for name, part in copy.parts():
         content = part.digest, part.length
-        holders, ranks = places.memory.get(content, ({}, set()))
+        holders, ranks = places.nodes[content], places.ranks[content]
         if part.length == 0 or home in holders:
             continue
         if holders:
@@ -376,7 +370,6 @@ def _availability(places: _Places, copy: Copy, home: str) -> _Availability:
 
 
 def _of_slots(step: _Step, found: dict[int, _Availability], slots: Mapping[int, str]) -> dict[int, Source]:
-    """Return ``RestoreChoice.source``."""
     source: dict[int, Source] = dict.fromkeys(sorted(slots), "local")
     for rank, availability in found.items():
         slot = rank // step.local_world_size
@@ -400,7 +393,6 @@ def _of_donors(
 
 
 def _holders(step: _Step, found: dict[int, _Availability], slots: Mapping[int, str]) -> dict[int, tuple[str, ...]]:
-    """Return ``RestoreChoice.holders``."""
     more: defaultdict[int, set[str]] = defaultdict(set)
     for rank, availability in found.items():
         slot = rank // step.local_world_size
@@ -411,26 +403,12 @@ def _holders(step: _Step, found: dict[int, _Availability], slots: Mapping[int, s
     return {s: tuple(sorted({*step.describers.get(s, ()), *more.get(s, ()), *of_all} - {slots[s]})) for s in slots}
 
 
-def _is_in_files(copies: list[Copy]) -> bool:
-    """Return whether these copies of one key are complete in files."""
-    files = {c.rank: c for c in copies if c.place == "durable"}
-    return any(c.for_all for c in copies) or bool(complete_in_files(files.values()))
-
-
-def _excluded(
-    key: Key,
-    step: _Step,
-    banned: frozenset[tuple[int, int]],
-    trusted: tuple[int, int] | None,
-    doubts: tuple[Doubt, ...],
-) -> str:
-    if (trusted is not None and key > trusted) or any(d.covers(key) for d in doubts):
+def _excluded(step: _Step, banned: frozenset[tuple[int, int]], doubts: tuple[Doubt, ...]) -> str:
+    if any(doubt.covers(step.key) for doubt in doubts):
         return "is not trusted any more"
-    if key in banned:
+    if step.key in banned:
         return "is banned, because it is damaged or has led to a failure"
-    if not step.finite:
-        return "holds values that are not finite"
-    return ""
+    return "" if step.finite else "holds values that are not finite"
 
 
 def _differing(stock: Stock, key: Key, topology: str) -> str:
@@ -454,9 +432,6 @@ def _differing(stock: Stock, key: Key, topology: str) -> str:
         if part.length and rank in now:
             digests_now.setdefault(part.digest, set()).add(now[rank].digest)
     return "differs between ranks that were equal before" if any(len(d) > 1 for d in digests_now.values()) else ""
-
-
-# -- words ------------------------------------------------------------------------------------------------------------
 
 
 def _choice(
@@ -512,12 +487,7 @@ def _missing_text(missing: dict[int, tuple[str, ...]]) -> str:
 
 def _spans(numbers: list[int]) -> str:
     """Format 1, 2, 3, 7 as "1-3, 7"."""
-    spans: list[list[int]] = []
-    for n in numbers:
-        if spans and spans[-1][-1] == n - 1:
-            spans[-1].append(n)
-        else:
-            spans.append([n])
+    spans = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda at: at[1] - at[0])]
     return ", ".join(str(s[0]) if len(s) == 1 else f"{s[0]}-{s[-1]}" for s in spans)
 
 

@@ -23,7 +23,6 @@ from lmres.gemini.protocol.budget import Lack, MemoryBudget, MemoryNeeds, budget
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.vault.ranks import LocalRank
-from lmres.gemini.vault.replicas import keepers
 from lmres.gemini.vault.replication.receiver import CopyReceiver
 from lmres.gemini.vault.services import Services
 
@@ -43,24 +42,18 @@ class Allocator:
         services: Services,
         ranks: Mapping[int, LocalRank],
         receiver: CopyReceiver,
-        *,
         reclaim: Callable[[bool], None],
-        on_change: Callable[[], None],
     ) -> None:
         self._services = services
         self._ranks = ranks
         self._receiver = receiver
         self._reclaim = reclaim
-        self._on_change = on_change
         self._room = services.memory.room
         self._budget: MemoryBudget | None = None
         self._peers = 0
         self._last_copies: int | None = None  # their size when a key was last safe
-        self._knows_copies = False
-        self._is_resized = False
-        self._is_settled = False
+        self._knows_copies = self._is_resized = self._is_settled = self._is_looking = False
         self._running = 0
-        self._is_looking = False
         self._starved_since_s: float | None = None
         self._ceiling: tuple[int, str] | None = None  # a limit that the system has forced, and why
         self._reported: Lack = ""
@@ -82,7 +75,7 @@ class Allocator:
 
     def lend_buffers(self) -> None:
         """Offer the free buffers of copies to a restore. A standby has buffers of just the size that it needs."""
-        for segment in self._receiver.hand_over():
+        for segment in self._receiver.buffers.hand_over():
             self._services.memory.spare(segment)
             self._lent.append(segment)
         self.needs_changed()
@@ -97,9 +90,7 @@ class Allocator:
             self._lent = []
         if not self._knows_copies and verdict.safe is not None and verdict.safe.origin == generation:
             self._knows_copies, self._is_settled = True, False
-        if self._is_settled:
-            return
-        found = self._plan()
+        found = None if self._is_settled else self._plan()
         if found is None:
             return
         self._budget = found
@@ -111,7 +102,7 @@ class Allocator:
             wishes = self._fit_ranks(found, verdict)
         wishes += self._receiver.fit(found, self.shortage, trim=self._knows_copies or found.lacks == "state")
         self._grant(wishes, may_drop=not frozen)
-        is_tidy = self._receiver.is_tidy and all(rank.memory.is_tidy for rank in self._ranks.values())
+        is_tidy = self._receiver.buffers.is_tidy and all(rank.memory.is_tidy for rank in self._ranks.values())
         self._is_settled = is_tidy and not wishes and not self._running and not frozen
 
     @property
@@ -143,7 +134,7 @@ class Allocator:
         if silent and not known:
             return None
         guessed = [replace(max(known, key=lambda need: need.shared + need.own), content=number) for number in silent]
-        copies = self._receiver.needs(after=max(self._ranks, default=-1))
+        copies = self._receiver.buffers.needs(after=max(self._ranks, default=-1))
         if self._knows_copies:
             self._last_copies = sum(copies)
         needs = MemoryNeeds(
@@ -157,7 +148,10 @@ class Allocator:
 
     def _fit_ranks(self, found: MemoryBudget, verdict: GroupVerdict) -> list[Wish]:
         ranks = [rank for rank in self._ranks.values() if rank.memory.need is not None]
-        keeper, counts = keepers(ranks), Counter(rank.memory.content for rank in ranks)
+        # The keeper of a shared part is the rank that has the memory already, else the lowest.
+        by_claim = sorted(ranks, key=lambda rank: (rank.memory.shared_buffers, -rank.rank))
+        keeper = {rank.memory.content: rank for rank in by_claim}
+        counts = Counter(rank.memory.content for rank in ranks)
         wishes = []
         for rank in ranks:
             shares = found.stores_once and counts[rank.memory.content] > 1
@@ -172,7 +166,7 @@ class Allocator:
             if starved and not wish.is_urgent:
                 break
             try:
-                (segment,) = self._services.memory.take([wish.size], wish.what)
+                segment = self._services.memory.take(wish.size, wish.what)
             except MemoryRefused as error:
                 starved = starved or (str(error) if wish.is_urgent else "")
                 self._look_later(_LOOK_S)
@@ -187,7 +181,7 @@ class Allocator:
         is_long, held = now_s - self._starved_since_s >= REFUSED_S, self._services.memory.held
         self._reclaim(is_long)
         if self._services.memory.held < held:
-            self._services.loop.call(self._on_change)
+            self._services.loop.call(self._services.changed)
         elif is_long:
             self._lower(starved)
 
@@ -205,7 +199,7 @@ class Allocator:
                 self._services.memory.give_back(segment)
                 self._lower(f"{wish.what}: {failure}")
             wish.on_done(segment if failure is None else None)
-            self._on_change()
+            self._services.changed()
 
         self._running += 1
         wish.on_begin()
@@ -230,7 +224,7 @@ class Allocator:
         def look() -> None:
             self._is_looking = False
             self.needs_changed(measure=True)
-            self._on_change()
+            self._services.changed()
 
         if not self._is_looking:
             self._is_looking = True

@@ -13,11 +13,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
 
-from lmres.gemini.files import layout
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.buffer_table import BufferState
 from lmres.gemini.protocol.certify import StateDigest
@@ -42,9 +41,10 @@ from lmres.gemini.vault.replication.receiver import CopyReceiver
 from lmres.gemini.vault.restoring import Restoration
 from lmres.gemini.vault.saving import Saver
 from lmres.gemini.vault.services import Services
-from lmres.gemini.wire.loop import Conditions
 
-_FREEZE_WAIT_S = 2.0
+_SEALING_S = 2.0
+_LISTING_S = 2.0
+_FAILING_S = 0.2  # in place of that, if the directory is known to fail
 
 
 class VaultState(Enum):
@@ -57,20 +57,8 @@ class VaultState(Enum):
     """The vault grants no buffers and reports nothing to the coordinator. It still takes copies."""
 
 
-@dataclass(slots=True)
-class _Lineage:
-    """For each generation that continues from a state: the key that it has restored, and its history."""
-
-    bases: dict[int, Key] = field(default_factory=dict)
-    histories: dict[int, int] = field(default_factory=dict)
-
-    def past_of(self, of: Key) -> Callable[[Key], bool]:
-        """Return a function that says whether a key has led to this one."""
-        return lambda key: in_past(key, of, self.bases)
-
-
 class VaultCore:
-    """Carries out the agent's orders and the workers' requests. Other vaults fetch parts from ``parts_port``."""
+    """Carries out the agent's orders. Other vaults fetch parts from ``parts_port``."""
 
     def __init__(self, services: Services, *, parts_port: int) -> None:
         self._services = services
@@ -78,89 +66,54 @@ class VaultCore:
         self.generation = 0
         self.assignment: Assignment | None = None
         """The newest one. It is of an earlier generation while the vault is unassigned."""
-        self._lineage = _Lineage()
+        self._bases: dict[int, Key] = {}  # by generation, the key that it has restored
+        self._histories: dict[int, int] = {}  # and the history of that key
         self._restoration: Restoration | None = None
-        self._host = HostRanks(partial(LocalRank, services=services, on_sealed=self._on_sealed, on_change=self.changed))
-        self._conditions = Conditions(services.loop)
+        self._host = HostRanks(partial(LocalRank, services=services, on_sealed=self._on_sealed))
+        self.ranks = self._host.local
+        """The local ranks of this generation, by number."""
         self.progress = SnapshotProgress(services)
-        self.receiver = CopyReceiver(
-            services, local_parts=self._local_parts, on_need=self._copies_need_memory, on_change=self.changed
-        )
-        self.allocator = Allocator(services, self.ranks, self.receiver, reclaim=self._reclaim, on_change=self.changed)
-        self.announcer = CopyAnnouncer(
-            services,
-            parts_port=parts_port,
-            sealed_copies=self._host.local_copies,
-            own_bytes=self._own_bytes,
-            on_change=self.changed,
-        )
+        self.receiver = CopyReceiver(services, local_parts=self._local_parts, on_need=self._copies_need_memory)
+        self.allocator = Allocator(services, self.ranks, self.receiver, self._reclaim)
+        self.announcer = CopyAnnouncer(services, self.ranks, parts_port)
         self.coordinator = CoordinatorLink(services, on_verdict=self._on_verdict)
         self.holds = ReaderHolds(services, self.coordinator)
-        self.persister = Persister(services, on_change=self.changed)
-        self._listing = Listing(services, self.persister.files, on_found=self._know_files)
+        self.persister = Persister(services)
+        self._listing = Listing(services, self.persister.files, self.progress)
         self._abandoner = Abandoner(services, is_writing=lambda: self.persister.is_writing)
-        self.saver = Saver(
-            services,
-            self.persister.files,
-            copies=self.in_memory,
-            is_held=lambda rank, key: self.announcer.verdict(rank, key) is True,
-            round_s=self._round_s,
-            until=self._conditions.until,
-            on_change=self.changed,
-        )
+        self.saver = Saver(services, self.persister.files, self.announcer, self.in_memory, self.round_s)
 
-    @property
-    def ranks(self) -> dict[int, LocalRank]:
-        """The local ranks of this generation, by number."""
-        return self._host.local
+    def _past_of(self, key: Key) -> Callable[[Key], bool]:
+        """Return a function that says whether a key has led to this one."""
+        return partial(in_past, of=key, bases=self._bases)
 
     def _stop_captures(self) -> None:
         if self.state is VaultState.ACTIVE:
             self.state = VaultState.FROZEN
 
-    def _round_s(self) -> float:
+    def round_s(self) -> float:
         return round_limit_s(self.allocator.state_bytes, self.progress.lag.safe_after_s)
-
-    # -- connections from this host (``reception``)
-
-    def admit(self, number: int, step_hashes: list[int]) -> LocalRank:
-        """Return the rank for a new worker. The rank's last worker is disconnected.
-
-        ``step_hashes``: the descriptor of their memory, if the worker has brought it. Raises VaultError if invalid.
-        """
-        rank = self._rank(number)
-        if rank.worker is not None:
-            rank.worker.close("another worker of this rank connected")
-        if step_hashes:
-            rank.adopt_step_hashes(step_hashes.pop())
-        return rank
-
-    def worker_came(self) -> None:
-        """Tell a new worker when to capture, and grant it a buffer."""
-        self._send_schedule()
-        self.changed()
-
-    # -- orders of the agent
 
     def freeze(self, answer: Callable[[messages.Frozen], None], *, lists_all: bool = True) -> None:
         """Stop captures until the next ``assign``. ``answer`` gets all snapshots, as soon as they are sealed.
 
         ``lists_all``: also those in the files of other vaults' ranks.
         """
-        self._listing.restrict(None if lists_all else frozenset(self.ranks))
-        if self.state is VaultState.ACTIVE:
-            self._listing.outdate()
+        ranks = None if lists_all else frozenset(self.ranks)
+        self._listing.restrict(ranks, has_written=self.state is VaultState.ACTIVE)
         self._stop_captures()
-        end_s = time.monotonic() + _FREEZE_WAIT_S
+        loop = self._services.loop
 
-        def ready() -> bool:
-            if any(rank.busy for rank in self.ranks.values()) and time.monotonic() < end_s:
-                return False
-            self._listing.refresh(lambda: answer(self.snapshots()), is_failing=self.persister.is_failing)
-            return True
+        def list_files() -> None:
+            self._listing.refresh()
+            limit_s = _FAILING_S if self.persister.problem else _LISTING_S
+            loop.when(lambda: not self._listing.is_reading, lambda: answer(self.snapshots()), limit_s)
+
+        def is_sealed() -> bool:
+            return not any(rank.busy for rank in self.ranks.values())
 
         # Wait one round of the loop, so that messages which workers have already sent are read first.
-        self._services.loop.after(0.001, lambda: self._conditions.until(ready))
+        loop.after(0.001, lambda: loop.when(is_sealed, list_files, _SEALING_S))
 
     def snapshots(self) -> messages.Frozen:
         found = self._listing.found
@@ -175,23 +128,9 @@ class VaultCore:
             unreadable=found.unreadable or ("" if is_any_complete or is_partial else found.damaged),
         )
 
-    def _know_files(self, found: layout.Scanned) -> None:
-        self.progress.ever |= bool(found.copies)
-        if not found.unlisted:
-            self.changed()
-
-    @property
-    def is_rescuing(self) -> bool:
-        """Return whether a state is being written that must outlive this process."""
-        return self.saver.is_setting_aside or self.persister.is_writing_last_finite
-
-    def _own_bytes(self, rank: int) -> int:
-        need = self.ranks[rank].memory.need if rank in self.ranks else None
-        return 0 if need is None else need.own
-
     def in_memory(self) -> list[Copy]:
         """Return all sealed snapshots and copies."""
-        return [*self._host.local_copies(), *self._host.retired_copies(), *self.receiver.copies()]
+        return [*self._host.all_copies(), *self.receiver.copies()]
 
     def _local_parts(self, key: Key) -> set[StatePart] | None:
         """Return the shared parts of the local ranks at this key, None if one of them has not sealed it.
@@ -199,7 +138,7 @@ class VaultCore:
         A vault that was started late lacks the safe key. It takes copies of that key only if memory is plentiful.
         """
         found = [copy.shared for copy in self._host.local_copies() if copy.key == key]
-        is_missed = key == self.coordinator.safe and not any(map(self._is_restoring, self.ranks.values()))
+        is_missed = key == self.coordinator.safe and not any(map(self.is_restoring, self.ranks.values()))
         return set(found) if len(found) == len(self.ranks) or (is_missed and self.allocator.is_plentiful) else None
 
     def prepare(self, prepare: Prepare) -> None:
@@ -209,40 +148,30 @@ class VaultCore:
         """
         self._stop_captures()
         self._begin(prepare.generation, prepare.world_size or self._host.world_size, is_resized=prepare.old is not None)
-        self._lineage.bases[prepare.generation] = prepare.key
+        self._bases[prepare.generation] = prepare.key
         known = (copy.root for copy in (*prepare.manifests, *self.in_memory()) if copy.key == prepare.key)
-        self._lineage.histories[prepare.generation] = next(known, prepare.origin)
-        self._abandoner.abandon(
-            prepare.abandoned if 0 in prepare.ranks else (), self._lineage.histories[prepare.generation]
-        )
+        history = self._histories[prepare.generation] = next(known, prepare.origin)
+        self._abandoner.abandon(prepare.abandoned if 0 in prepare.ranks else (), history)
         if self._restoration is not None:
             self._restoration.cancel()
-        if not self.ranks.keys() >= set(prepare.ranks):
-            self._make_room(prepare)
+        if not self.ranks.keys() >= set(prepare.ranks):  # ranks come that have no memory here
+            for number in self.ranks.keys() - set(prepare.ranks):
+                self.ranks[number].drop_except(self._past_of(prepare.key))
+                self.ranks[number].memory.free_empty()
+            self.receiver.drop_except(self._past_of(prepare.key))
+            self.allocator.lend_buffers()
+        old = prepare.old
+        donor = self._rank if old is None else partial(self._host.donor, old_size=old.world_size, restored=prepare.key)
         self._restoration = Restoration(
             self._services,
             prepare,
-            {self._rank(number): self._donor(number, prepare) for number in prepare.ranks},
-            backups=[self._donor(number, prepare) for number in prepare.backups],
+            {self._rank(number): donor(number) for number in prepare.ranks},
+            backups=[donor(number) for number in prepare.backups],
             listed=self._listing.found.copies,
             is_held=lambda: self.saver.is_setting_aside,
             make_room=lambda: self._keep_only(prepare.key),
             done=self._restored,
         )
-
-    def _donor(self, number: int, prepare: Prepare) -> LocalRank:
-        """Return the rank into which the snapshot for this number is loaded. An old rank is its own donor."""
-        if prepare.old is None:
-            return self._rank(number)
-        return self._host.donor(number, prepare.old.world_size, prepare.key)
-
-    def _make_room(self, prepare: Prepare) -> None:
-        """Free the buffers that the restore does not need, since ranks come that have no memory here."""
-        for number in self.ranks.keys() - set(prepare.ranks):
-            self.ranks[number].drop_except(self._lineage.past_of(prepare.key))
-            self.ranks[number].memory.free_empty()
-        self.receiver.drop_except(self._lineage.past_of(prepare.key))
-        self.allocator.lend_buffers()
 
     def _keep_only(self, key: Key) -> None:
         """Drop all snapshots that are not being restored, and free their memory, since the restore lacks some."""
@@ -270,7 +199,8 @@ class VaultCore:
         self.receiver.free_spare()
         if self._services.memory.held >= held and self._restoration is not None:
             self._host.close_retired(self._restoration.backups)
-        is_restored = self.receiver.has_new_key or any(rank.has_new_key for rank in self.ranks.values())
+        origins = {key.origin for rank in self.ranks.values() for key in rank.sealed_keys}
+        is_restored = self.receiver.has_new_key or self.generation in origins
         if self._services.memory.held >= held and (is_overdue or is_restored):
             self.receiver.drop_former(None)
             self._host.close_retired()
@@ -285,14 +215,13 @@ class VaultCore:
         else:
             copy = fetched.copy
             self.progress.restored(rank.rank, fetched)
-            rank.drop_except(self._lineage.past_of(copy.key))
+            rank.drop_except(self._past_of(copy.key))
             if self._host.is_resized:
                 rank.memory.free_empty()
             else:
                 self.announcer.announce(copy)
-            self.receiver.on_new_part()
-        self._answer_workers()
-        self._conditions.check()
+            self.receiver.advance_all()
+        self.answer_workers()
         self.changed()
 
     def assign(self, assignment: Assignment) -> None:
@@ -301,9 +230,7 @@ class VaultCore:
         self._begin(assignment.generation, assignment.world_size, is_resized=assignment.is_resized)
         self.assignment = assignment
         safe = None if assignment.safe is None else Key(*assignment.safe)
-        history = self._lineage.histories.get(
-            assignment.generation, assignment.generation if safe is None else safe.origin
-        )
+        history = self._histories.get(assignment.generation, assignment.generation if safe is None else safe.origin)
         if new:
             self._new_generation(assignment, safe, history)
             if assignment.late:  # the vault before this one wrote files in this generation: they count
@@ -314,14 +241,14 @@ class VaultCore:
         self.persister.assign(assignment, history)
         self.coordinator.assign(assignment, safe, new=new)
         self.state = VaultState.ACTIVE
-        self._answer_workers()
+        self.answer_workers()
         self.changed()
 
     def _new_generation(self, assignment: Assignment, safe: Key | None, history: int) -> None:
         self.progress.lag = LagMeter()
-        keep = (lambda _: False) if safe is None else self._lineage.past_of(safe)
+        keep = (lambda _: False) if safe is None else self._past_of(safe)
         if safe is not None:
-            self._lineage.bases.setdefault(assignment.generation, safe)
+            self._bases.setdefault(assignment.generation, safe)
         self._host.retire(self.ranks.keys() - set(assignment.ranks))
         self._host.trim_retired(keep)
         for number in assignment.ranks:
@@ -343,96 +270,23 @@ class VaultCore:
                 self._host.retire(self.ranks)
         self._host.world_size, self._host.is_resized = world_size, is_resized
 
-    # -- requests of workers
-
-    def when_restored(self, rank: LocalRank, act: Callable[[], object]) -> None:
-        """Call ``act`` now, or as soon as no snapshot is being restored into the rank's memory."""
-
-        def ready() -> bool:
-            if self._is_restoring(rank):
-                return False
-            act()
-            return True
-
-        self._conditions.until(ready)
-
-    def reserve(self, rank: LocalRank, asked: messages.Reserve) -> None:
-        rank.memory.reserve(asked)
-        self.allocator.needs_changed(measure=True)
-        self.changed()
-
-    def seal(self, rank: LocalRank, message: messages.Seal) -> None:
-        """See ``LocalRank.seal``."""
-        rank.seal(message)
-        self.progress.lag.captured(message.step, time.monotonic() - message.blocking_ms / 1000)
-
-    def flush(self, rank: LocalRank, step: int, answer: Callable[[], None]) -> None:
-        """Call ``answer`` when the rank's digests are computed, and its snapshot of this step has its copies.
-
-        A freeze does not wait long for digests, and this host may leave before another one has fetched the step. The
-        copies get the time of one round, since their holder may never take them.
-        """
-        key, end_s = Key(step, self.generation), time.monotonic() + self._round_s()
-
-        def ready() -> bool:
-            if rank.busy or (self.announcer.verdict(rank.rank, key) is False and time.monotonic() < end_s):
-                return False
-            answer()
-            return True
-
-        self._conditions.until(ready)
-
-    def force(self, rank: LocalRank, step: int, answer: Callable[[messages.ForceAccepted], None]) -> None:
-        """Ask the coordinator to accept this step, and call ``answer`` when it has."""
-        rank.forced_step, key, worker = step, Key(step, self.generation), rank.worker
-        rank.skip_before(step)
-
-        def ready() -> bool:
-            if self.coordinator.verdict.accepted_step < step:
-                return rank.worker is not worker
-            safe = self.coordinator.safe
-            is_safe = safe is not None and safe.step == step  # also a restored one
-            is_sealed = is_safe or (rank.table.find(key) is not None and not rank.unwanted(key))
-            answer(messages.ForceAccepted(step=step, is_sealed=is_sealed))
-            if safe is not None:
-                self.progress.report_forced(safe, self.ranks.values())
-            if not is_sealed and rank.table.granted is None:
-                self._services.loop.call(self.holds.give_way)
-            return True
-
-        self._conditions.until(ready)
-
-    def _answer_workers(self) -> None:
-        for rank in self.ranks.values():
-            self.answer_worker(rank)
-
-    def answer_worker(self, rank: LocalRank) -> None:
-        """Send the restored snapshot to the rank's worker if it waits for it, once it is known."""
-        assignment = self.assignment
-        worker = rank.worker
-        if worker is None or not worker.awaits or assignment is None or assignment.generation != self.generation:
+    def answer_workers(self) -> None:
+        """Send the restored snapshots to the workers that wait for them, as far as they are known."""
+        assignment, restoration = self.assignment, self._restoration
+        if assignment is None or assignment.generation != self.generation:
             return
-        restoration = self._restoration
-        if restoration is not None and restoration.generation == self.generation:
-            restoration.begin(rank)
-            answer = restoration.answer(rank)
-            if answer is None:
-                return
-        elif assignment.safe is not None:
-            return  # the request to prepare it is on its way
-        else:
-            answer = (messages.SnapshotNotFound(), ())
-        worker.awaits = False
-        worker.send(*answer)
-
-    def withdraw(self, rank: LocalRank, step: int) -> None:
-        copy = rank.withdraw(step, safe=self.coordinator.safe)
-        if copy is not None:
-            self.announcer.withdrawn(copy)
-            self._services.log(f"rank {rank.rank}: the snapshot of step {step} was withdrawn")
-            self.changed()
-
-    # -- changes
+        for rank in self.ranks.values():
+            worker = rank.worker
+            if worker is None or not worker.awaits:
+                continue
+            if restoration is not None and restoration.prepare.generation == self.generation:
+                restoration.begin(rank)
+                answer = restoration.answer(rank)
+            else:  # with a safe key, the request to prepare it is on its way
+                answer = (messages.SnapshotNotFound(), ()) if assignment.safe is None else None
+            if answer is not None:
+                worker.awaits = False
+                worker.send(*answer)
 
     def changed(self) -> None:
         """Report to the coordinator and grant free buffers, after any change of snapshots, copies or the verdict."""
@@ -449,8 +303,8 @@ class VaultCore:
         self.receiver.advance(verdict)
         self._balance()
         for rank in self.ranks.values() if not self.saver.is_setting_aside else ():
-            if not self._is_restoring(rank):
-                rank.memory.offer(verdict.reusable, self._round_s())
+            if not self.is_restoring(rank):
+                rank.memory.offer(verdict.reusable, self.round_s())
 
     def _with_restored(self, verdict: GroupVerdict) -> GroupVerdict:
         """Add the order to write the step that the run has gone back to, if files have only abandoned ones."""
@@ -460,11 +314,11 @@ class VaultCore:
         return replace(verdict, persist=(order.key,))
 
     def _balance(self) -> None:
-        is_busy = self.saver.is_setting_aside or any(map(self._is_restoring, self.ranks.values()))
+        is_busy = self.saver.is_setting_aside or any(map(self.is_restoring, self.ranks.values()))
         if self.state is not VaultState.UNASSIGNED and not is_busy:
             self.allocator.balance(self.coordinator.verdict, self.generation, frozen=self.state is VaultState.FROZEN)
 
-    def _is_restoring(self, rank: LocalRank) -> bool:
+    def is_restoring(self, rank: LocalRank) -> bool:
         return self._restoration is not None and self._restoration.running(rank)
 
     def _copies_need_memory(self) -> None:
@@ -475,7 +329,11 @@ class VaultCore:
         ranks = self.ranks.values()
         complete, seen, settled_step = sum_up_keys([self._keys_of(rank) for rank in ranks])
         comparing = self._services.options.compare != "off"
-        digested = replicas.digested(ranks)
+        digested = frozenset.intersection(*(rank.digested for rank in ranks)) if ranks else frozenset[Key]()
+        prints: dict[Key, dict[int, StateDigest]] = {}
+        for rank in ranks if comparing else ():
+            for key, digest in rank.prints(self.coordinator.safe, digested).items():
+                prints.setdefault(key, {})[rank.rank] = digest
         return VaultReport(
             node_id=self._services.options.node_id,
             complete=complete,
@@ -483,7 +341,7 @@ class VaultCore:
             settled_step=settled_step,
             durable=frozenset(self.persister.files.durable - self.persister.files.aside),
             ranks=tuple(sorted(self.ranks)) if comparing else (),
-            prints=self._prints(digested) if comparing else {},
+            prints=prints,
             digested=digested,
             unstored=digested & {key for rank in ranks for key in rank.unmatched()},
             replays=tuple((r.rank, replayed) for r in ranks for replayed in r.replayed) if comparing else (),
@@ -498,21 +356,13 @@ class VaultCore:
             not_finite=min((rank.not_finite_step for rank in ranks if rank.not_finite_step is not None), default=None),
         )
 
-    def _prints(self, digested: frozenset[Key]) -> dict[Key, dict[int, StateDigest]]:
-        found: dict[Key, dict[int, StateDigest]] = {}
-        for rank in self.ranks.values():
-            for key, said in rank.prints(self.coordinator.safe, digested).items():
-                found.setdefault(key, {})[rank.rank] = said
-        return found
-
     def _keys_of(self, rank: LocalRank) -> tuple[int, dict[Key, bool]]:
-        keys = {}
-        for index in range(len(rank.table)):
-            key = rank.table.key(index)
-            open_yet = key is not None and (self.coordinator.safe is None or key >= self.coordinator.safe)
-            if key is not None and open_yet and key.origin == self.generation and not rank.unwanted(key):
+        keys, safe = {}, self.coordinator.safe
+        for buffer in rank.buffers:
+            key = buffer.key
+            if key and key.origin == self.generation and not buffer.is_dropped and (safe is None or key >= safe):
                 verdict = self.announcer.verdict(rank.rank, key)
-                is_complete = bool(verdict) and rank.table.state(index) is BufferState.SEALED
+                is_complete = bool(verdict) and buffer.state is BufferState.SEALED
                 # An aborted key gets no more copies. If it stayed unsettled, no later key would be aborted.
                 if is_complete or not (verdict is None or self.coordinator.verdict.is_aborted(key)):
                     keys[key] = is_complete
@@ -536,28 +386,19 @@ class VaultCore:
         if verdict.steps != before.steps:
             for rank in ranks:
                 rank.skip_before(verdict.steps.not_before)
-            self._send_schedule()
+                if rank.worker is not None:
+                    rank.worker.send(messages.Schedule(verdict.steps))
         if verdict.delete:
             self.persister.delete(verdict.delete, verdict.in_files)
         self.changed()
-        if has_accepted:
-            self._conditions.check()
-
-    def _send_schedule(self) -> None:
-        for rank in self.ranks.values():
-            if rank.worker is not None:
-                rank.worker.send(messages.Schedule(self.coordinator.verdict.steps))
 
     def _rank(self, number: int) -> LocalRank:
-        return self._host.get(number, self._lineage.bases.get(self.generation))
+        return self._host.get(number, self._bases.get(self.generation))
 
-    def _on_sealed(self, copy: Copy, blocking_ms: float) -> None:
-        rank = self.ranks.get(copy.rank)
-        if rank is None or rank.table.find(copy.key) is None:
-            return  # its rank has been retired meanwhile
-        self.progress.captured(copy, blocking_ms)
-        self.announcer.announce(copy)
-        self.receiver.on_new_part()
+    def _on_sealed(self, copy: Copy) -> None:
+        if copy.rank in self.ranks and self.ranks[copy.rank].find(copy.key):  # else it has been retired meanwhile
+            self.announcer.announce(copy)
+            self.receiver.advance_all()
 
     def leave_group(self) -> None:
         """Stop working in the group, since there is no agent. The snapshots stay available to other vaults."""

@@ -26,13 +26,13 @@ from itertools import islice
 
 from lmres.errors import DigestMismatch, DurableError, PartMissing, StateError, TransferError, VaultError
 from lmres.gemini.files import layout
-from lmres.gemini.files.bucket import is_outage
+from lmres.gemini.files.bucket.failures import is_outage
 from lmres.gemini.files.damage import DamagedFile
 from lmres.gemini.memory import Segment, copy_with_digest, digest_of
 from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, StatePart, complete_in_files
 from lmres.gemini.protocol.messages import Prepare
 from lmres.gemini.vault.ranks import LocalRank
-from lmres.gemini.vault.replication.locator import PartHolder, PartLocator
+from lmres.gemini.vault.replication.locator import PartLocator
 from lmres.gemini.vault.replication.transfer import Puller
 from lmres.gemini.vault.services import Services
 
@@ -43,16 +43,12 @@ _new_lock = _thread.RLock  # a type of C, so no other thread runs while one is c
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fetched:
-    """A loaded snapshot. ``bytes``: its size. ``moved``: the bytes that were not already in place.
-
-    ``shared``: the memory of the shared part, which may belong to a replica.
-    """
+    """A loaded snapshot and its memory; ``shared`` may belong to a replica. ``moved``: bytes that were not in place."""
 
     copy: Copy
     shared: Segment
-    index: int
+    own: Segment
     source: str
-    bytes: int
     moved: int
     fetch_ms: float
 
@@ -100,6 +96,7 @@ class PartSources:
     - ``manifests``: the descriptions of the snapshots that are known without reading files.
     - ``locks``: one for each digest. One thread loads a part, and the others then find it in memory.
     - ``loaded``: the shared parts that these threads have checked so far.
+    - ``progress``: set when bytes were allocated, moved or checked.
     """
 
     def __init__(self, services: Services, prepare: Prepare, here: Sequence[Copy], listed: Sequence[Copy]) -> None:
@@ -107,24 +104,14 @@ class PartSources:
         options, self.key = services.options, prepare.key
         self.manifests = [c for c in (*prepare.manifests, *here) if c.key == self.key and c.rank in prepare.ranks]
         digests = [part.digest for copy in self.manifests for _, part in copy.parts()]
-        self.vaults = PartLocator(
-            prepare.sources, digests, run_id=options.run_id, node_id=options.node_id, secret=services.secret
-        )
+        others = [peer for peer in prepare.sources if peer.node_id != options.node_id]
+        self.vaults = PartLocator(others, digests, run_id=options.run_id, secret=services.secret)
         is_listed = bool(complete_in_files([copy for copy in listed if copy.key == self.key]))
         known = listed if is_listed else None  # a slow directory is not read twice
         self.files = DurableFiles(options.durable_directory, options.run_id, prepare, known)
         self.locks: defaultdict[str, threading.RLock] = defaultdict(_new_lock)  # atomic, also for several threads
         self.loaded: dict[StatePart, Segment] = {}
-        self._has_progressed = False
-
-    def note_progress(self) -> None:
-        """Note that bytes were allocated, moved or checked."""
-        self._has_progressed = True
-
-    def take_progress(self) -> bool:
-        """Return whether there was progress since the last call."""
-        has_progressed, self._has_progressed = self._has_progressed, False
-        return has_progressed
+        self.progress = threading.Event()
 
 
 class Fetch:
@@ -134,11 +121,9 @@ class Fetch:
         self._services = services
         self._rank = rank
         self._sources = sources
-        self._on_progress = sources.note_progress
+        self._on_progress = sources.progress.set
         self._manifests = [copy for copy in sources.manifests if copy.rank == rank.rank]
-        self.index = rank.begin_restore(sources.key, self._manifests)
-        self._buffer = rank.buffers[self.index]
-        self._lock = threading.Lock()
+        self.buffer = rank.begin_restore(sources.key, self._manifests)
         self._puller: Puller | None = None
         self._cancelled = False
         self._source_failed = False  # a vault or a bucket could not send a part that it has
@@ -156,10 +141,9 @@ class Fetch:
                 raise VaultError(why) if self._source_failed or self._sources.vaults.problems else StateError(why)
         return Fetched(
             copy=replace(manifest, has=PART_NAMES, place="memory", for_all=False),
-            shared=self._buffer.segments.get("shared") or self._sources.loaded[manifest.shared],
-            index=self.index,
+            shared=self.buffer.segments.get("shared") or self._sources.loaded[manifest.shared],
+            own=self.buffer.segments["own"],
             source=self._label,
-            bytes=sum(part.length for _, part in manifest.parts()),
             moved=self._moved,
             fetch_ms=(time.monotonic() - began_s) * 1000,
         )
@@ -171,7 +155,7 @@ class Fetch:
         for manifest in self._variants():
             try:
                 labels = self._shared(manifest.shared), self._part("own", manifest.own)
-            except _PartUnavailable as error:
+            except PartMissing as error:
                 self._tried.append(str(error))
                 continue
             self._label = next((label for label in ("durable", "replica", "peer") if label in labels), "local")
@@ -191,11 +175,9 @@ class Fetch:
 
     def cancel(self) -> None:
         """End the load soon, with an error. Any thread."""
-        with self._lock:
-            self._cancelled = True
-            puller = self._puller
-        if puller is not None:
-            puller.close()
+        self._cancelled = True
+        if self._puller is not None:
+            self._puller.close()
 
     def _variants(self) -> list[Copy]:
         """Return the descriptions of the snapshot by different holders. Normally they are all the same."""
@@ -204,24 +186,24 @@ class Fetch:
         )
         known = self._manifests or list(islice(in_files, 1))
         ordered = sorted(known, key=lambda copy: (copy.place != "memory", -len(copy.has)))
-        if self._buffer.copy is not None and self._buffer.copy.key == self._sources.key:
-            ordered.insert(0, self._buffer.copy)
-        found: dict[tuple[StatePart, ...], Copy] = {}
+        if self.buffer.copy is not None and self.buffer.copy.key == self._sources.key:
+            ordered.insert(0, self.buffer.copy)
+        found: dict[tuple[StatePart, StatePart], Copy] = {}
         for copy in ordered:
-            found.setdefault(tuple(part for _, part in copy.parts()), copy)
+            found.setdefault((copy.shared, copy.own), copy)
         return list(found.values())
 
     def _shared(self, part: StatePart) -> str:
-        has_memory = "shared" in self._buffer.next
+        has_memory = "shared" in self.buffer.next
         with nullcontext() if has_memory else self._sources.locks[part.digest]:
             if not has_memory and part in self._sources.loaded:
                 return "local"
             label = self._part("shared", part)
-            self._sources.loaded.setdefault(part, self._buffer.segments["shared"])
+            self._sources.loaded.setdefault(part, self.buffer.segments["shared"])
             return label
 
     def _part(self, name: str, part: StatePart) -> str:
-        buffer = self._buffer
+        buffer = self.buffer
         segment = buffer.segments.get(name)
         if buffer.copy is not None and segment is not None and buffer.copy.part(name) == part:
             with segment.view(0, part.length) as view:
@@ -237,11 +219,10 @@ class Fetch:
 
     def _segment(self, name: str, part: StatePart) -> Segment:
         """Return memory of the buffer for the part. The current memory is used if it is large enough."""
-        buffer = self._buffer
+        buffer = self.buffer
         segment = buffer.segments.get(name)
-        for place in [place for place in buffer.places if place.segment is segment]:
-            self._services.contents.remove(place)
-            buffer.places.remove(place)
+        self._services.contents.remove([place for place in buffer.places if place.segment is segment])
+        buffer.places = [place for place in buffer.places if place.segment is not segment]
         if segment is not None and segment.capacity >= part.length:
             return segment
         if segment is not None:
@@ -256,16 +237,13 @@ class Fetch:
 
     def _fill(self, name: str, part: StatePart, view: memoryview, segment: Segment) -> str:
         self._moved += part.length
-        if part.length == 0:
+        if part.length == 0 or self._from_memory(part, view, segment):
             return "local"
-        if self._from_memory(part, view, segment):
-            return "local"
-        label = self._from_peers(name, part, view)
-        if label is None and self._from_files(name, part, view):
-            label = "durable"
-        if label is None:
-            raise _PartUnavailable(f"no source has the {name} part {part.digest} of {part.length} bytes")
-        return label
+        if label := self._from_peers(name, part, view):
+            return label
+        if self._from_files(name, part, view):
+            return "durable"
+        raise PartMissing(f"no source has the {name} part {part.digest} of {part.length} bytes")
 
     def _from_memory(self, part: StatePart, view: memoryview, segment: Segment) -> bool:
         with self._services.contents.reading(part.digest, but=segment) as place:
@@ -275,29 +253,24 @@ class Fetch:
                 if copy_with_digest(there, view, self._on_progress) == part.digest:
                     return True
         self._tried.append(f"part {part.digest} of rank {place.rank} in this vault has another digest")
-        self._services.contents.remove(place)
+        self._services.contents.remove([place])
         return self._from_memory(part, view, segment)
 
     def _from_peers(self, name: str, part: StatePart, view: memoryview) -> str | None:
+        run_id, secret = self._services.options.run_id, self._services.secret
         for holder in self._sources.vaults.holders(part.digest):
             try:
-                self._pull(holder, part, view)
+                with Puller(holder.peer.address, holder.port, run_id=run_id, secret=secret) as puller:
+                    self._puller = puller  # before the check, so that ``cancel`` never misses it
+                    if self._cancelled:
+                        raise TransferError("the load was cancelled")
+                    puller.pull(part, view, on_progress=self._on_progress)
             except VaultError as error:
                 self._source_failed = self._source_failed or not isinstance(error, (PartMissing, DigestMismatch))
-                self._tried.append(f"{holder.node_id}: {error}")
+                self._tried.append(f"{holder.peer.node_id}: {error}")
                 continue
             return "peer" if name != "shared" or self._rank.rank in holder.ranks else "replica"
         return None
-
-    def _pull(self, holder: PartHolder, part: StatePart, view: memoryview) -> None:
-        with Puller(
-            holder.address, holder.port, run_id=self._services.options.run_id, secret=self._services.secret
-        ) as puller:
-            with self._lock:
-                if self._cancelled:
-                    raise TransferError("the load was cancelled")
-                self._puller = puller
-            puller.pull(part, view, on_progress=self._on_progress)
 
     def _from_files(self, name: str, part: StatePart, view: memoryview) -> bool:
         options = self._services.options
@@ -316,7 +289,3 @@ class Fetch:
                 continue
             return True
         return False
-
-
-class _PartUnavailable(VaultError):
-    """A part of this description is not available from any source."""

@@ -42,7 +42,7 @@ class ReaderHolds:
         """Hold this step (None: the safe one) in place of the one that this reader has held, and answer it."""
         coordinator = self._link.local
         if coordinator is None:
-            self._end(channel, "this vault does not decide for its group at present")
+            channel.refuse("this vault does not decide for its group at present")
             return
         kept = [key for key in (coordinator.safe, *coordinator.verdict().kept) if key is not None and in_memory]
         key = next((key for key in kept if step in (None, key.step)), None)
@@ -66,7 +66,7 @@ class ReaderHolds:
         """End the holds of keys in memory."""
         for channel, hold in list(self._holds.items()):
             if hold.key is not None:
-                self._end(channel, "the job needs this memory to save its newest step, for a drain or its end")
+                channel.refuse("the job needs this memory to save its newest step, for a drain or its end")
 
     def _apply(self) -> None:
         if self._link.local is not None:
@@ -78,13 +78,8 @@ class ReaderHolds:
         if self._holds.get(channel) is not hold:
             return
         if hold.coordinator is not self._link.local:
-            self._end(channel, "the workers have restarted")
+            channel.refuse("the workers have restarted")
         elif self._services.loop.attended_s - hold.heard_s > messages.HOLD_S:
-            self._end(channel, f"the reader was silent for {messages.HOLD_S:g} s")
+            channel.refuse(f"the reader was silent for {messages.HOLD_S:g} s")
         else:
             self._services.loop.after(_CHECK_S, lambda: self._check(channel, hold))
-
-    @staticmethod
-    def _end(channel: VaultChannel, why: str) -> None:
-        channel.send(messages.ClientRefused(why))
-        channel.close(why)

@@ -50,8 +50,8 @@ class HostRanks:
     def local_copies(self) -> list[Copy]:
         return [copy for rank in self.local.values() for copy in rank.copies()]
 
-    def retired_copies(self) -> list[Copy]:
-        return [copy for rank in self._retired for copy in rank.copies()]
+    def all_copies(self) -> list[Copy]:
+        return [copy for rank in (*self.local.values(), *self._retired) for copy in rank.copies()]
 
     def trim_retired(self, keep: Callable[[Key], bool], *, with_memory: Container[LocalRank] = ()) -> None:
         """Drop the snapshots that are not to be kept, and free the empty buffers, except those ``with_memory``."""
@@ -69,7 +69,7 @@ class HostRanks:
     def _take_retired(self, number: int, world_size: int, key: Key | None) -> LocalRank | None:
         """Remove and return this rank of a group of this size. Of several, one that has the key comes first."""
         found = [rank for rank, size in self._retired.items() if (rank.rank, size) == (number, world_size)]
-        best = max(found, key=lambda rank: key is not None and rank.table.find(key) is not None, default=None)
+        best = max(found, key=lambda rank: key is not None and rank.find(key) is not None, default=None)
         if best is not None:
             del self._retired[best]
         return best

@@ -1,24 +1,23 @@
 """Know what the directory has (``KnownFiles``), and read it without ever waiting for it (``Listing``).
 
 1. One thread reads at a time. It may take any time, or never return.
-2. A caller gets an answer within ``PROMPT_S``. If the directory is not read by then, the answer says so.
+2. Until the directory is read, ``Listing.found`` says so.
 3. After an error the directory is read again, until it works. Each later result that differs is announced.
 4. In a large run a vault looks only at the files of its own ranks, unless it is the one that is asked for all.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Copy, Key
 from lmres.gemini.protocol.messages import Assignment
+from lmres.gemini.vault.progress import SnapshotProgress
 from lmres.gemini.vault.services import Services
 
-PROMPT_S = 2.0
-_FAILING_S = 0.2
 _AGAIN_S = 1.0
 
 
@@ -28,6 +27,7 @@ class KnownFiles:
     - ``durable``: the keys of this run that all ranks of this vault have in files.
     - ``aside``: the keys that were set aside when the directory was last read.
     - ``complete``: the newest key that all vaults have written, as a coordinator has said in any generation.
+    - ``listed``: for each key, a snapshot that the last listing has found.
     - ``assignment``, ``history``: of this generation.
     """
 
@@ -38,16 +38,12 @@ class KnownFiles:
         self.assignment: Assignment | None = None
         self.history = 0
         self._histories: dict[Key, dict[int, int]] = {}  # for each rank that has files
-        self._listed: dict[Key, Copy] = {}
+        self.listed: dict[Key, Copy] = {}
         self._changed: set[Key] = set()  # written or removed since the last listing began
 
     def ranks(self, key: Key) -> frozenset[int]:
         """Return the ranks whose snapshots of this key are in files."""
         return frozenset(self._histories.get(key, ()))
-
-    def any_of(self, key: Key) -> Copy | None:
-        """Return a snapshot of this key that the last listing has found."""
-        return self._listed.get(key)
 
     def assign(self, assignment: Assignment, history: int) -> None:
         self.assignment, self.history = assignment, history
@@ -60,7 +56,7 @@ class KnownFiles:
         """Take the result of a listing. What this vault has changed meanwhile is newer."""
         self._histories = {key: ranks for key, ranks in self._histories.items() if key in self._changed}
         self.aside = {copy.key for copy in files if copy.is_aside}
-        self._listed = {copy.key: copy for copy in files}
+        self.listed = {copy.key: copy for copy in files}
         for copy in files:
             if copy.key in self._histories or copy.key not in self._changed:
                 self._histories.setdefault(copy.key, {})[copy.rank] = copy.root
@@ -90,7 +86,7 @@ class KnownFiles:
         if task is None or not task.ranks:
             return
         for key, histories in self._histories.items():
-            size = self._listed[key].world_size if key in self._listed else 0
+            size = self.listed[key].world_size if key in self.listed else 0
             ranks = task.ranks if size in (0, task.world_size) else range(size)
             is_continued = key.origin == task.generation or (task.safe is not None and key <= task.safe)
             if is_continued and all(histories.get(rank) == self.history for rank in ranks):
@@ -98,70 +94,49 @@ class KnownFiles:
 
 
 class Listing:
-    """Reads the directory in a thread, and tells ``files`` and then ``on_found`` of each result.
+    """Reads the directory in a thread, and tells ``files`` and ``progress`` of each result.
 
     ``found``: the newest result. ``ranks``: those whose files are read, None for all.
     """
 
-    def __init__(self, services: Services, files: KnownFiles, *, on_found: Callable[[layout.Scanned], None]) -> None:
+    def __init__(self, services: Services, files: KnownFiles, progress: SnapshotProgress) -> None:
         self._services = services
         self._files = files
-        self._on_found = on_found
+        self._progress = progress
         self.found = layout.Scanned()
         self.ranks: frozenset[int] | None = None
-        self._waiting: list[Callable[[], None]] = []
-        self._is_reading = False
-        self._is_outdated = False
+        self.is_reading = self._is_outdated = False
 
-    def refresh(self, answer: Callable[[], None] = lambda: None, *, is_failing: bool = False) -> None:
-        """Read the directory. Call ``answer`` when that is done or takes too long; the event ``listed`` follows.
+    def refresh(self) -> None:
+        """Start to read the directory. The event ``listed`` follows."""
+        if (directory := self._services.options.durable_directory) is not None:
+            self.found = replace(self.found, unlisted=f"{directory} has not answered yet")
+            self._read(directory)
 
-        ``is_failing``: the directory is known to fail, so it gets less time.
-        """
-        directory = self._services.options.durable_directory
-        if directory is None:
-            answer()
-            return
-        self.found = replace(self.found, unlisted=f"{directory} has not answered yet")
-        self._waiting.append(answer)
-        self._services.loop.after(_FAILING_S if is_failing else PROMPT_S, partial(self._answer, answer))
-        self._read(directory)
-
-    def restrict(self, ranks: frozenset[int] | None) -> None:
-        """Read the files of these ranks from now on."""
-        if ranks != self.ranks:
-            self.ranks = ranks
-            self.outdate()
-
-    def outdate(self) -> None:
-        """Note that files may be written from now on, which a reading that has begun would miss."""
-        self._is_outdated = True
-
-    def _answer(self, answer: Callable[[], None]) -> None:
-        if answer in self._waiting:
-            self._waiting.remove(answer)
-            answer()
+    def restrict(self, ranks: frozenset[int] | None, *, has_written: bool) -> None:
+        """Read the files of these ranks from now on. ``has_written``: a reading that has begun may miss new files."""
+        self._is_outdated |= has_written or ranks != self.ranks
+        self.ranks = ranks
 
     def _read(self, directory: str) -> None:
-        if not self._is_reading:
-            self._is_reading, self._is_outdated = True, False
+        if not self.is_reading:
+            self.is_reading, self._is_outdated = True, False
             self._files.listing_begins()
             scan = partial(layout.scan, directory, self._services.options.run_id, self.ranks)
             self._services.scanning.run(scan, partial(self._done, directory))
 
     def _done(self, directory: str, found: layout.Scanned | None, error: Exception | None) -> None:
-        self._is_reading = False
+        self.is_reading = False
         if self._is_outdated:
             self._read(directory)
             return
         found = found or layout.Scanned(unlisted=f"{directory} cannot be read: {error!r}")
         before, self.found = self.found, found
+        self._progress.ever |= bool(found.copies)
         if not found.unlisted:
             self._files.note_listed(found.copies)
-        self._on_found(found)
+            self._services.changed()
         if found != before:
             self._services.emit("listed", {"damage": list(map(asdict, found.damage))})
-        for answer in list(self._waiting):
-            self._answer(answer)
         if found.unlisted:
             self._services.loop.after(_AGAIN_S, lambda: self._read(directory) if self.found is found else None)

@@ -55,6 +55,9 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     def emit(kind: str, fields: dict[str, object]) -> None:
         reception.emit(kind, fields)
 
+    def changed() -> None:
+        core.changed()
+
     services = Services(
         options=options,
         secret=read_secret(options.secret_file),
@@ -69,16 +72,11 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
         scanning=Threads(loop, "scan", 1),
         writing=Threads(loop, "write", 3, low_priority=True),  # a job, a removal and a mark
         emit=emit,
+        changed=changed,
         log=log,
     )
-    control = listen(options.address, options.ports)
-    parts = PartServer(
-        services.contents,
-        listen(options.address, options.ports),
-        run_id=options.run_id,
-        secret=services.secret,
-        log=log,
-    )
+    control, listener = listen(options.address, options.ports), listen(options.address, options.ports)
+    parts = PartServer(services.contents, listener, run_id=options.run_id, secret=services.secret, log=log)
     core = VaultCore(services, parts_port=parts.port)
     reception = Reception(services, core, private=private, control=control, parts_port=parts.port)
 
@@ -93,7 +91,7 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
 
     def listen_without_file() -> None:
         try:
-            reception.add_private(unix.listen_without_file(path))
+            reception.accept_at(unix.listen_without_file(path))
         except OSError:  # the vault before this one has not ended yet
             loop.after(_LOOK_S, listen_without_file)
 

@@ -16,10 +16,9 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
-from typing import TypeAlias
 
 from lmres.gemini.files import layout
 from lmres.gemini.files.job import PERIODIC, SnapshotToWrite, WriteJob
@@ -27,10 +26,11 @@ from lmres.gemini.files.write import mark
 from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.durable import Writing, is_due
-from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks
+from lmres.gemini.protocol.inventory import Key, sharing_ranks
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.protocol.retention import is_lasting
 from lmres.gemini.vault.listing import KnownFiles
+from lmres.gemini.vault.rank_memory import RankBuffer
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.services import Services
 
@@ -40,24 +40,25 @@ SILENT_S = 60.0
 """Any other write counts as failed after this long, but goes on."""
 _LOOK_S = 0.5
 _MAX_PROBLEM = 1000
-_Buffer: TypeAlias = tuple[LocalRank, int]
 
 
 class Persister:
-    """Writes and removes the keys that the coordinator orders, in the event loop. ``files``: what is in files."""
+    """Writes and removes the keys that the coordinator orders, in the event loop. ``files``: what is in files.
 
-    def __init__(self, services: Services, *, on_change: Callable[[], None]) -> None:
+    ``problem``: why writes fail, empty while they work.
+    """
+
+    def __init__(self, services: Services) -> None:
         self._services = services
-        self._on_change = on_change
         self.files = KnownFiles()
         self._pruner = _Pruner(services, self.files)
         self._job: WriteJob | None = None
         self._sources: list[_Source] = []  # of the job's snapshots
         self._moved_s = 0.0  # when the job has last made progress
         self._begun: Key | None = None  # the newest key of this generation that was begun
-        self._waiting: dict[Key, tuple[list[_Buffer], dict[int, int]]] = {}  # with the writers of shared parts
+        self._waiting: dict[Key, tuple[list[RankBuffer], dict[int, int]]] = {}  # with the writers of shared parts
         self._failed: Key | None = None
-        self._problem = ""
+        self.problem = ""
         self._is_announced = False
         self._last_finite: Key | None = None
         self._marked: Key | None = None
@@ -70,10 +71,6 @@ class Persister:
     @property
     def is_writing_last_finite(self) -> bool:
         return self._last_finite is not None and (self.is_writing or self._is_marking)
-
-    @property
-    def is_failing(self) -> bool:
-        return bool(self._problem)
 
     def assign(self, assignment: Assignment, history: int) -> None:
         before = self.files.assignment
@@ -107,7 +104,9 @@ class Persister:
         shared: dict[Key, dict[int, str]] = {
             key: {}
             for key in complete
-            if is_any or is_due(key, verdict.safe, options.durable_every) or self._is_lasting(key)
+            if is_any
+            or is_due(key, verdict.safe, options.durable_every)
+            or is_lasting(key.step, options.retention.every)
         }
         for copy in (copy for rank in (ranks if shared else ()) for copy in rank.copies()):
             if copy.key in shared and copy.shared.length:
@@ -116,7 +115,7 @@ class Persister:
             is_busy=self.is_writing,
             shared=shared,
             failed=self._failed,
-            problem=self._problem if self._failed is not None else "",
+            problem=self.problem if self._failed is not None else "",
             is_announced=self._is_announced,
         )
 
@@ -132,13 +131,13 @@ class Persister:
             "directory": self._services.options.durable_directory,
             "newest": None if newest is None else list(newest),
             "writing": sorted(source.snapshot.copy.rank for source in self._sources),
-            "problem": self._problem,
+            "problem": self.problem,
         }
 
     def give_way(self) -> None:
         """Cancel the current write if it has spare memory, since that is needed for a state."""
         job = self._job
-        if job is not None and job.key != self._last_finite and any(each.has_spare_memory for each in self._sources):
+        if job is not None and job.key != self._last_finite and any(each.spare for each in self._sources):
             self._services.log(f"{job.key} is not written to files: its memory is needed")
             self.stop()
 
@@ -154,16 +153,14 @@ class Persister:
     def _is_new(self, key: Key) -> bool:
         return key not in self.files.durable and (self._begun is None or key > self._begun)
 
-    def _is_lasting(self, key: Key) -> bool:
-        return is_lasting(key.step, self._services.options.retention.every)
-
     def _write_lasting(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
         """Begin with the oldest ordered key that must not be skipped, and keep the others in memory."""
+        every = self._services.options.retention.every
         for key in verdict.persist:
-            if key not in self._waiting and self._is_new(key) and self._is_lasting(key):
+            if key not in self._waiting and self._is_new(key) and is_lasting(key.step, every):
                 self._waiting[key] = _sealed(ranks, key), _writers(verdict, key)
-                for rank, index in self._waiting[key][0]:
-                    rank.table.pin(index)
+                for buffer in self._waiting[key][0]:
+                    buffer.pins += 1
         for key in sorted(self._waiting):
             if self._job is None:
                 self._begin(key, ranks, self._stop_waiting(key))
@@ -173,8 +170,8 @@ class Persister:
     def _stop_waiting(self, key: Key) -> dict[int, int]:
         """Unpin the buffers of a waiting key, and return which rank writes the shared part for which."""
         buffers, writers = self._waiting.pop(key)
-        for rank, index in buffers:
-            rank.table.unpin(index)
+        for buffer in buffers:
+            buffer.pins -= 1
         return writers
 
     def _set_aside_last_finite(self, key: Key | None) -> None:
@@ -197,13 +194,8 @@ class Persister:
     def _begin(self, key: Key, ranks: Sequence[LocalRank], writers: Mapping[int, int]) -> None:
         """Start the job for this key, if all local ranks have all its parts. ``writers``: see ``sharing_ranks``."""
         options = self._services.options
-        copies: dict[_Buffer, Copy] = {}
-        with_shared = {}
-        for rank, index in _sealed(ranks, key):
-            if (copy := rank.buffers[index].copy) is not None:
-                copies[rank, index] = copy
-                if "shared" in rank.buffers[index].segments:
-                    with_shared[copy.shared] = rank, index
+        copies = {buffer: buffer.copy for buffer in _sealed(ranks, key) if buffer.copy is not None}
+        with_shared = {copy.shared: buffer for buffer, copy in copies.items() if "shared" in buffer.segments}
         is_complete = len(copies) == len(ranks) > 0 and all(copy.shared in with_shared for copy in copies.values())
         if options.durable_directory is None or not is_complete:
             return
@@ -214,18 +206,13 @@ class Persister:
             snapshot = SnapshotToWrite(copy.for_files(writers), {}, writers.get(copy.rank))
             self._sources.append(_Source(self._services, snapshot, buffers, most_spare=2 * len(ranks)))
         self._begun = key
+        snapshots, directory = [source.snapshot for source in self._sources], options.durable_directory
         self._job = job = WriteJob(
-            PERIODIC,
-            options.durable_directory,
-            options.run_id,
-            key,
-            [source.snapshot for source in self._sources],
-            retention=options.retention,
-            on_progress=self._moved,
+            PERIODIC, directory, options.run_id, key, snapshots, retention=options.retention, on_progress=self._moved
         )
         self._moved()
         self._services.writing.run(job.run, partial(self._ended, job))
-        self._services.loop.call(self._on_change)  # the coordinator is to know that this vault is busy
+        self._services.loop.call(self._services.changed)  # the coordinator is to know that this vault is busy
         self._services.loop.after(_LOOK_S, partial(self._watch, job))
 
     def _moved(self) -> None:
@@ -247,36 +234,36 @@ class Persister:
             why = "captures waited for it, since checkpoint.memory_limit_fraction leaves no memory for a copy"
             self._fail(key, f"{directory} has taken no data for {HOLD_S:g} s, so step {key.step} is given up: {why}")
             self.stop()
-            self._on_change()
+            self._services.changed()
         elif silent_s >= SILENT_S and self._failed != key:
             self._fail(key, f"{directory} has taken no data of step {key.step} for {SILENT_S:g} s")
-            self._on_change()
+            self._services.changed()
 
     def _fail(self, key: Key, problem: str) -> None:
         """Note the first problem of a key. A recovery may have overwritten the memory of an earlier generation's."""
         assignment = self.files.assignment
         is_current = assignment is not None and key.origin == assignment.generation
-        if self._failed != key and (is_current or problem != self._problem):
+        if self._failed != key and (is_current or problem != self.problem):
             self._services.log(problem)
         if self._failed != key and is_current:
-            self._failed, self._problem = key, problem[:_MAX_PROBLEM]
+            self._failed, self.problem = key, problem[:_MAX_PROBLEM]
 
     def _ended(self, job: WriteJob, _: None, error: Exception | None) -> None:
         sources, self._sources, self._job = self._sources, [], None
         if job.key not in self._pruner.ordered:
             self.files.note_written([each.copy for each in job.snapshots if each.is_written])
         if error is None:
-            self._failed, self._problem = None, ""
+            self._failed, self.problem = None, ""
             self._services.emit("durable", {"step": job.key.step, "origin": job.key.origin})
         elif not job.is_cancelled:
             self._fail(job.key, str(error))
         for source in sources:
             source.close()
-        self._on_change()
+        self._services.changed()
 
 
-def _sealed(ranks: Sequence[LocalRank], key: Key) -> list[_Buffer]:
-    return [(rank, index) for rank in ranks for index, sealed in rank.table.sealed() if sealed == key]
+def _sealed(ranks: Sequence[LocalRank], key: Key) -> list[RankBuffer]:
+    return [buffer for rank in ranks for buffer in rank.buffers if buffer.copy is not None and buffer.key == key]
 
 
 def _writers(verdict: GroupVerdict, key: Key) -> dict[int, int]:
@@ -303,17 +290,17 @@ class _Source:
     """
 
     def __init__(
-        self, services: Services, snapshot: SnapshotToWrite, buffers: Mapping[str, _Buffer], *, most_spare: int
+        self, services: Services, snapshot: SnapshotToWrite, buffers: Mapping[str, RankBuffer], *, most_spare: int
     ) -> None:
         self.snapshot = snapshot
         self.state = _SourceState.BUFFERS
         self._services = services
         self._most_spare = most_spare
         self._pinned = list(buffers.values())
-        for rank, index in self._pinned:
-            rank.table.pin(index)
-        self._segments = {name: rank.buffers[index].segments[name] for name, (rank, index) in buffers.items()}
-        self._spare: dict[str, Segment] = {}
+        for buffer in self._pinned:
+            buffer.pins += 1
+        self._segments = {name: buffer.segments[name] for name, buffer in buffers.items()}
+        self.spare: dict[str, Segment] = {}
         self._open: list[Segment] = []
         self._after_copy = self._read_spare
         self._read_from(self._segments)
@@ -321,10 +308,6 @@ class _Source:
     @property
     def blocks_captures(self) -> bool:
         return self.state is _SourceState.NO_SPARE and bool(self._pinned)
-
-    @property
-    def has_spare_memory(self) -> bool:
-        return bool(self._spare)
 
     def free_buffers(self) -> None:
         """Let captures have the buffers soon."""
@@ -341,10 +324,10 @@ class _Source:
     def cancel(self) -> None:
         """Free buffers and memory now. The job's thread may be stuck; whatever it still reads has a wrong digest."""
         self._after_copy = self.cancel
-        for segment in self._spare.values():
+        for segment in self.spare.values():
             segment.drop_pages()
             self._services.memory.give_back(segment)
-        self._spare = {}
+        self.spare = {}
         self._unpin()
 
     def close(self) -> None:
@@ -354,9 +337,9 @@ class _Source:
         if self.state is not _SourceState.COPYING:
             for segment in self._open:
                 segment.release()
-            for segment in self._spare.values():
+            for segment in self.spare.values():
                 self._services.memory.spare(segment, most=self._most_spare)
-            self._open, self._spare = [], {}
+            self._open, self.spare = [], {}
 
     def _copy(self) -> dict[str, Segment]:
         """Copy the parts to spare memory, in a thread. Return nothing if there is too little.
@@ -380,13 +363,13 @@ class _Source:
     def _copied(self, spare: dict[str, Segment] | None, error: Exception | None) -> None:
         if error is not None:
             self._services.log(f"{self.snapshot.copy.key} could not be copied to spare memory: {error!r}")
-        self._spare = spare or {}
+        self.spare = spare or {}
         self.state = _SourceState.SPARE if spare else _SourceState.NO_SPARE
         self._after_copy()
 
     def _read_spare(self) -> None:
-        if self._spare:
-            self._read_from(self._spare)
+        if self.spare:
+            self._read_from(self.spare)
             self._unpin()
 
     def _read_from(self, segments: Mapping[str, Segment]) -> None:
@@ -394,10 +377,9 @@ class _Source:
         self.snapshot.fds.update({name: segment.fd for name, segment in segments.items()})
 
     def _unpin(self) -> None:
-        pinned, self._pinned = self._pinned, []
-        for rank, index in pinned:
-            rank.table.unpin(index)
-            self._services.loop.call(rank.on_change)
+        while self._pinned:
+            self._pinned.pop().pins -= 1
+            self._services.loop.call(self._services.changed)
 
 
 class _Pruner:

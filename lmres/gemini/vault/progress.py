@@ -1,4 +1,4 @@
-"""Tell the agent which snapshots are captured, restored, safe or verified. ``client.agent`` lists the events."""
+"""Tell the agent which snapshots are restored, safe or verified. ``client.agent`` lists the events."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import time
 from collections.abc import Collection
 
 from lmres.gemini.protocol.coordinator import GroupVerdict
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.lag import LagMeter
 from lmres.gemini.vault.fetch import Fetched
 from lmres.gemini.vault.ranks import LocalRank
@@ -28,16 +28,11 @@ class SnapshotProgress:
         self._anchor: Key | None = None
         self._forced_safe: Key | None = None
 
-    def captured(self, copy: Copy, blocking_ms: float) -> None:
-        size = copy.shared.length + copy.own.length
-        fields = {"bytes": size, "blocking_ms": blocking_ms, "trust": copy.trust, "finite": copy.finite}
-        self._emit("captured", {"rank": copy.rank, "step": copy.step, "origin": copy.origin, **fields})
-
     def restored(self, rank: int, fetched: Fetched) -> None:
         self.ever = True
         step, origin = fetched.copy.key
-        fields = {"bytes": fetched.bytes, "moved": fetched.moved, "duration_ms": fetched.fetch_ms}
-        self._emit("restored", {"rank": rank, "step": step, "origin": origin, "source": fetched.source, **fields})
+        fields = {"rank": rank, "step": step, "origin": origin, "source": fetched.source, "moved": fetched.moved}
+        self._emit("restored", fields)
 
     def follow(self, verdict: GroupVerdict, ranks: Collection[LocalRank]) -> None:
         """Report what is new in this verdict."""
@@ -54,7 +49,7 @@ class SnapshotProgress:
             return
         self.ever = True
         # A vault that was started late lacks the earlier keys.
-        if not self._has_reported_safe and all(rank.table.find(safe) is not None for rank in ranks):
+        if not self._has_reported_safe and all(rank.find(safe) is not None for rank in ranks):
             self._has_reported_safe = True
             self._emit("safe", {"step": safe.step})
         self.report_forced(safe, ranks)

@@ -17,7 +17,13 @@ from typing import Protocol
 from lmres.gemini.memory import PartPlace, Segment, Wish, whole_pages
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import RankNeed
-from lmres.gemini.protocol.buffer_table import BUFFERS_PER_RANK, BUFFERS_WITH_ANCHORS, BufferState, BufferTable
+from lmres.gemini.protocol.buffer_table import (
+    BUFFERS_PER_RANK,
+    BUFFERS_WITH_ANCHORS,
+    Buffer,
+    BufferState,
+    grantable,
+)
 from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
@@ -36,21 +42,28 @@ class Worker(Protocol):
     def close(self, reason: str) -> None: ...
 
 
-@dataclass(slots=True)
-class BufferSegments:
-    """The memory of a buffer.
+@dataclass(slots=True, kw_only=True, eq=False)
+class RankBuffer(Buffer):
+    """A buffer with its memory and its snapshot.
 
-    ``coming``: segments that replace the current ones at the next grant. ``unmatched``: the seal and the other parts of
-    a snapshot whose shared part no replica has sealed yet. ``sent``: the segments that the worker has mapped.
+    - ``coming``: segments that replace the current ones at the next grant. ``sent``: those that the worker has mapped.
+    - ``allocating``: the parts for which memory is on its way. ``is_usable``: the budget gives this buffer.
+    - ``former_writer``: a worker that has lost its connection while it had the grant.
+    - ``unmatched``: the seal and the own part of a snapshot whose shared part no replica has sealed yet.
+    - ``is_dropped``: its snapshot was dropped while the digests were being computed.
     """
 
     segments: dict[str, Segment] = field(default_factory=dict)
     coming: dict[str, Segment] = field(default_factory=dict)
+    sent: dict[str, Segment] = field(default_factory=dict)
+    allocating: set[str] = field(default_factory=set)
+    is_usable: bool = False
+    former_writer: Worker | None = None
     copy: Copy | None = None
     print: StateDigest | None = None
     places: list[PartPlace] = field(default_factory=list)
-    unmatched: tuple[messages.Seal, dict[str, StatePart]] | None = None
-    sent: dict[str, Segment] = field(default_factory=dict)
+    unmatched: tuple[messages.Seal, StatePart] | None = None
+    is_dropped: bool = False
 
     @property
     def next(self) -> dict[str, Segment]:
@@ -64,8 +77,9 @@ class RankMemory:
 
     def __init__(self, rank: int, services: Services) -> None:
         self.rank = rank
-        self.table = BufferTable(BUFFERS_WITH_ANCHORS if services.options.anchors else BUFFERS_PER_RANK)
-        self.buffers = [BufferSegments() for _ in range(len(self.table))]
+        self.buffers = [
+            RankBuffer() for _ in range(BUFFERS_WITH_ANCHORS if services.options.anchors else BUFFERS_PER_RANK)
+        ]
         self.worker: Worker | None = None
         self.is_closed = self.granted_checksum = False
         self.replays = True
@@ -73,15 +87,10 @@ class RankMemory:
         self._asked: messages.Reserve | None = None
         self._learned = ""  # a digest or checksum that this rank's replicas have had too
         self._sizes: dict[str, int] = {}  # of the parts that this rank stores
-        self._usable: frozenset[int] = frozenset()
-        self._allocating: set[tuple[int, str]] = set()
         self._has_asked = self._reserved = False  # of the present worker
         self._wants_checksum = False
         self._number = 0
         self._round_s = 0.0  # as the present worker knows it
-        self._former_writers: dict[int, Worker] = {}
-
-    # -- the worker
 
     def attach(self, worker: Worker) -> None:
         assert self.worker is None
@@ -93,35 +102,29 @@ class RankMemory:
         """Release the worker. Its unfinished capture is lost, sealed ones stay. ``dead``: its process has ended."""
         worker, self.worker = self.worker, None
         self._has_asked = self._reserved = False
-        granted = self.table.granted
-        if granted is not None:
-            self.table.clear(granted)
-            if not dead and worker is not None:
-                self._former_writers[granted] = worker
+        if (granted := self.granted) is not None:
+            self.clear(granted)
+            granted.former_writer = None if dead else worker
 
     def died(self, worker: Worker) -> None:
         """Note that the process of a detached worker has ended."""
-        self._former_writers = {index: by for index, by in self._former_writers.items() if by is not worker}
+        for buffer in self.buffers:
+            if buffer.former_writer is worker:
+                buffer.former_writer = None
 
-    def replace_memory(self, index: int) -> None:
+    def replace_memory(self, buffer: RankBuffer) -> None:
         """Take new memory for a buffer that a former worker may still write to."""
-        if self._former_writers.pop(index, None) is not None:
-            buffer = self.buffers[index]
-            for segment in buffer.segments.values():
-                self._services.memory.give_back(segment)
-            buffer.segments.clear()
-
-    def has_former_writer(self, index: int) -> bool:
-        return index in self._former_writers
-
-    # -- sizes
+        if buffer.former_writer is not None:
+            buffer.former_writer = None
+            while buffer.segments:
+                self._services.memory.give_back(buffer.segments.popitem()[1])
 
     def reserve(self, asked: messages.Reserve) -> None:
         """Note the sizes that the worker needs. It learns of its memory by its next grant."""
         self._asked, self._has_asked = asked, True
         self.replays = self.replays if asked.replays is None else asked.replays
-        for index in range(len(self.buffers)):
-            self.replace_memory(index)
+        for buffer in self.buffers:
+            self.replace_memory(buffer)
 
     def forget_sizes(self) -> None:
         self._asked, self._sizes = None, {}
@@ -149,9 +152,7 @@ class RankMemory:
     @property
     def shared_buffers(self) -> int:
         """How many buffers have memory for a shared part, or are about to."""
-        return sum(
-            "shared" in buffer.next or (at, "shared") in self._allocating for at, buffer in enumerate(self.buffers)
-        )
+        return sum("shared" in buffer.next or "shared" in buffer.allocating for buffer in self.buffers)
 
     @property
     def stores_shared(self) -> bool:
@@ -163,76 +164,66 @@ class RankMemory:
         assert need is not None
         self._sizes = {"shared": need.shared, "own": need.own} if stores_shared else {"own": need.own}
         self._wants_checksum = wants_checksum
-        usable = self._choose(count, verdict.safe)
-        self._usable = frozenset(usable)
-        for index in range(len(self.buffers)):
-            self._trim(index, verdict.reusable)
+
+        def worth(buffer: RankBuffer) -> tuple[bool, bool, Key, int]:
+            """The safe key comes first, then buffers being written, the newest snapshots, and those with memory."""
+            is_safe = buffer.key is not None and buffer.key == verdict.safe
+            is_busy = buffer.state in (BufferState.GRANTED, BufferState.FILLED)
+            return is_safe, is_busy, buffer.key or Key(-1, -1), len({*buffer.next, *buffer.allocating})
+
+        usable = sorted(self.buffers, key=worth, reverse=True)[:count]
+        self._use_only(usable, verdict.reusable)
         wishes = [
             Wish(
                 size=size,
                 what=f"a buffer for the {name} part of rank {self.rank}",
-                is_urgent=place < BUFFERS_PER_RANK and self.table.state(index) is BufferState.EMPTY,
-                on_begin=partial(self._allocating.add, (index, name)),
-                on_done=partial(self._allocated, index, name),
+                is_urgent=place < BUFFERS_PER_RANK and buffer.state is BufferState.EMPTY,
+                on_begin=partial(buffer.allocating.add, name),
+                on_done=partial(self._allocated, buffer, name),
             )
-            for place, index in enumerate(usable)
+            for place, buffer in enumerate(usable)
             for name, size in self._sizes.items()
-            if not self._serves(index, name, self.buffers[index].next.get(name))
-            and (index, name) not in self._allocating
+            if name not in self._serving(buffer, buffer.next) and name not in buffer.allocating
         ]
         return wishes if self._has_asked else []
 
     @property
     def is_tidy(self) -> bool:
         """Whether all memory of the buffers is of use."""
-        return all(
-            self._serves(index, name, segment)
-            for index, buffer in enumerate(self.buffers)
-            for name, segment in buffer.segments.items()
-        )
+        return all(self._serving(buffer, buffer.segments) == buffer.segments for buffer in self.buffers)
 
     @property
     def has_room(self) -> bool:
         """Return whether there is memory for the keys that are kept beside the safe one."""
-        return self._reserved and len(self._usable) >= BUFFERS_WITH_ANCHORS
+        return self._reserved and sum(buffer.is_usable for buffer in self.buffers) >= BUFFERS_WITH_ANCHORS
 
     def free_empty(self) -> None:
         """Free the memory that holds no snapshot, since this rank has moved to another host."""
-        self._usable = frozenset()
-        for index in range(len(self.buffers)):
-            self._trim(index, lambda _: False)
+        self._use_only([], lambda _: False)
 
-    def _choose(self, count: int, safe: Key | None) -> list[int]:
-        """Choose buffers: that of the safe key, those being written, the newest snapshots, then those with memory."""
+    def _serving(self, buffer: RankBuffer, segments: dict[str, Segment]) -> dict[str, Segment]:
+        """Return those of these segments that the buffer needs, and that are large enough."""
+        sizes = self._sizes if buffer.is_usable else {}
+        return {name: each for name, each in segments.items() if name in sizes and each.capacity >= sizes[name]}
 
-        def worth(index: int) -> tuple[bool, bool, Key, int]:
-            key, busy = self.table.key(index), self.table.state(index) in (BufferState.GRANTED, BufferState.FILLED)
-            parts = {*self.buffers[index].next, *(name for at, name in self._allocating if at == index)}
-            return key is not None and key == safe, busy, key or Key(-1, -1), len(parts)
+    def _use_only(self, usable: list[RankBuffer], reusable: Callable[[Key], bool]) -> None:
+        """Free the memory that these buffers do not need, as soon as its snapshot is not needed either."""
+        for buffer in self.buffers:
+            buffer.is_usable = buffer in usable
+            for name in buffer.coming.keys() - self._serving(buffer, buffer.coming):
+                self._services.memory.give_back(buffer.coming.pop(name))
+            useless = buffer.segments.keys() - self._serving(buffer, buffer.segments)
+            if useless and (buffer.state is BufferState.EMPTY or buffer.is_free(reusable)):
+                self.clear(buffer)
+                for name in useless:
+                    self._services.memory.give_back(buffer.segments.pop(name))
 
-        return sorted(range(len(self.buffers)), key=worth, reverse=True)[:count]
-
-    def _serves(self, index: int, name: str, segment: Segment | None) -> bool:
-        size = self._sizes.get(name)
-        return index in self._usable and size is not None and segment is not None and segment.capacity >= size
-
-    def _trim(self, index: int, reusable: Callable[[Key], bool]) -> None:
-        """Free the memory of a buffer that is of no use, as soon as its snapshot is not needed."""
-        buffer = self.buffers[index]
-        for name in [name for name, segment in buffer.coming.items() if not self._serves(index, name, segment)]:
-            self._services.memory.give_back(buffer.coming.pop(name))
-        useless = [name for name, segment in buffer.segments.items() if not self._serves(index, name, segment)]
-        if useless and (self.table.state(index) is BufferState.EMPTY or self.table.is_free(index, reusable)):
-            self.clear(index)
-            for name in useless:
-                self._services.memory.give_back(buffer.segments.pop(name))
-
-    def _allocated(self, index: int, name: str, segment: Segment | None) -> None:
-        self._allocating.discard((index, name))
+    def _allocated(self, buffer: RankBuffer, name: str, segment: Segment | None) -> None:
+        buffer.allocating.discard(name)
         if segment is not None and self.is_closed:
             self._services.memory.give_back(segment)
         elif segment is not None:
-            self.buffers[index].coming[name] = segment
+            buffer.coming[name] = segment
 
     def offer(self, reusable: Callable[[Key], bool], round_s: float) -> None:
         """Send the worker its memory, and grant it a buffer if one may be overwritten. ``round_s``: for its waits."""
@@ -241,16 +232,17 @@ class RankMemory:
         if round_s > self._round_s:
             self._round_s = _ROUND_ROOM * round_s
             self.worker.send(messages.RoundLimit(self._round_s))
-        self._reserved = self._reserved or not self._allocating
+        self._reserved = self._reserved or not any(buffer.allocating for buffer in self.buffers)
         if not self._reserved:
             return
         ready = [index for index in range(len(self.buffers)) if self._send_buffer(index)]
-        index = self.table.grantable(reusable, ready)
+        index = grantable(self.buffers, reusable, ready)
         if index is None:
             return
-        self.clear(index)
-        self._swap(index)
-        self.table.grant(index)
+        buffer = self.buffers[index]
+        self.clear(buffer)
+        self._replace_segments(buffer, dict(buffer.sent))
+        buffer.move(BufferState.GRANTED)
         self._number += 1
         self.granted_checksum = self._wants_checksum
         self.worker.send(
@@ -262,44 +254,42 @@ class RankMemory:
     def _send_buffer(self, index: int) -> bool:
         """Send the memory that the buffer will have at its next grant. Return whether that is all it needs."""
         buffer = self.buffers[index]
-        segments = {name: segment for name, segment in buffer.next.items() if self._serves(index, name, segment)}
-        if self.worker is not None and segments != buffer.sent and self.table.state(index) is not BufferState.GRANTED:
+        segments = self._serving(buffer, buffer.next)
+        if self.worker is not None and segments != buffer.sent and buffer.state is not BufferState.GRANTED:
             buffer.sent = segments
             shared, own = (segments[name].capacity if name in segments else 0 for name in PART_NAMES)
             fds = tuple(segments[name].fd for name in PART_NAMES if name in segments)
             self.worker.send(messages.BufferMemory(buffer=index, shared_bytes=shared, own_bytes=own), fds)
         return segments.keys() == self._sizes.keys()
 
-    def _swap(self, index: int) -> None:
-        buffer = self.buffers[index]
-        before, buffer.segments = (*buffer.segments.values(), *buffer.coming.values()), dict(buffer.sent)
-        buffer.coming.clear()
-        for segment in before:
-            if segment not in buffer.segments.values():
+    def _replace_segments(self, buffer: RankBuffer, segments: dict[str, Segment]) -> None:
+        for segment in (*buffer.segments.values(), *buffer.coming.values()):
+            if segment not in segments.values():
                 self._services.memory.give_back(segment)
+        buffer.segments, buffer.coming = segments, {}
 
-    def granted(self, message: messages.Seal | messages.Discard) -> int:
+    @property
+    def granted(self) -> RankBuffer | None:
+        return next((buffer for buffer in self.buffers if buffer.state is BufferState.GRANTED), None)
+
+    def buffer_of(self, message: messages.Seal | messages.Discard) -> RankBuffer:
         """Return the buffer that a message ends the grant of. Raises ValueError."""
-        index = self.table.granted
-        if index is None or index != message.buffer or message.number != self._number:
+        granted = self.granted
+        if granted is None or (message.buffer, message.number) != (self.buffers.index(granted), self._number):
             raise ValueError(f"buffer {message.buffer} was not granted with number {message.number}")
-        return index
+        return granted
 
-    def clear(self, index: int) -> None:
+    def clear(self, buffer: RankBuffer) -> None:
         """Empty the buffer and remove its parts from the index."""
-        buffer = self.buffers[index]
-        for place in buffer.places:
-            self._services.contents.remove(place)
-        buffer.places.clear()
+        self._services.contents.remove(buffer.places)
         buffer.copy = buffer.print = buffer.unmatched = None
-        self.table.clear(index)
+        buffer.places, buffer.is_dropped = [], False
+        if buffer.state is not BufferState.EMPTY:
+            buffer.move(BufferState.EMPTY)
 
     def close(self) -> None:
         self.is_closed = True
-        for index, buffer in enumerate(self.buffers):
-            if self.table.state(index) is not BufferState.FILLED:
-                self.clear(index)
-            for segment in (*buffer.segments.values(), *buffer.coming.values()):
-                self._services.memory.give_back(segment)
-            buffer.segments.clear()
-            buffer.coming.clear()
+        for buffer in self.buffers:
+            if buffer.state is not BufferState.FILLED:
+                self.clear(buffer)
+            self._replace_segments(buffer, {})

@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
 
 from lmres.gemini.memory import Segment, digest_of
 from lmres.gemini.protocol import messages
@@ -19,34 +18,23 @@ from lmres.gemini.protocol.buffer_table import BufferState
 from lmres.gemini.protocol.certify import NOT_FINITE, Replayed, StateDigest
 from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
 from lmres.gemini.protocol.limits import STEP_HASHES_BYTES
-from lmres.gemini.vault.rank_memory import RankMemory, Worker
+from lmres.gemini.vault.rank_memory import RankBuffer, RankMemory, Worker
 from lmres.gemini.vault.services import Services
 
 MAX_REPLAYED = 8
 
 
-class _Generation(NamedTuple):
-    """What all snapshots of a generation have in common."""
-
-    number: int = 0
-    topology: str = ""
-    history: int = 0
-
-
 class LocalRank:
-    """A local rank, in the event loop. ``on_sealed`` gets each sealed snapshot and the ms that its capture blocked."""
+    """A local rank, in the event loop. ``on_sealed`` gets each sealed snapshot."""
 
-    def __init__(
-        self, rank: int, services: Services, *, on_sealed: Callable[[Copy, float], None], on_change: Callable[[], None]
-    ) -> None:
+    def __init__(self, rank: int, services: Services, *, on_sealed: Callable[[Copy], None]) -> None:
         self.rank = rank
         self._services = services
         self._on_sealed = on_sealed
-        self.on_change = on_change
         self.memory = RankMemory(rank, services)
-        self.table, self.buffers = self.memory.table, self.memory.buffers
+        self.buffers = self.memory.buffers
         self._step_hashes = Segment(STEP_HASHES_BYTES, name="lmres-hashes")
-        self._generation = _Generation()
+        self._generation, self._topology, self._history = 0, "", 0
         self.last_step = self.forced_step = -1
         self.extra_step = 0
         """See ``messages.Missed``."""
@@ -56,22 +44,15 @@ class LocalRank:
         self.pace = messages.Pace()
         """The worker's last message about capture intervals and the cost of protection."""
         self._not_finite: tuple[Key, StateDigest] | None = None
-        self._to_hash: deque[tuple[int, Key, messages.Seal]] = deque()  # a thread is at the first one
-        self._unwanted: set[Key] = set()
+        self._to_hash: deque[tuple[RankBuffer, Key, messages.Seal]] = deque()  # a thread is at the first one
 
     @property
     def worker(self) -> Worker | None:
         return self.memory.worker
 
-    @property
-    def is_closed(self) -> bool:
-        return self.memory.is_closed
-
-    # -- the worker
-
     def attach(self, worker: Worker, generation: int) -> None:
         self.memory.attach(worker)
-        self._generation = self._generation._replace(number=generation)
+        self._generation = generation
         worker.send(messages.WorkerWelcome(pid=os.getpid()), (self._step_hashes.fd,))
 
     def adopt_step_hashes(self, fd: int) -> None:
@@ -79,64 +60,72 @@ class LocalRank:
         before, self._step_hashes = self._step_hashes, Segment(STEP_HASHES_BYTES, fd=fd)
         before.close()
 
-    # -- captures
-
     def seal(self, message: messages.Seal) -> None:
         """Accept a buffer that the worker has filled. Raises ValueError if the message does not fit the grant."""
-        index = self.memory.granted(message)
-        buffer = self.buffers[index]
+        buffer = self.memory.buffer_of(message)
         for name, segment in buffer.segments.items():
             length = getattr(message, f"{name}_length")
             if length > segment.capacity:
                 raise ValueError(f"the {name} part has {length} bytes, its buffer only {segment.capacity}")
         if self.memory.granted_checksum and not message.checksum:
             raise ValueError(f"the seal of step {message.step} has no checksum, but its grant wants one")
-        key = Key(message.step, self._generation.number)
-        if key.step <= self.last_step or self.table.find(key) is not None:
+        key = Key(message.step, self._generation)
+        if key.step <= self.last_step or self.find(key) is not None:
             self._services.log(f"rank {self.rank}: {key} was sealed twice or out of order and is dropped")
-            self.table.clear(index)
+            self.memory.clear(buffer)
             return
         self.last_step = key.step
-        self.table.fill(index, key)
-        self._unwanted.discard(key)
-        self._to_hash.append((index, key, message))
+        buffer.move(BufferState.FILLED, key)
+        self._to_hash.append((buffer, key, message))
         if len(self._to_hash) == 1:
             self._hash_first()
-
-    def discard(self, message: messages.Discard) -> None:
-        self.table.clear(self.memory.granted(message))
 
     def report_not_finite(self, message: messages.StepNotFinite) -> None:
         """Note that a step has no snapshot because its parameters are not finite. Only the first such step matters."""
         if self._not_finite is None:
             entry = StateDigest(layout=message.layout, digest=NOT_FINITE, finite=False)
-            self._not_finite = Key(message.step, self._generation.number), entry
+            self._not_finite = Key(message.step, self._generation), entry
 
     @property
     def not_finite_step(self) -> int | None:
         return None if self._not_finite is None else self._not_finite[0].step
 
     def replay(self, result: Replayed) -> None:
-        """Store the result of a replay."""
         self.replayed = (*self.replayed[-MAX_REPLAYED + 1 :], result)
 
     def withdraw(self, step: int, *, safe: Key | None) -> Copy | None:
         """Withdraw the snapshot of this step. Return it marked as not finite, or None if it was not sealed."""
-        key = Key(step, self._generation.number)
-        index = self.table.find(key)
-        if index is None:
-            return None
-        copy = self.buffers[index].copy
-        if copy is not None:
-            copy = replace(copy, finite=False)
-        if key == safe and copy is not None:
-            # Other vaults rely on this key and may have no older one, so it stays, marked as not finite.
-            self.buffers[index].copy = copy
+        key = Key(step, self._generation)
+        buffer = self.find(key)
+        copy = None if buffer is None or buffer.copy is None else replace(buffer.copy, finite=False)
+        if buffer is not None and copy is not None and key == safe:
+            buffer.copy = copy  # other vaults rely on this key and may have no older one
         else:
             self.drop(key)
         return copy
 
+    def set_pace(self, pace: messages.Pace) -> bool:
+        """Note the worker's intervals. Return whether it asks for other ones than before."""
+        before, self.pace = self.pace, pace
+        return (before.wanted, before.replay_interval) != (pace.wanted, pace.replay_interval)
+
+    def force(self, step: int) -> None:
+        self.forced_step = step
+        self.skip_before(step)
+
+    def missed(self, message: messages.Missed) -> None:
+        self.extra_step = max(self.extra_step, message.extra_step)
+        self.skip_before(message.step)
+
     # -- snapshots
+
+    def find(self, key: Key) -> RankBuffer | None:
+        """Return the buffer in which this key is filled or sealed."""
+        return next((buffer for buffer in self.buffers if buffer.key == key), None)
+
+    @property
+    def sealed_keys(self) -> list[Key]:
+        return [buffer.key for buffer in self.buffers if buffer.key and buffer.state is BufferState.SEALED]
 
     @property
     def likely_need(self) -> RankNeed | None:
@@ -146,62 +135,50 @@ class LocalRank:
             return self.memory.need
         return RankNeed(shared=copy.shared.length, own=copy.own.length, content=copy.shared.digest)
 
-    @property
-    def has_new_key(self) -> bool:
-        """Whether a snapshot of this generation is sealed."""
-        return any(key.origin == self._generation.number for _, key in self.table.sealed())
-
     def copies(self) -> list[Copy]:
         """Return the sealed snapshots. One whose shared part a replica has stored may have lost that part."""
         has = self._services.contents.has
-        sealed = [copy for index, _ in self.table.sealed() if (copy := self.buffers[index].copy) is not None]
+        sealed = [buffer.copy for buffer in self.buffers if buffer.copy is not None]
         return [copy if has(copy.shared) else replace(copy, has=("own",)) for copy in sealed]
 
     def stored(self, key: Key) -> tuple[StatePart, str] | None:
         """Return the shared part of this key and its checksum, if it is sealed in this rank's memory."""
-        index = self.table.find(key)
-        buffer = None if index is None else self.buffers[index]
+        buffer = self.find(key)
         if buffer is None or buffer.copy is None or buffer.print is None or "shared" not in buffer.segments:
             return None
         return buffer.copy.shared, buffer.print.checksum
 
     def unmatched(self) -> dict[Key, str]:
         """Return the checksums of the snapshots that wait for a replica's shared part."""
-        return {
-            key: buffer.unmatched[0].checksum
-            for index, buffer in enumerate(self.buffers)
-            if buffer.unmatched is not None and (key := self.table.key(index)) is not None
-        }
+        return {each.key: each.unmatched[0].checksum for each in self.buffers if each.key and each.unmatched}
 
     def match(self, key: Key, shared: StatePart) -> None:
         """Seal an unmatched snapshot with the shared part of a replica."""
-        index = self.table.find(key)
-        assert index is not None
-        found, self.buffers[index].unmatched = self.buffers[index].unmatched, None
-        assert found is not None
-        self._seal(index, key, {**found[1], "shared": shared}, found[0])
+        buffer = self.find(key)
+        assert buffer is not None and buffer.unmatched is not None
+        (message, own), buffer.unmatched = buffer.unmatched, None
+        self._seal(buffer, key, message, shared=shared, own=own)
 
     @property
     def digested(self) -> frozenset[Key]:
         """The keys for which this rank has a digest or a checksum, or will never have one that is finite."""
         not_finite = [] if self._not_finite is None else [self._not_finite[0]]
-        return frozenset([*(key for _, key in self.table.sealed()), *self.unmatched(), *not_finite])
+        return frozenset([*self.sealed_keys, *self.unmatched(), *not_finite])
 
     def prints(self, since: Key | None, complete: Collection[Key]) -> dict[Key, StateDigest]:
         """Return the digests of shared parts from this key on. Ranks without a shared part have none.
 
         ``complete``: the keys of which no more shared parts will be sealed here.
         """
-        prints = {}
-        for index, buffer in enumerate(self.buffers):
-            if buffer.unmatched is not None and (key := self.table.key(index)) is not None and key in complete:
-                prints[key] = _print(buffer.unmatched[0], "")
-        if self._not_finite is not None and self._not_finite[0].origin == self._generation.number:
+        prints: dict[Key, StateDigest] = {}
+        if self._not_finite is not None and self._not_finite[0].origin == self._generation:
             prints[self._not_finite[0]] = self._not_finite[1]
-        for index, key in self.table.sealed():
-            entry, copy = self.buffers[index].print, self.buffers[index].copy
-            if entry is not None and copy is not None and copy.shared.length and (since is None or key >= since):
-                prints[key] = entry
+        for buffer in self.buffers:
+            copy = buffer.copy
+            if buffer.unmatched and buffer.key and buffer.key in complete:
+                prints.setdefault(buffer.key, _print(buffer.unmatched[0], ""))
+            elif buffer.print and copy and copy.shared.length and (since is None or copy.key >= since):
+                prints[copy.key] = buffer.print
         return prints
 
     def verified(self, keys: Collection[Key]) -> None:
@@ -215,48 +192,40 @@ class LocalRank:
         """Return whether digests are being computed."""
         return bool(self._to_hash)
 
-    def unwanted(self, key: Key) -> bool:
-        """Return whether this key was dropped while its digests were being computed."""
-        return key in self._unwanted
-
     def drop(self, key: Key) -> None:
-        index = self.table.find(key)
-        if index is None:
-            return
-        if self.table.state(index) is BufferState.FILLED and self.buffers[index].unmatched is None:
-            self._unwanted.add(key)
-        else:
-            self.memory.clear(index)
+        self.drop_except(lambda other: other != key)
 
     def drop_except(self, keep: Callable[[Key], bool]) -> None:
         """Drop every snapshot whose key is not to be kept."""
-        for index in range(len(self.table)):
-            key = self.table.key(index)
-            if key is not None and not keep(key):
-                self.drop(key)
+        for buffer in self.buffers:
+            if buffer.key is None or keep(buffer.key):
+                continue
+            if buffer.state is BufferState.FILLED and buffer.unmatched is None:
+                buffer.is_dropped = True
+            else:
+                self.memory.clear(buffer)
 
     def has_shared_memory_for(self, key: Key) -> bool:
         """Return whether a restore would load this key into a buffer that has memory for a shared part."""
-        index = self.table.find(key)
-        return bool(self.memory.shared_buffers) if index is None else "shared" in self.buffers[index].next
+        buffer = self.find(key)
+        return bool(self.memory.shared_buffers) if buffer is None else "shared" in buffer.next
 
-    def begin_restore(self, key: Key, wanted: Sequence[Copy]) -> int:
+    def begin_restore(self, key: Key, wanted: Sequence[Copy]) -> RankBuffer:
         """Return the buffer for a snapshot: the one that has most parts of it, otherwise the least useful with memory.
 
         ``wanted``: the descriptions of the snapshot. The buffers are left to a thread until ``end_restore``.
         """
 
-        def worth(index: int) -> tuple[int, int, int]:
-            copy, memory = self.buffers[index].copy, len(self.buffers[index].next)
-            if copy is None or self.table.state(index) is not BufferState.SEALED:
+        def worth(buffer: RankBuffer) -> tuple[int, int, int]:
+            copy, memory = buffer.copy, len(buffer.next)
+            if copy is None:
                 return 0, memory, 1
             if copy.key == key:
                 return 9, 0, 0
             same = max((sum(copy.part(name) == part for name, part in want.parts()) for want in wanted), default=0)
             return same, memory, 0
 
-        usable = [index for index in range(len(self.buffers)) if not self.memory.has_former_writer(index)]
-        best = max(usable or range(len(self.buffers)), key=worth)
+        best = max([buffer for buffer in self.buffers if buffer.former_writer is None] or self.buffers, key=worth)
         self.memory.replace_memory(best)
         if worth(best)[0] == 0:
             self.memory.clear(best)
@@ -266,18 +235,17 @@ class LocalRank:
     def end_restore(self) -> None:
         self.restoring = False
 
-    def put(self, index: int, copy: Copy) -> None:
+    def put(self, buffer: RankBuffer, copy: Copy) -> None:
         """Register a complete snapshot whose parts are in the buffer's memory."""
-        if self.table.state(index) is not BufferState.SEALED or self.table.key(index) != copy.key:
-            self.memory.clear(index)
-            self.table.put(index, copy.key)
-        self._publish(index, copy)
-        self.buffers[index].print = StateDigest(layout="", digest=copy.shared.digest, finite=copy.finite)
+        if buffer.state is not BufferState.SEALED or buffer.key != copy.key:
+            self.memory.clear(buffer)
+            buffer.move(BufferState.SEALED, copy.key)
+        self._publish(buffer, copy, StateDigest(layout="", digest=copy.shared.digest, finite=copy.finite))
         self.memory.learn(copy.shared.digest)
 
     def begin(self, generation: int, safe: Key | None, topology: str, history: int) -> None:
         """Start a generation. Its steps count from the restored key."""
-        self._generation = _Generation(generation, topology, history)
+        self._generation, self._topology, self._history = generation, topology, history
         self.replayed, self._not_finite, self.pace = (), None, messages.Pace()
         self.forced_step, self.extra_step = -1, 0
         self.memory.forget_sizes()
@@ -291,19 +259,16 @@ class LocalRank:
 
     def reopen(self, step: int) -> None:
         """Accept a snapshot of this step, although it was skipped or has been overwritten."""
-        keys = (self.table.key(index) for index in range(len(self.table)))
-        steps = [key.step for key in keys if key is not None and key.origin == self._generation.number]
+        steps = [each.key.step for each in self.buffers if each.key and each.key.origin == self._generation]
         self.last_step = min(self.last_step, max([step - 1, *steps]))
 
     def close(self) -> None:
         self.memory.close()
         self._step_hashes.close()
 
-    # -- inside
-
     def _hash_first(self) -> None:
-        index, _, message = self._to_hash[0]
-        segments = dict(self.buffers[index].segments)
+        buffer, _, message = self._to_hash[0]
+        segments = dict(buffer.segments)
         kept = [segment for segment in segments.values() if segment.acquire()]
 
         def digests() -> dict[str, StatePart]:
@@ -316,48 +281,44 @@ class LocalRank:
         self._services.hashing.run(digests, partial(self._hashed, kept))
 
     def _hashed(self, kept: list[Segment], parts: dict[str, StatePart] | None, error: Exception | None) -> None:
-        index, key, message = self._to_hash.popleft()
+        buffer, key, message = self._to_hash.popleft()
         if self._to_hash:
             self._hash_first()
         for segment in kept:
             segment.release()
-        if parts is None or key in self._unwanted or self.is_closed:
-            self._unwanted.discard(key)
-            self.table.clear(index)
+        if parts is None or buffer.is_dropped or self.memory.is_closed:
+            self.memory.clear(buffer)
             if error is not None:
                 reason = f"the digest of {key} could not be computed: {error}"
                 self._services.emit("problem", {"rank": self.rank, "reason": reason})
         elif "shared" in parts:
-            self._seal(index, key, parts, message)
+            self._seal(buffer, key, message, shared=parts["shared"], own=parts["own"])
         else:
-            self.buffers[index].unmatched = message, parts
-        self.on_change()
+            buffer.unmatched = message, parts["own"]
+        self._services.changed()
 
-    def _seal(self, index: int, key: Key, parts: dict[str, StatePart], message: messages.Seal) -> None:
+    def _seal(self, buffer: RankBuffer, key: Key, message: messages.Seal, *, shared: StatePart, own: StatePart) -> None:
         copy = Copy(
             rank=self.rank,
             step=key.step,
             origin=key.origin,
-            shared=parts["shared"],
-            own=parts["own"],
+            shared=shared,
+            own=own,
             has=PART_NAMES,
             place="memory",
             finite=message.finite,
             trust="unverified",
-            topology=message.topology or self._generation.topology,
-            history=self._generation.history,
+            topology=message.topology or self._topology,
+            history=self._history,
         )
-        self.table.seal(index)
-        self._publish(index, copy)
-        self.buffers[index].print = _print(message, copy.shared.digest)
-        self._on_sealed(copy, message.blocking_ms)
+        buffer.move(BufferState.SEALED, key)
+        self._publish(buffer, copy, _print(message, shared.digest))
+        self._on_sealed(copy)
 
-    def _publish(self, index: int, copy: Copy) -> None:
-        buffer = self.buffers[index]
-        for place in buffer.places:
-            self._services.contents.remove(place)
-        buffer.copy = copy
+    def _publish(self, buffer: RankBuffer, copy: Copy, digest: StateDigest) -> None:
         contents = self._services.contents
+        contents.remove(buffer.places)
+        buffer.copy, buffer.print = copy, digest
         buffer.places = [contents.add(copy.part(name), segment, self.rank) for name, segment in buffer.segments.items()]
 
 

@@ -51,7 +51,7 @@ class Reception:
         self._parts_port = parts_port
         self._services = services
         self._core = core
-        self._private: list[socket.socket] = []
+        self._listeners: list[socket.socket] = []
         self._control = control
         self._early: list[tuple[VaultChannel, messages.WorkerHello, int]] = []
         self._agent: VaultChannel | None = None
@@ -60,15 +60,12 @@ class Reception:
         """Connections of other vaults, with their node ids after the hello. A reader has none."""
         self._handshakes: dict[socket.socket, Handshake] = {}
         """Connections to the control port that are not trusted yet. They get no thread, since strangers may be many."""
-        self._watch(control)
-        self.add_private(private)
+        self.accept_at(control)
+        self.accept_at(private)
 
-    def add_private(self, listener: socket.socket) -> None:
-        """Accept the agent and the workers of this host at this socket too."""
-        self._private.append(listener)
-        self._watch(listener)
-
-    def _watch(self, listener: socket.socket) -> None:
+    def accept_at(self, listener: socket.socket) -> None:
+        """Accept connections at this socket too. All sockets but the control port are private ones."""
+        self._listeners.append(listener)
         listener.setblocking(False)
         self._services.loop.watch(listener, partial(self._accept, listener))
 
@@ -88,7 +85,7 @@ class Reception:
         return any(self._vaults.values())
 
     def close(self) -> None:
-        for listener in (*self._private, self._control):
+        for listener in self._listeners:
             self._services.loop.unwatch(listener)
             listener.close()
         for sock in list(self._handshakes):
@@ -103,7 +100,7 @@ class Reception:
         except OSError:
             return
         loop = self._services.loop
-        if listener in self._private:
+        if listener is not self._control:
             hello = partial(self._greet_host, unix.peer(sock))
             VaultChannel(loop, sock, on_message=hello, on_close=lambda _, __: None)
         elif len(self._vaults) < MAX_VAULTS and len(self._handshakes) < MAX_HANDSHAKES:
@@ -129,7 +126,11 @@ class Reception:
             return
         if handshake.is_done:
             self._end_handshake(sock)
-            self._admit_vault(sock)
+            with contextlib.suppress(OSError):  # the other vault may be gone already
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            channel = VaultChannel(self._services.loop, sock, on_message=self._greet_vault, on_close=self._vault_gone)
+            self._vaults[channel] = ""
 
     def _refuse(self, sock: socket.socket, why: str) -> None:
         if sock in self._handshakes:
@@ -141,27 +142,14 @@ class Reception:
         del self._handshakes[sock]
         self._services.loop.unwatch(sock)
 
-    def _admit_vault(self, sock: socket.socket) -> None:
-        with contextlib.suppress(OSError):  # the other vault may be gone already
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        channel = VaultChannel(self._services.loop, sock, on_message=self._greet_vault, on_close=self._vault_gone)
-        self._vaults[channel] = ""
-
-    @staticmethod
-    def _turn_away(channel: VaultChannel, why: str) -> None:
-        if why:
-            channel.send(messages.ClientRefused(why))
-            channel.close(why)
-
     # -- other vaults
 
     def _greet_vault(self, channel: VaultChannel, message: VaultMessage) -> None:
         options = self._services.options
         if not isinstance(message, messages.VaultHello):
-            self._turn_away(channel, f"expected a hello, received {message!r:.100}")
+            channel.refuse(f"expected a hello, received {message!r:.100}")
         elif message.run_id != options.run_id:
-            self._turn_away(channel, f"this vault belongs to the run {options.run_id!r}, not to {message.run_id!r}")
+            channel.refuse(f"this vault belongs to the run {options.run_id!r}, not to {message.run_id!r}")
         else:
             self._vaults[channel] = message.node_id
             channel.on_message = self._handle_vault
@@ -208,7 +196,8 @@ class Reception:
             why = self._welcome_agent(channel, message.options)
         else:
             why = f"expected a hello, received {type(message).__name__}"
-        self._turn_away(channel, why)
+        if why:
+            channel.refuse(why)
 
     def _worker(self, channel: VaultChannel, message: messages.WorkerHello, pid: int) -> str:
         rank, generation, run_id = message.rank, message.generation, self._services.options.run_id
@@ -223,18 +212,16 @@ class Reception:
             return ""
         if rank not in assignment.ranks:
             return f"rank {rank} is not assigned to this vault in generation {generation}"
+        found = core.ranks[rank]
+        if found.worker is not None:
+            found.worker.close("another worker of this rank connected")
         try:
-            found = core.admit(rank, channel.fds)
+            if channel.fds:
+                found.adopt_step_hashes(channel.fds.pop())
         except VaultError as error:
             return str(error)
         WorkerLink(self._services, core, channel, found, pid=pid)
         return ""
-
-    def _admit_early(self) -> None:
-        early, self._early = self._early, []
-        for channel, message, pid in early:
-            if not channel.closed:
-                self._turn_away(channel, self._worker(channel, message, pid))
 
     def _welcome_agent(self, channel: VaultChannel, wanted: VaultOptions) -> str:
         options = self._services.options
@@ -270,7 +257,10 @@ class Reception:
         match order:
             case messages.Assign():
                 core.assign(order.assignment)
-                self._admit_early()
+                early, self._early = self._early, []
+                for channel, hello, pid in early:
+                    if not channel.closed:
+                        self._greet_host((pid, os.geteuid()), channel, hello)
             case messages.Load():
                 core.prepare(order.prepare)
             case messages.SaveSnapshots():
@@ -317,8 +307,8 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, object]:
         "coordinator_connected": core.coordinator.connected,
         "ranks": {
             str(number): {
-                "newest": rank.table.newest,
-                "buffers": [rank.table.state(index).value for index in range(len(rank.table))],
+                "newest": max(rank.sealed_keys, default=None),
+                "buffers": [buffer.state.value for buffer in rank.buffers],
                 "stores_shared": rank.memory.stores_shared,
                 "worker": rank.worker is not None,
                 "interval": rank.pace.interval,
@@ -326,10 +316,13 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, object]:
             }
             for number, rank in sorted(core.ranks.items())
         },
-        "replicas": core.receiver.status(),
+        "replicas": [
+            {"rank": copy.rank, "step": copy.step, "origin": copy.origin, "has": copy.has}
+            for copy in core.receiver.copies()
+        ],
         "pulled_bytes": core.receiver.pulled_bytes,
         "bytes_per_s": core.receiver.bytes_per_s,
         "copies": core.announcer.status(),
-        "is_rescuing": core.is_rescuing,
+        "is_rescuing": core.saver.is_setting_aside or core.persister.is_writing_last_finite,
         "durable": core.persister.status(),
     }

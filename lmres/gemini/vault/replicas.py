@@ -13,22 +13,10 @@ send a checksum of the shared part. Rules:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable
+from collections.abc import Collection
 
 from lmres.gemini.protocol.coordinator import GroupVerdict
-from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.vault.ranks import LocalRank
-
-
-def keepers(ranks: Collection[LocalRank]) -> dict[Hashable, LocalRank]:
-    """Return for each content the rank that stores it: the one that has the memory already, else the lowest."""
-    ordered = sorted(ranks, key=lambda rank: (rank.memory.shared_buffers, -rank.rank))
-    return {rank.memory.content: rank for rank in ordered}
-
-
-def digested(ranks: Collection[LocalRank]) -> frozenset[Key]:
-    """Return the keys for which every rank has a digest or a checksum."""
-    return frozenset.intersection(*(rank.digested for rank in ranks)) if ranks else frozenset()
 
 
 def pair(ranks: Collection[LocalRank]) -> None:

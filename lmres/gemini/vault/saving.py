@@ -13,15 +13,17 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from functools import partial
 
-from lmres.gemini.files.job import FINISH, STOP, SnapshotToWrite, WriteJob, WriteReason, setting_aside
+from lmres.gemini.files import layout
+from lmres.gemini.files.job import FINISH, STOP, SnapshotToWrite, WriteJob, WriteReason
 from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks, writers_by_rank
 from lmres.gemini.protocol.messages import SaveSnapshots, SetAside
 from lmres.gemini.vault.listing import KnownFiles
+from lmres.gemini.vault.replication.announcer import CopyAnnouncer
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.loop import Threads
 
@@ -29,37 +31,19 @@ SEAL_S = 5.0
 """How long to wait for snapshots to be sealed here, or for copies on other hosts. A round's time is added."""
 
 
+@dataclass(eq=False)
 class Saver:
     """Carries out the agent's orders to write snapshots, in the event loop."""
 
-    def __init__(
-        self,
-        services: Services,
-        files: KnownFiles,
-        *,
-        copies: Callable[[], list[Copy]],
-        is_held: Callable[[int, Key], bool],
-        round_s: Callable[[], float],
-        until: Callable[[Callable[[], bool]], None],
-        on_change: Callable[[], None],
-    ) -> None:
-        """
-        Args:
-            copies: Returns all snapshots that are readable here.
-            is_held: Returns whether other vaults hold this rank's snapshot.
-            round_s: Returns how long a snapshot may take from its capture until it is safe.
-            until: Calls a function again and again until it returns True.
-            on_change: Called when a state has been set aside, so that its buffers may be reused.
-        """
-        self._services = services
-        self._files = files
-        self._copies = copies
-        self._is_held = is_held
-        self._round_s = round_s
-        self._until = until
-        self._on_change = on_change
-        self._last_save: tuple[Key, frozenset[int], bool] | None = None
-        self._writes: list[_OrderedWrite] = []
+    services: Services
+    files: KnownFiles
+    announcer: CopyAnnouncer
+    copies: Callable[[], list[Copy]]
+    """Returns all snapshots that are readable here."""
+    round_s: Callable[[], float]
+    """Returns how long a snapshot may take from its capture until it is safe."""
+    _last_save: tuple[Key, frozenset[int], bool] | None = None
+    _writes: list[_OrderedWrite] = field(default_factory=list)
 
     @property
     def is_setting_aside(self) -> bool:
@@ -71,42 +55,38 @@ class Saver:
         if self._last_save == (key, ranks, order.is_finished):
             return
         self._last_save = key, ranks, order.is_finished
-        directory = self._services.options.durable_directory
-        wanted = ranks - self._files.ranks(key)
-        limit_s = SEAL_S + self._round_s()
-        end_s = time.monotonic() + limit_s
+        directory = self.services.options.durable_directory
+        wanted = ranks - self.files.ranks(key)
+        limit_s = SEAL_S + self.round_s()
 
         def report(problem: str) -> None:
             if problem:
-                self._services.log(f"{key} could not be saved: {problem}")
-            self._services.emit("saved", {"step": key.step, "origin": key.origin, "problem": problem})
+                self.services.log(f"{key} could not be saved: {problem}")
+            self.services.emit("saved", {"step": key.step, "origin": key.origin, "problem": problem})
 
-        def ready() -> bool:
-            missing = wanted - {copy.rank for copy in self._copies() if copy.key == key}
-            is_late = time.monotonic() >= end_s
-            if missing and not is_late:
-                return False
-            if missing:
-                report(f"this vault has no snapshot of {key} for rank {', '.join(map(str, sorted(missing)))}")
+        def missing() -> list[int]:
+            return sorted(wanted - {copy.rank for copy in self.copies() if copy.key == key})
+
+        def is_ready() -> bool:
+            return not missing() and (directory is not None or all(self.announcer.verdict(r, key) for r in wanted))
+
+        def begin() -> None:
+            if missing():
+                report(f"this vault has no snapshot of {key} for rank {', '.join(map(str, missing()))}")
             elif directory is not None:
                 self._write(order, [directory], lambda _, problem: report(problem))
-            elif all(self._is_held(rank, key) for rank in wanted):
-                report("")
-            elif is_late:
-                report(f"no other host holds a copy of {key} after {limit_s:.0f} s")
             else:
-                return False
-            return True
+                report("" if is_ready() else f"no other host holds a copy of {key} after {limit_s:.0f} s")
 
-        self._until(ready)
+        self.services.loop.when(is_ready, begin, limit_s)
 
     def set_aside(self, order: SetAside) -> None:
         """Start to write a state that the run goes on without."""
 
         def report(directory: str, problem: str) -> None:
             state = {"step": order.key.step, "origin": order.key.origin, "ranks": list(order.ranks)}
-            self._services.emit("set_aside", {**state, "directory": directory, "problem": problem})
-            self._on_change()
+            self.services.emit("set_aside", {**state, "directory": directory, "problem": problem})
+            self.services.changed()
 
         self._write(order, order.directories, report)
 
@@ -122,37 +102,32 @@ class Saver:
             self._writes.remove(write)
             report(directory, problem)
 
-        write = _OrderedWrite(self._services, self._files, order, directories, self._copies(), ended)
+        copies = [copy for copy in self.copies() if copy.key == order.key]
+        write = _OrderedWrite(self.services, self.files, order, directories, copies, ended)
         self._writes.append(write)
 
 
+@dataclass(eq=False)
 class _OrderedWrite:
     """One order, with a ``WriteJob`` for each directory that is tried. ``on_end`` gets a directory and the problem."""
 
-    def __init__(
-        self,
-        services: Services,
-        files: KnownFiles,
-        order: SaveSnapshots | SetAside,
-        directories: Sequence[str],
-        copies: Iterable[Copy],
-        on_end: Callable[[str, str], None],
-    ) -> None:
-        self.order = order
-        self._services = services
-        self._directories = directories
-        self._on_end = on_end
-        self._in_files = files.ranks(order.key)
+    services: Services
+    files: KnownFiles
+    order: SaveSnapshots | SetAside
+    directories: Sequence[str]
+    copies: Sequence[Copy]
+    on_end: Callable[[str, str], None]
+
+    def __post_init__(self) -> None:
+        self._in_files = self.files.ranks(self.order.key)
         self._memory = ExitStack()
         self._snapshots: dict[int, SnapshotToWrite] = {}
-        self._lacking = dict.fromkeys(order.ranks, "this vault does not have it")
+        self._lacking = dict.fromkeys(self.order.ranks, "this vault does not have it")
         self._problems: list[str] = []  # one for each directory that was given up
         self._running: dict[WriteJob, Threads] = {}
         self._current: WriteJob | None = None  # None when the order has ended
-        copies = [copy for copy in copies if copy.key == order.key]
-        self._known = next(iter(copies), None) or files.any_of(order.key)
-        for copy in copies:
-            for sharing in ((), order.sharing):  # with its shared part, if that is here
+        for copy in self.copies:
+            for sharing in ((), self.order.sharing):  # with its shared part, if that is here
                 if copy.rank in self._lacking:
                     self._keep_open(copy.for_files(sharing))
         self._try_next()
@@ -168,7 +143,7 @@ class _OrderedWrite:
         """Keep the memory of a snapshot open until all jobs have ended, or note which part is gone."""
         fds = {}
         for name in copy.has:
-            place = self._memory.enter_context(self._services.contents.reading(copy.part(name).digest))
+            place = self._memory.enter_context(self.services.contents.reading(copy.part(name).digest))
             if place is None:
                 self._lacking[copy.rank] = f"its {name} part is no longer in this vault"
                 return
@@ -177,18 +152,20 @@ class _OrderedWrite:
         del self._lacking[copy.rank]
 
     def _try_next(self) -> None:
-        order, options, loop = self.order, self._services.options, self._services.loop
-        directory = self._directories[len(self._problems)]
+        order, options, loop = self.order, self.services.options, self.services.loop
+        directory = self.directories[len(self._problems)]
         is_own = directory == options.durable_directory
         there = self._in_files if is_own else frozenset[int]()
+        if isinstance(order, SetAside):
+            # An abandoned state is marked first: the run may end at any time, and neither continue nor remove it.
+            before = (layout.BANNED, layout.SET_ASIDE) if order.is_abandoned and is_own else ()
+            after = (layout.SET_ASIDE,) if order.for_good and (self._snapshots or there) else ()
+            reason = WriteReason(marks_before=before, marks_after=after)
+        else:
+            reason = FINISH if order.is_finished else STOP
+        snapshots, known = self._to_write(there), self.copies[0] if self.copies else self.files.listed.get(order.key)
         job = self._current = WriteJob(
-            self._reason(is_own=is_own, has_files=bool(self._snapshots or there)),
-            directory,
-            options.run_id,
-            order.key,
-            self._to_write(there),
-            retention=options.retention,
-            known=self._known,
+            reason, directory, options.run_id, order.key, snapshots, retention=options.retention, known=known
         )
         lacking = [f"rank {rank} is not written: {why}" for rank, why in self._lacking.items() if rank not in there]
         self._running[job] = Threads(loop, "save", 1)
@@ -196,13 +173,6 @@ class _OrderedWrite:
         if isinstance(order, SetAside):
             late = f"writing to {directory} did not end within {order.within_s:.0f} s"
             loop.after(order.within_s, partial(self._give_up, job, late))
-
-    def _reason(self, *, is_own: bool, has_files: bool) -> WriteReason:
-        """``is_own``: the directory is that of the run. ``has_files``: it has or gets a snapshot of this vault."""
-        order = self.order
-        if isinstance(order, SetAside):
-            return setting_aside(for_good=order.for_good and has_files, is_abandoned=order.is_abandoned and is_own)
-        return FINISH if order.is_finished else STOP
 
     def _to_write(self, there: Collection[int]) -> list[SnapshotToWrite]:
         """Return the snapshots for the next directory, without the shared parts that another rank brings there."""
@@ -224,7 +194,8 @@ class _OrderedWrite:
         if error is not None:
             self._give_up(job, str(error))
         elif job is self._current:
-            self._end(directory, lacking)
+            self._current = None
+            self.on_end(directory, lacking)
         if not self._running:
             self._memory.close()
 
@@ -234,11 +205,8 @@ class _OrderedWrite:
             return
         job.cancel()
         self._problems.append(problem)
-        if len(self._problems) < len(self._directories):
+        if len(self._problems) < len(self.directories):
             self._try_next()
         else:
-            self._end(self._directories[0], "; ".join(dict.fromkeys(self._problems)))
-
-    def _end(self, directory: str, problem: str) -> None:
-        self._current = None
-        self._on_end(directory, problem)
+            self._current = None
+            self.on_end(self.directories[0], "; ".join(dict.fromkeys(self._problems)))

@@ -13,7 +13,7 @@ from lmres.system.auth import Secret
 
 @dataclass(slots=True, kw_only=True)
 class Services:
-    """The shared services. ``options`` may change when an agent connects. ``emit`` sends an event to the agent."""
+    """``options`` may change when an agent connects. ``emit`` sends it an event. ``changed``: see ``VaultCore``."""
 
     options: VaultOptions
     secret: Secret | None
@@ -28,4 +28,5 @@ class Services:
     scanning: Threads
     writing: Threads
     emit: Callable[[str, dict[str, object]], None]
+    changed: Callable[[], None]
     log: Callable[[str], None]

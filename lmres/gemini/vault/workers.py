@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
+from functools import partial
 
 from lmres.gemini.protocol import messages
+from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import VaultMessage
 from lmres.gemini.vault.core import VaultCore
 from lmres.gemini.vault.ranks import LocalRank
@@ -19,7 +22,7 @@ from lmres.system import linux
 
 
 class WorkerLink:
-    """The connection of one worker, after its first message."""
+    """The connection of one worker, after its first message. It carries out the worker's requests."""
 
     def __init__(
         self, services: Services, core: VaultCore, channel: VaultChannel, rank: LocalRank, *, pid: int
@@ -27,8 +30,8 @@ class WorkerLink:
         self._services = services
         self._core = core
         self._channel = channel
-        self.rank = rank
-        self.pid = pid
+        self._rank = rank
+        self._pid = pid
         self.awaits = False
         self._pidfd = -1
         with contextlib.suppress(OSError):  # on an old kernel only the socket shows it
@@ -37,77 +40,101 @@ class WorkerLink:
         channel.on_message = self._receive
         channel.on_close = self._closed
         rank.attach(self, core.generation)
-        core.worker_came()
+        self.send(messages.Schedule(core.coordinator.verdict.steps))
+        core.changed()
 
     def send(self, message: VaultMessage, fds: tuple[int, ...] = ()) -> None:
         self._channel.send(message, fds)
 
     def close(self, reason: str) -> None:
         """Disconnect the worker for good: it does not connect again."""
-        self.send(messages.ClientRefused(reason))
-        self._channel.close(reason)
+        self._channel.refuse(reason)
 
-    def _receive(self, channel: VaultChannel, message: VaultMessage) -> None:
+    def _receive(self, _: VaultChannel, message: VaultMessage) -> None:
         try:
-            match message:
-                case messages.Reserve():
-                    self._core.when_restored(self.rank, lambda: self._reserve(message))
-                    return
-                case messages.Seal():
-                    self._core.seal(self.rank, message)
-                case messages.Discard():
-                    self.rank.discard(message)
-                case messages.StepNotFinite():
-                    self.rank.report_not_finite(message)
-                case messages.ReplayReport():
-                    self.rank.replay(message.result)
-                case messages.Pace():
-                    before, self.rank.pace = self.rank.pace, message
-                    if (before.wanted, before.replay_interval) == (message.wanted, message.replay_interval):
-                        return
-                case messages.Withdraw():
-                    self._core.withdraw(self.rank, message.step)
-                case messages.Flush():
-                    self._core.flush(self.rank, message.step, lambda: self.send(messages.Flushed(message.step)))
-                    return
-                case messages.Force():
-                    self._core.force(self.rank, message.step, self.send)
-                case messages.Missed():
-                    self.rank.skip_before(message.step)
-                    self.rank.extra_step = max(self.rank.extra_step, message.extra_step)
-                case messages.Overdue():
-                    fields: dict[str, object] = {
-                        "rank": self.rank.rank,
-                        "steps": message.steps,
-                        "work_s": message.work_s,
-                    }
-                    self._services.emit("overdue", fields)
-                    return
-                case messages.Await():
-                    self.awaits = True
-                    self._core.answer_worker(self.rank)
-                    return
-                case _:
-                    channel.close(f"{type(message).__name__} was not expected")
-                    return
+            if self._handle(message):
+                self._core.changed()
         except ValueError as error:
             self.close(str(error))
+
+    def _handle(self, message: VaultMessage) -> bool:
+        """Return whether the message may have changed what the vault reports or grants. Raises ValueError."""
+        core, rank, when = self._core, self._rank, self._services.loop.when
+        match message:
+            case messages.Seal():
+                rank.seal(message)
+                core.progress.lag.captured(message.step, time.monotonic() - message.blocking_ms / 1000)
+            case messages.Discard():
+                rank.memory.clear(rank.memory.buffer_of(message))
+            case messages.StepNotFinite():
+                rank.report_not_finite(message)
+            case messages.ReplayReport():
+                rank.replay(message.result)
+            case messages.Missed():
+                rank.missed(message)
+            case messages.Withdraw():
+                if (copy := rank.withdraw(message.step, safe=core.coordinator.safe)) is not None:
+                    core.announcer.withdrawn(copy)
+                    self._services.log(f"rank {rank.rank}: the snapshot of step {message.step} was withdrawn")
+            case messages.Force():
+                rank.force(message.step)
+                when(partial(self._is_decided, message.step), partial(self._answer_force, message.step))
+            case messages.Pace():
+                return rank.set_pace(message)
+            case messages.Reserve():
+                when(lambda: not core.is_restoring(rank), partial(self._reserve, message))
+            case messages.Flush():
+                self._flush(Key(message.step, core.generation))
+            case messages.Overdue():
+                self._services.emit("overdue", {"rank": rank.rank, "steps": message.steps, "work_s": message.work_s})
+            case messages.Await():
+                self.awaits = True
+                core.answer_workers()
+            case _:
+                self._channel.close(f"{type(message).__name__} was not expected")
+        return not isinstance(message, messages.Reserve | messages.Flush | messages.Overdue | messages.Await)
+
+    def _reserve(self, message: messages.Reserve) -> None:
+        if self._rank.worker is self:
+            self._rank.memory.reserve(message)
+            self._core.allocator.needs_changed(measure=True)
+            self._core.changed()
+
+    def _flush(self, key: Key) -> None:
+        """Answer when the snapshot has its copies, and the rank's digests are computed.
+
+        A freeze does not wait long for digests, and this host may leave before another one has fetched the step. The
+        copies get the time of one round, since their holder may never take them.
+        """
+        core, rank, when = self._core, self._rank, self._services.loop.when
+        answer = partial(when, lambda: not rank.busy, partial(self.send, messages.Flushed(key.step)))
+        when(lambda: core.announcer.verdict(rank.rank, key) is not False, answer, core.round_s())
+
+    def _is_decided(self, step: int) -> bool:
+        return self._core.coordinator.verdict.accepted_step >= step or self._rank.worker is not self
+
+    def _answer_force(self, step: int) -> None:
+        core, rank, verdict = self._core, self._rank, self._core.coordinator.verdict
+        if rank.worker is not self:
             return
-        self._core.changed()
+        is_safe = verdict.safe is not None and verdict.safe.step == step  # also a restored one
+        buffer = rank.find(Key(step, core.generation))
+        is_sealed = is_safe or (buffer is not None and not buffer.is_dropped)
+        self.send(messages.ForceAccepted(step=step, is_sealed=is_sealed))
+        if verdict.safe is not None:
+            core.progress.report_forced(verdict.safe, core.ranks.values())
+        if not is_sealed and rank.memory.granted is None:
+            self._services.loop.call(core.holds.give_way)
 
     def _died(self, _: int) -> None:
         self._services.loop.unwatch(self._pidfd)
         os.close(self._pidfd)
         self._pidfd = -1
-        self._channel.read_and_close(f"its process {self.pid} ended")
-        self.rank.memory.died(self)
+        self._channel.read_and_close(f"its process {self._pid} ended")
+        self._rank.memory.died(self)
 
     def _closed(self, _: VaultChannel, reason: str) -> None:
-        if self.rank.worker is self:
-            self.rank.memory.detach(dead=self._pidfd < 0)
-            self._services.log(f"rank {self.rank.rank}: worker {self.pid} disconnected ({reason})")
+        if self._rank.worker is self:
+            self._rank.memory.detach(dead=self._pidfd < 0)
+            self._services.log(f"rank {self._rank.rank}: worker {self._pid} disconnected ({reason})")
             self._core.changed()
-
-    def _reserve(self, message: messages.Reserve) -> None:
-        if self.rank.worker is self:
-            self._core.reserve(self.rank, message)

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from lmres.errors import RecordError
-from lmres.gemini.protocol.messages import MAX_MESSAGE_BYTES, VaultMessage, decode, encode
+from lmres.gemini.protocol.messages import MAX_MESSAGE_BYTES, ClientRefused, VaultMessage, decode, encode
 from lmres.gemini.wire.loop import EventLoop
 from lmres.system.framing import FrameReader, frame
 
@@ -127,6 +127,11 @@ class VaultChannel:
         self._reader.close()
         close_all(self.fds)
         self.on_close(self, reason)
+
+    def refuse(self, why: str) -> None:
+        """Tell a client that it is not served, or no longer, and close the channel."""
+        self.send(ClientRefused(why))
+        self.close(why)
 
     def read_and_close(self, reason: str) -> None:
         """Close the channel of a process that has ended, after the messages that it had sent."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import itertools
+import math
 import os
 import selectors
 import socket
@@ -37,8 +38,9 @@ class EventLoop:
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = itertools.count()
         self._calls: deque[Callable[[], None]] = deque()
+        self._conditions: list[Callable[[], None]] = []
         self._wake_read, self._wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        self._selector.register(self._wake_read, selectors.EVENT_READ, self._drain)
+        self._selector.register(self._wake_read, selectors.EVENT_READ, lambda _: os.read(self._wake_read, 4096))
         self._running = False
         self.attended_s = 0.0
         """Seconds in which this loop really ran. Time in which the process was stopped does not count."""
@@ -60,8 +62,20 @@ class EventLoop:
     def call(self, call: Callable[[], None]) -> None:
         """Run ``call`` in the loop soon. This is the only method for other threads."""
         self._calls.append(call)
-        with contextlib.suppress(BlockingIOError, OSError):
+        with contextlib.suppress(OSError):
             os.write(self._wake_write, b"\0")
+
+    def when(self, condition: Callable[[], bool], call: Callable[[], None], limit_s: float = math.inf) -> None:
+        """Call ``call`` as soon as the condition holds, or after ``limit_s``. Each round of the loop checks that."""
+        end_s = time.monotonic() + limit_s
+
+        def check() -> None:
+            if condition() or time.monotonic() >= end_s:
+                call()
+            else:
+                self._conditions.append(check)
+
+        check()
 
     def stop(self) -> None:
         self._running = False
@@ -79,52 +93,21 @@ class EventLoop:
                 self._run(heapq.heappop(self._timers)[2])
             for _ in range(len(self._calls)):
                 self._run(self._calls.popleft())
+            conditions, self._conditions = self._conditions, []
+            for check in conditions:
+                self._run(check)
 
     def _wait_s(self) -> float:
         if self._calls:
             return 0.0
-        if not self._timers:
-            return _MAX_WAIT_S
-        return min(_MAX_WAIT_S, max(0.0, self._timers[0][0] - time.monotonic()))
+        most_s = _POLL_S if self._conditions else _MAX_WAIT_S
+        return min(most_s, max(0.0, self._timers[0][0] - time.monotonic())) if self._timers else most_s
 
     def _run(self, call: Callable[[], object]) -> None:
         try:
             call()
         except Exception as error:
             self._problem(error)
-
-    def _drain(self, _: int) -> None:
-        with contextlib.suppress(BlockingIOError):
-            os.read(self._wake_read, 4096)
-
-
-class Conditions:
-    """Calls functions again and again, and whenever ``check`` is called, until each of them returns True."""
-
-    def __init__(self, loop: EventLoop) -> None:
-        self._loop = loop
-        self._open: list[Callable[[], bool]] = []
-        self._is_polling = False
-
-    def until(self, ready: Callable[[], bool]) -> None:
-        if not ready():
-            self._open.append(ready)
-            self._poll_soon()
-
-    def check(self) -> None:
-        """Something has changed: look now."""
-        conditions, self._open = self._open, []
-        self._open += [ready for ready in conditions if not ready()]
-        self._poll_soon()
-
-    def _poll_soon(self) -> None:
-        if self._open and not self._is_polling:
-            self._is_polling = True
-            self._loop.after(_POLL_S, self._poll)
-
-    def _poll(self) -> None:
-        self._is_polling = False
-        self.check()
 
 
 class Threads:

@@ -30,42 +30,30 @@ def connect(path: Path, timeout_s: float) -> socket.socket:
 
 
 def _connect(call: Callable[[socket.socket], None], timeout_s: float) -> socket.socket:
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
+    with socket.socket(socket.AF_UNIX) as sock:
         sock.settimeout(timeout_s)
         call(sock)
         if (uid := peer(sock)[1]) != os.geteuid():
             raise PermissionError(errno.EACCES, f"user {uid} listens there")
-    except BaseException:
-        sock.close()
-        raise
-    return sock
+        return sock.dup()
 
 
-def listen(path: Path, backlog: int = 128) -> socket.socket:
+def listen(path: Path) -> socket.socket:
     """Listen at this path, for processes of this user only. An old socket file is replaced. Raises OSError."""
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
+    with socket.socket(socket.AF_UNIX) as sock:
         path.unlink(missing_ok=True)
         _at(path, sock.bind)
         path.chmod(0o600)
-        sock.listen(backlog)
-    except BaseException:
-        sock.close()
-        raise
-    return sock
+        sock.listen()
+        return sock.dup()
 
 
-def listen_without_file(path: Path, backlog: int = 128) -> socket.socket:
+def listen_without_file(path: Path) -> socket.socket:
     """Listen at the second address of this path. The caller must check the user of each ``peer``. Raises OSError."""
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
+    with socket.socket(socket.AF_UNIX) as sock:
         sock.bind(_second_address(path))
-        sock.listen(backlog)
-    except BaseException:
-        sock.close()
-        raise
-    return sock
+        sock.listen()
+        return sock.dup()
 
 
 def _second_address(path: Path) -> bytes:

@@ -24,7 +24,7 @@ from lmres.gemini.client.agent import END_S, SOCKET_NAME, Vault
 from lmres.gemini.files.layout import run_folder, step_folder
 from lmres.gemini.protocol.inventory import Copy, Holdings, Key, topology_text
 from lmres.gemini.protocol.limits import write_limit_s
-from lmres.gemini.protocol.messages import Prepare
+from lmres.gemini.protocol.messages import Prepare, SaveSnapshots
 from lmres.gemini.protocol.pace import waiting_share
 from lmres.link.settings import ResumeSettings
 from lmres.rendezvous.agent.context import AgentContext
@@ -359,9 +359,8 @@ class VaultController:
             vault = self._supervisor.vault
             if vault is None:
                 raise VaultError("the vault is gone and its snapshots are lost")
-            vault.save(
-                order.step, order.origin, order.ranks, order.sharing, order.shared_by, is_finished=order.is_finished
-            )
+            key = Key(order.step, order.origin)
+            vault.save(SaveSnapshots(key, order.ranks, order.sharing, order.shared_by, order.is_finished))
         except LmresError as error:
             self._report_saved(str(error))
 

@@ -1,27 +1,32 @@
 from __future__ import annotations
 
 import itertools
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
-from lmres.gemini.protocol.buffer_table import TRANSITIONS, BufferState, BufferTable
+from lmres.gemini.memory import PartIndex
+from lmres.gemini.protocol import buffer_table
+from lmres.gemini.protocol.buffer_table import TRANSITIONS, Buffer, BufferState
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.vault.ranks import LocalRank
 
 FIRST, SECOND, THIRD = Key(1, 1), Key(2, 1), Key(3, 1)
 
 
-def table(*keys: Key | None) -> BufferTable:
-    """Return a table with these keys sealed."""
-    found = BufferTable()
-    for buffer, key in enumerate(keys):
+def table(*keys: Key | None) -> list[Buffer]:
+    """Return two buffers with these keys sealed."""
+    found = [Buffer(), Buffer()]
+    for buffer, key in zip(found, keys, strict=False):
         if key is not None:
-            found.put(buffer, key)
+            buffer.move(BufferState.SEALED, key)
     return found
 
 
-def grantable(found: BufferTable, *, safe: Key | None = None, aborted: tuple[Key, ...] = ()) -> int | None:
-    return found.grantable(GroupVerdict(safe=safe, aborted=aborted).reusable)
+def grantable(found: list[Buffer], *, safe: Key | None = None, aborted: tuple[Key, ...] = ()) -> int | None:
+    return buffer_table.grantable(found, GroupVerdict(safe=safe, aborted=aborted).reusable, (0, 1))
 
 
 GRANTS = {
@@ -44,62 +49,55 @@ def test_which_buffer_is_granted(keys: tuple[Key | None, ...], verdict: dict, bu
 
 def test_one_grant_at_a_time() -> None:
     found = table()
-    found.grant(0)
-    assert found.granted == 0
+    found[0].move(BufferState.GRANTED)
     assert grantable(found) is None
 
 
 def test_a_buffer_is_not_granted_while_its_digests_are_computed() -> None:
     found = table(None, FIRST)
-    found.grant(0)
-    found.fill(0, SECOND)
+    found[0].move(BufferState.GRANTED)
+    found[0].move(BufferState.FILLED, SECOND)
     assert grantable(found, safe=FIRST, aborted=(SECOND,)) is None
-    found.seal(0)
+    found[0].move(BufferState.SEALED, SECOND)
     assert grantable(found, safe=FIRST, aborted=(SECOND,)) == 0
 
 
 def test_the_buffer_of_a_dead_writer_is_empty() -> None:
     found = table(FIRST)
-    found.grant(1)
-    found.clear(1)
-    assert found.state(1) is BufferState.EMPTY
-    assert [key for _, key in found.sealed()] == [FIRST]
+    found[1].move(BufferState.GRANTED)
+    found[1].move(BufferState.EMPTY)
+    assert [buffer.key for buffer in found] == [FIRST, None]
+    assert grantable(found) == 1
 
 
 def test_a_pinned_buffer_is_not_granted() -> None:
     found = table(FIRST, SECOND)
-    found.pin(0)
+    found[0].pins += 1
     assert grantable(found, safe=SECOND) is None
-    found.unpin(0)
+    found[0].pins -= 1
     assert grantable(found, safe=SECOND) == 0
 
 
 def test_only_sealed_buffers_are_readable() -> None:
-    found = table(FIRST)
-    found.grant(1)
-    assert list(found.sealed()) == [(0, FIRST)]
-    found.fill(1, SECOND)
-    assert list(found.sealed()) == [(0, FIRST)]
-    assert found.newest == FIRST
-    assert found.find(SECOND) == 1
-    found.seal(1)
-    assert found.newest == SECOND
+    rank = LocalRank(0, SimpleNamespace(options=SimpleNamespace(anchors=False), contents=PartIndex()), on_sealed=print)
+    with closing(rank):
+        older, newer = rank.buffers
+        older.move(BufferState.SEALED, FIRST)
+        newer.move(BufferState.GRANTED)
+        assert rank.sealed_keys == [FIRST]
+        newer.move(BufferState.FILLED, SECOND)
+        assert rank.sealed_keys == [FIRST]
+        assert rank.find(SECOND) is newer
+        newer.move(BufferState.SEALED, SECOND)
+        assert rank.sealed_keys == [FIRST, SECOND]
 
 
 @pytest.mark.parametrize(("before", "after"), sorted(itertools.product(BufferState, repeat=2), key=str))
 def test_only_listed_transitions_are_possible(before: BufferState, after: BufferState) -> None:
-    found = BufferTable()
-    reach = {
-        BufferState.EMPTY: [],
-        BufferState.GRANTED: [lambda: found.grant(0)],
-        BufferState.FILLED: [lambda: found.grant(0), lambda: found.fill(0, FIRST)],
-        BufferState.SEALED: [lambda: found.put(0, FIRST)],
-    }[before]
-    for step in reach:
-        step()
+    found = Buffer(before)
     if (before, after) in TRANSITIONS:
-        found._move(0, after, FIRST)
-        assert found.state(0) is after
+        found.move(after, FIRST)
+        assert found.state is after
     else:
         with pytest.raises(AssertionError):
-            found._move(0, after, FIRST)
+            found.move(after, FIRST)

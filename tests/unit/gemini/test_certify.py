@@ -22,6 +22,10 @@ from tests.unit.gemini.reports import key
 PARTS = 3
 
 
+def taken(news: list) -> list:
+    return [news.pop(0) for _ in list(news)]
+
+
 class Group:
     """Nodes with one vault and one rank each. All ranks capture and report each step."""
 
@@ -78,10 +82,10 @@ class Group:
         return self.coordinator.safe
 
     def findings(self) -> list[ReplicaMismatch]:
-        return self.certifier.take_findings()
+        return taken(self.certifier.group.findings)
 
     def told(self) -> list[Covered]:
-        return self.certifier.take_coverage()
+        return taken(self.certifier.group.coverage)
 
 
 @pytest.fixture
@@ -293,7 +297,7 @@ def test_a_restored_anchor_is_trusted() -> None:
 def test_ranks_that_never_agreed_on_a_part_are_not_compared_in_it(group: Group) -> None:
     for step in (1, 2, 3):
         group.replayed(step, 0, differs={0: f"its own {step}"})
-    assert group.findings() == [] and group.certifier.anchor is None
+    assert group.findings() == [] and group.certifier.replays.anchor is None
     assert [t.alone for t in group.told() if t.check == "replay" and t.reason] == [(0,)], "reported once"
     group.replayed(4, 0, differs={0: "its own", 2: "wrong"})
     assert group.findings()[0].groups == ((1,), (2,)), "the other ranks are still compared"
@@ -370,7 +374,7 @@ def test_if_a_replay_still_differs_on_another_node_the_program_causes_it() -> No
     again = Group(base=Key(1, 0), **known)
     again.names[1] = "other"
     again.coordinator.members = frozenset(again.names)
-    again.certifier.set_members(again.coordinator.members)
+    again.certifier.group.members = again.coordinator.members
     again.replayed(2, 0, differs={1: "later"})
     assert again.findings() == [] and known["unlike"] == {"part 0"}
     again.replayed(3, 0, differs={1: "later"})
@@ -414,7 +418,7 @@ def test_different_kinds_of_machines_are_not_compared() -> None:
     group.step(1)
     said = {r: Replayed(step=2, part=0, parts=1, what=f"machine {r}", digest=str(r)) for r in range(2)}
     group.step(2, replay=said)
-    assert group.findings() == [] and group.certifier.anchor is None
+    assert group.findings() == [] and group.certifier.replays.anchor is None
 
 
 def test_a_part_that_no_rank_can_compute_counts_as_passed(group: Group) -> None:
@@ -485,9 +489,9 @@ def test_a_late_hub_learns_the_replicas_from_the_next_key() -> None:
         said = ((2, Replayed(step=step, part=0, parts=PARTS, what="part 0", digest="same")),)
         for rank in range(3):
             group.reports(rank, settled_step=4, replays=said if rank == 2 else (), room=True)
-    assert group.certifier.take_coverage() == [], "no rank is reported as not covered"
+    assert group.certifier.group.coverage == [], "no rank is reported as not covered"
     group.step(5)
-    assert group.certifier.take_coverage() == [Covered(check="state", ranks=(0, 1, 2), alone=())]
+    assert group.certifier.group.coverage == [Covered(check="state", ranks=(0, 1, 2), alone=())]
     group.replayed(6, 1, differs={2: "wrong"})
     (finding,) = group.findings()
     assert finding.trusted is None
@@ -600,20 +604,20 @@ def of_four_nodes() -> Certifier:
 def test_the_ranks_of_a_node_do_not_vouch_for_each_other(of_four_nodes: Certifier) -> None:
     for step in (1, 2):
         generated(of_four_nodes, step, 0, wrong=(6, 7))
-    assert of_four_nodes.replayed_share == 0 and of_four_nodes.take_findings() == []
-    assert [each.alone for each in of_four_nodes.take_coverage() if each.reason] == [(6, 7)]
+    assert of_four_nodes.replays.replayed_share == 0 and of_four_nodes.group.findings == []
+    assert [each.alone for each in of_four_nodes.group.coverage if each.reason] == [(6, 7)]
 
 
 def test_a_long_first_turn_is_compared_before_the_next_capture(of_four_nodes: Certifier) -> None:
     for part in range(24):
         generated(of_four_nodes, 1 + part, part)
     generated(of_four_nodes, 25, 0, wrong=(5,))
-    assert [finding.groups[1] for finding in of_four_nodes.take_findings()] == [(5,)]
+    assert [finding.groups[1] for finding in of_four_nodes.group.findings] == [(5,)]
 
 
 def test_nearly_all_is_not_rounded_to_all(of_four_nodes: Certifier) -> None:
     generated(of_four_nodes, 1, 0, share=0.99997)
-    assert of_four_nodes.replayed_share == 0.9999
+    assert of_four_nodes.replays.replayed_share == 0.9999
 
 
 def test_a_node_that_reports_its_first_turn_late_is_compared(of_four_nodes: Certifier) -> None:
@@ -622,4 +626,4 @@ def test_a_node_that_reports_its_first_turn_late_is_compared(of_four_nodes: Cert
         said = [(node, replace(one, step=1 + part, part=part, what=f"part {part}")) for part in range(8)]
         of_four_nodes.take(f"n{node}", ranks=[node], room=True, prints={}, replays=said)
         of_four_nodes.advanced(key(0))
-    assert of_four_nodes.replayed_share == 1
+    assert of_four_nodes.replays.replayed_share == 1

@@ -34,7 +34,7 @@ def test_a_failed_step_does_not_take_along_the_last_complete_one_that_the_vault_
         options=SimpleNamespace(retention=Retention(), run_id=RUN, durable_directory=str(tmp_path)),
         writing=SimpleNamespace(run=lambda work, done: done(work(), None)),
     )
-    persister = Persister(services, on_change=lambda: None)
+    persister = Persister(services)
     persister.assign(Assignment(generation=1, ranks=(0,), world_size=2, topology=TOPOLOGY), history=1)
 
     def note_steps_after_the_first() -> None:

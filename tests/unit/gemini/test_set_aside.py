@@ -35,10 +35,10 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
             loop=SimpleNamespace(call=calls.put, after=lambda _, then: timers.append(then)),
             options=SimpleNamespace(run_id="run", durable_directory=hung, retention=Retention()),
             contents=SimpleNamespace(reading=lambda _: nullcontext(SimpleNamespace(segment=segment))),
+            changed=lambda: None,
             emit=lambda _, fields: events.append(fields),
         )
-        unused = dict.fromkeys(("is_held", "round_s", "until"))
-        saver = Saver(services, KnownFiles(), copies=lambda: [copy_of(2), copy_of(3)], on_change=lambda: None, **unused)
+        saver = Saver(services, KnownFiles(), announcer=None, copies=lambda: [copy_of(2), copy_of(3)], round_s=None)
         saver.set_aside(order)
         timers[0]()
         calls.get(timeout=BOUND_S)()

@@ -23,7 +23,7 @@ from lmres.gemini.files.place import Url
 from lmres.system.storage_url import SERVICES, missing_back_end
 
 if TYPE_CHECKING:
-    from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
+    from fsspec.spec import AbstractFileSystem
 
 T = TypeVar("T")
 Fill = Callable[[memoryview], None]
@@ -72,29 +72,18 @@ class Client:
         self._service = SERVICES.get(root.scheme)
         self.is_flat = self._service is not None
         """An object store: it has no folders, and an object appears as a whole."""
+        self._is_azure = self._service is not None and self._service.extra == "azure"
         self._lock = threading.Lock()
         self._fs: AbstractFileSystem | None = None
         self._made_s = 0.0
 
     def options(self, configured: dict[str, object]) -> dict[str, object]:
         """Return the arguments for the back end. ``configured``: those in the user's configuration of fsspec."""
-        if self._service is not None and self._service.extra == "azure":
-            limits: dict[str, object] = {
-                "connection_timeout": 10,
-                "read_timeout": int(REQUEST_S),
-                "max_concurrency": _AZURE_BLOCKS,
-            }
-            return limits | configured
-        return {}
+        limits: dict[str, object] = {"connection_timeout": 10, "read_timeout": int(REQUEST_S)}
+        return {**limits, "max_concurrency": _AZURE_BLOCKS, **configured} if self._is_azure else {}
 
     def _key(self, url: Url) -> str:
         return str(url)[len(str(self.root)) + 1 :]
-
-    def _connected(self) -> AbstractFileSystem:
-        with self._lock:
-            if self._fs is None:
-                self._fs, self._made_s = within(REQUEST_S, self._connect), time.monotonic()
-            return self._fs
 
     def _connect(self) -> AbstractFileSystem:
         import fsspec
@@ -110,7 +99,10 @@ class Client:
         while True:
             fs = None
             try:
-                fs = self._connected()
+                with self._lock:
+                    if self._fs is None:
+                        self._fs, self._made_s = within(REQUEST_S, self._connect), time.monotonic()
+                    fs = self._fs
                 return call(fs)
             except ImportError as error:
                 missing = missing_back_end(str(url)) or f"{url.scheme}:// needs a package that is broken: {error}"
@@ -141,20 +133,17 @@ class Client:
         try:
             listed = self._call("ls", folder, detail=True)
         except FileNotFoundError:
-            self._check_bucket()
-            return {}
-        own = self.request(folder, lambda fs: fs._strip_protocol(str(folder))).strip("/")
-        names = ((info["name"].strip("/"), info) for info in listed)
-        return {name.rpartition("/")[2]: _entry(info) for name, info in names if name != own}
-
-    def _check_bucket(self) -> None:
-        if self.is_flat:
             try:
-                self._call("info", self.root)
+                if self.is_flat:
+                    self._call("info", self.root)
             except FileNotFoundError as error:
                 raise failure("no bucket", error, self.root) from None
             except PermissionError:
                 pass  # the right to use objects does not include the right to see their bucket
+            return {}
+        own = self.request(folder, lambda fs: fs._strip_protocol(str(folder))).strip("/")
+        names = ((info["name"].strip("/"), info) for info in listed)
+        return {name.rpartition("/")[2]: _entry(info) for name, info in names if name != own}
 
     def entry(self, url: Url) -> BucketEntry:
         return _entry(self._call("info", url))
@@ -184,7 +173,7 @@ class Client:
             result: T = self.request(url, lambda fs: within(within_s or limit_s(step), partial(call, fs)), tries=1)
             return result
 
-        step = size * (_AZURE_BLOCKS if self._service is not None and self._service.extra == "azure" else 1)
+        step = size * (_AZURE_BLOCKS if self._is_azure else 1)
         self._make_parent(url)
         file = once(lambda fs: fs.open(str(url), "wb", block_size=size))
         try:
@@ -194,16 +183,11 @@ class Client:
                 once(lambda _: file.write(memory[: length - start]))  # noqa: B023  (it is called at once)
             once(lambda _: file.close())
         except BaseException:
+            if self.is_flat:
+                file.closed = True  # or the garbage collector would complete the object with the bytes so far
             with contextlib.suppress(OSError):  # the first error is reported
-                once(lambda _: self._abandon(file), ABORT_S)
+                once(lambda _: file.discard() if self.is_flat else file.close(), ABORT_S)
             raise
-
-    def _abandon(self, file: AbstractBufferedFile) -> None:
-        if self.is_flat:
-            file.closed = True  # or the garbage collector would complete the object with the bytes so far
-            file.discard()
-        else:
-            file.close()
 
     def _make_parent(self, url: Url) -> None:
         if not self.is_flat:  # there it would create the bucket

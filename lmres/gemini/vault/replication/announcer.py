@@ -11,11 +11,15 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import partial
 
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import Copy, Key
 from lmres.gemini.protocol.messages import Assignment, VaultMessage, VaultPeer
+from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.links import VaultLink
 from lmres.gemini.vault.services import Services
 
@@ -26,42 +30,30 @@ _ANNOUNCE_AGAIN_S = 1.0
 _MAX_KEYS = 8
 
 
+@dataclass(slots=True)
 class _Holder:
-    """A vault that should hold copies of our snapshots."""
+    """A vault that should hold copies of our snapshots.
 
-    def __init__(self, link: VaultLink, since_s: float) -> None:
-        self.link = link
-        self.since_s = since_s  # since when it has been disconnected
-        self.excluded = ""  # why the vault does not wait for it
-        self.full = ""  # why it has no memory for copies
-        self.held: dict[int, set[Key]] = {}
-        self.never: dict[int, set[Key]] = {}
+    ``answers``: by rank and key, True if it holds the snapshot and False if it never will.
+    """
 
-    def has(self, rank: int, key: Key) -> bool:
-        return key in self.held.get(rank, ())
+    link: VaultLink
+    since_s: float  # since when it has been disconnected
+    excluded: str = ""  # why the vault does not wait for it
+    full: str = ""  # why it has no memory for copies
+    answers: defaultdict[int, dict[Key, bool]] = field(default_factory=lambda: defaultdict(dict))
+
+    def note(self, rank: int, key: Key, *, is_held: bool) -> None:
+        self.answers[rank] = dict(sorted({**self.answers[rank], key: is_held}.items())[-_MAX_KEYS:])
 
 
 class CopyAnnouncer:
-    """Has snapshots copied to other vaults.
+    """Has the snapshots of the local ``ranks`` copied to other vaults, which fetch them from ``parts_port``."""
 
-    ``sealed_copies``: returns the snapshots that are readable here. ``own_bytes``: returns the size of a rank's buffers
-    for its own part.
-    """
-
-    def __init__(
-        self,
-        services: Services,
-        *,
-        parts_port: int,
-        sealed_copies: Callable[[], list[Copy]],
-        own_bytes: Callable[[int], int],
-        on_change: Callable[[], None],
-    ) -> None:
+    def __init__(self, services: Services, ranks: Mapping[int, LocalRank], parts_port: int) -> None:
         self._services = services
+        self._ranks = ranks
         self._parts_port = parts_port
-        self._sealed_copies = sealed_copies
-        self._own_bytes = own_bytes
-        self._on_change = on_change
         self._holders: dict[VaultPeer, _Holder] = {}
         self._generation = 0
         self._reported: tuple[int, int] | None = None
@@ -70,20 +62,21 @@ class CopyAnnouncer:
     def assign(self, assignment: Assignment) -> None:
         new = assignment.generation != self._generation
         self._generation = assignment.generation
-        wanted = [peer for peer in assignment.peers if peer.node_id != self._services.options.node_id]
-        if not assignment.ranks:
-            wanted = []
+        wanted = [
+            peer for peer in assignment.peers if assignment.ranks and peer.node_id != self._services.options.node_id
+        ]
         for peer in [peer for peer in self._holders if peer not in wanted]:
             self._holders.pop(peer).link.close()
         for holder in self._holders.values():
             if new:  # a peer may have dropped copies at the change of generation, so it has to confirm them again
-                holder.held.clear()
-                holder.never.clear()
-                holder.full = ""
-                holder.since_s = self._services.loop.attended_s
+                holder.answers.clear()
+                holder.full, holder.since_s = "", self._services.loop.attended_s
         for peer in wanted:
             if peer not in self._holders:
-                self._holders[peer] = self._hold(peer)
+                # The link calls back from the loop only, when the holder is in place, and never after it is closed.
+                up, down, receive = partial(self._up, peer), partial(self._down, peer), partial(self._receive, peer)
+                link = VaultLink(self._services, peer, on_up=up, on_down=down, on_message=receive)
+                self._holders[peer] = _Holder(link, self._services.loop.attended_s)
         self._reported = None
         if self._holders:
             self._services.loop.after(OUT_OF_REACH_S + 0.05, self._check_peers)
@@ -92,46 +85,36 @@ class CopyAnnouncer:
     def announce(self, copy: Copy) -> None:
         """Announce a sealed snapshot to every peer that lacks it."""
         for holder in self._holders.values():
-            self._manifest(holder, copy)
+            if not holder.full and copy.key not in holder.answers[copy.rank]:
+                holder.link.send(self._message(copy))
 
     def announce_all(self) -> None:
-        for copy in self._sealed_copies():
-            self.announce(copy)
+        for rank in self._ranks.values():
+            for copy in rank.copies():
+                self.announce(copy)
 
     def announce_anew(self, key: Key) -> None:
         """Forget the answers about this key, since peers drop the copies of a key while it is dead."""
         for holder in self._holders.values():
-            for keys in (*holder.held.values(), *holder.never.values()):
-                keys.discard(key)
+            for answers in holder.answers.values():
+                answers.pop(key, None)
         self.announce_all()
 
     def withdrawn(self, copy: Copy) -> None:
         """Tell every peer that holds this snapshot that it must not be used."""
         for holder in self._holders.values():
-            if holder.has(copy.rank, copy.key):
+            if holder.answers[copy.rank].get(copy.key):
                 holder.link.send(self._message(copy))
 
     def verdict(self, rank: int, key: Key) -> bool | None:
         """Return True if every required vault holds the snapshot, False if one may still, None if one never will."""
-        counted = [holder for holder in self._holders.values() if not holder.excluded]
-        if any(key in holder.never.get(rank, ()) for holder in counted):
-            return None
-        return all(holder.has(rank, key) for holder in counted)
+        answers = [holder.answers[rank].get(key) for holder in self._holders.values() if not holder.excluded]
+        return None if False in answers else all(answers)
 
     def status(self) -> dict[str, object]:
         held, wanted = self._counts()
-        return {
-            "wanted": wanted,
-            "held": held,
-            "peers": {
-                peer.node_id: {
-                    "up": holder.link.up,
-                    "problem": holder.excluded,
-                    "held": {str(rank): list(max(keys)) for rank, keys in sorted(holder.held.items()) if keys},
-                }
-                for peer, holder in self._holders.items()
-            },
-        }
+        peers = {peer.node_id: {"up": each.link.up, "problem": each.excluded} for peer, each in self._holders.items()}
+        return {"wanted": wanted, "held": held, "peers": peers}
 
     def leave_group(self) -> None:
         """Disconnect from all peers until the next assignment."""
@@ -139,36 +122,18 @@ class CopyAnnouncer:
             holder.link.close()
         self._holders.clear()
 
-    # -- inside
-
     def _counts(self) -> tuple[int, int]:
         """Return how many copies of the state are held and how many are wanted, this vault's own included."""
         return 1 + sum(not holder.excluded for holder in self._holders.values()), 1 + len(self._holders)
 
-    def _hold(self, peer: VaultPeer) -> _Holder:
-        # The link calls back from the loop only, when the holder is in place.
-        link = VaultLink(
-            self._services,
-            peer,
-            on_up=lambda: self._up(peer),
-            on_down=lambda _: self._down(peer),
-            on_message=lambda message: self._receive(peer, message),
-        )
-        return _Holder(link, self._services.loop.attended_s)
-
-    def _manifest(self, holder: _Holder, copy: Copy) -> None:
-        key = copy.key
-        if holder.full or holder.has(copy.rank, key) or key in holder.never.get(copy.rank, ()):
-            return
-        holder.link.send(self._message(copy))
-
     def _message(self, copy: Copy) -> messages.Manifest:
+        need = self._ranks[copy.rank].memory.need if copy.rank in self._ranks else None
         return messages.Manifest(
             generation=self._generation,
             copy=copy,
             parts_address=self._services.options.address,
             parts_port=self._parts_port,
-            own_bytes=self._own_bytes(copy.rank),
+            own_bytes=0 if need is None else need.own,
         )
 
     def _announce_again(self) -> None:
@@ -176,41 +141,28 @@ class CopyAnnouncer:
         self._services.loop.after(_ANNOUNCE_AGAIN_S, self._announce_again)
 
     def _up(self, peer: VaultPeer) -> None:
-        holder = self._holders.get(peer)
-        if holder is None:
-            return
-        # The peer may be a new process that holds nothing.
-        holder.held.clear()
-        holder.never.clear()
-        for copy in self._sealed_copies():
-            self._manifest(holder, copy)
+        self._holders[peer].answers.clear()  # it may be a new process that holds nothing
+        self.announce_all()
         self._check_peers()
 
     def _down(self, peer: VaultPeer) -> None:
-        holder = self._holders.get(peer)
-        if holder is not None:
-            holder.since_s = self._services.loop.attended_s
-            self._services.loop.after(OUT_OF_REACH_S + 0.05, self._check_peers)
+        self._holders[peer].since_s = self._services.loop.attended_s
+        self._services.loop.after(OUT_OF_REACH_S + 0.05, self._check_peers)
 
     def _receive(self, peer: VaultPeer, message: VaultMessage) -> None:
-        holder = self._holders.get(peer)
-        if holder is None:
-            return
+        holder = self._holders[peer]
         match message:
             case messages.CopyHeld():
-                _note(holder.held, message)
+                holder.note(message.rank, message.key, is_held=True)
             case messages.CopyNotHeld(full=True):
                 holder.full = message.why
                 self._check_peers()
-            case messages.CopyNotHeld(final=True):
-                _note(holder.never, message)
-                self._log(peer, message, "will not hold a copy")
             case messages.CopyNotHeld():
-                self._log(peer, message, "has no copy yet, trying again")
-        self._on_change()
-
-    def _log(self, peer: VaultPeer, message: messages.CopyNotHeld, what: str) -> None:
-        self._services.log(f"{peer.node_id} {what} of rank {message.rank}, {message.key}: {message.why}")
+                if message.final:
+                    holder.note(message.rank, message.key, is_held=False)
+                what = "will not hold a copy" if message.final else "has no copy yet, trying again"
+                self._services.log(f"{peer.node_id} {what} of rank {message.rank}, {message.key}: {message.why}")
+        self._services.changed()
 
     def _check_peers(self) -> None:
         """Exclude peers that are away for too long, include those that are back, and report changes to the agent."""
@@ -227,9 +179,4 @@ class CopyAnnouncer:
         self._reported = held, wanted
         if any(not holder.link.up and not holder.excluded for holder in self._holders.values()):
             self._services.loop.after(0.5, self._check_peers)
-        self._on_change()
-
-
-def _note(keys: dict[int, set[Key]], message: messages.CopyHeld | messages.CopyNotHeld) -> None:
-    """Add the key, and forget all but the newest ones of this rank."""
-    keys[message.rank] = set(sorted({*keys.get(message.rank, ()), message.key})[-_MAX_KEYS:])
+        self._services.changed()

@@ -16,7 +16,6 @@ import msgspec
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Certifier
 from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
-from lmres.gemini.protocol.durable import FileOrders
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import Assignment, VaultMessage, VaultPeer
 from lmres.gemini.vault.replication.links import VaultLink
@@ -41,7 +40,8 @@ class CoordinatorLink:
         self._on_verdict = on_verdict
         self.verdict = GroupVerdict()
         self._generation = 0
-        self._local: Coordinator | None = None
+        self.local: Coordinator | None = None
+        """The coordinator of this generation, if it is in this vault."""
         self._link: VaultLink | None = None
         self._listeners: dict[VaultChannel, str] = {}
         self._early: dict[str, tuple[messages.Report, VaultChannel]] = {}
@@ -59,7 +59,7 @@ class CoordinatorLink:
 
     @property
     def connected(self) -> bool:
-        return self._local is not None or (self._link is not None and self._link.up)
+        return self.local is not None or (self._link is not None and self._link.up)
 
     def assign(self, assignment: Assignment, safe: Key | None, *, new: bool) -> None:
         """Become the coordinator, or connect to it. ``new``: the assignment begins a generation, from ``safe``."""
@@ -69,7 +69,7 @@ class CoordinatorLink:
             self._generation = assignment.generation
             self.verdict = GroupVerdict(number=-1, safe=safe)
             self._reported, self._sent_number = None, -1
-            self._local = None
+            self.local = None
             self._listeners.clear()
             if assignment.world_size != self._world_size:
                 self._world_size, self._certifier = assignment.world_size, None  # it knows ranks by their numbers
@@ -82,7 +82,7 @@ class CoordinatorLink:
         options = self._services.options
         members = frozenset(assignment.members or [options.node_id])
         self._disconnect()
-        if self._local is None:
+        if self.local is None:
             certifier = None
             if options.compare != "off":
                 base = None if assignment.late or assignment.is_resized else safe  # no vault has digests of it
@@ -95,7 +95,7 @@ class CoordinatorLink:
                     holds_back=options.compare == "hold",
                     learned=None if self._certifier is None else self._certifier.hand_on(),
                 )
-            self._local = Coordinator(
+            self.local = Coordinator(
                 members=members,
                 safe=safe,
                 durable_interval=options.durable_every,
@@ -103,23 +103,21 @@ class CoordinatorLink:
                 has_files=options.durable_directory is not None,
                 certifier=certifier,
             )
-        self._local.members = members
-        if self._local.certifier is not None:
-            self._local.certifier.set_members(members)
+        self.local.members = members
+        if self.local.certifier is not None:
+            self.local.certifier.group.members = members
         early, self._early = self._early, {}
         for message, channel in early.values():
             if not channel.closed:
                 self.receive_report(channel, message)
 
     def _follow(self, peer: VaultPeer) -> None:
-        self._local = None
+        self.local = None
         if self._link is not None and self._link.peer == peer:
             self._send_report()
             return
         self._disconnect()
-        self._link = VaultLink(
-            self._services, peer, on_up=self._welcomed, on_down=lambda _: None, on_message=self._receive_verdict
-        )
+        self._link = VaultLink(self._services, peer, on_up=self._welcomed, on_message=self._receive_verdict)
 
     def report(self, report: VaultReport) -> None:
         """Send the report to the coordinator if it has changed."""
@@ -130,23 +128,18 @@ class CoordinatorLink:
     def receive_report(self, channel: VaultChannel, message: messages.Report) -> None:
         """Handle the report of another vault. This vault is the coordinator, or will be soon."""
         node_id = message.report.node_id
-        if message.generation == self._generation and self._local is not None:
+        if message.generation == self._generation and self.local is not None:
             fresh = channel not in self._listeners
             self._listeners[channel] = node_id
-            self._collect(self._local, message.report, channel if fresh else None)
+            self._collect(self.local, message.report, channel if fresh else None)
         elif message.generation >= self._generation and len(self._early) < _MAX_EARLY:
             self._early[node_id] = (message, channel)
 
-    @property
-    def local(self) -> Coordinator | None:
-        """The coordinator of this generation, if it is in this vault."""
-        return self._local
-
     def hold(self, keys: frozenset[Key], steps: frozenset[int]) -> None:
         """Keep these keys in memory and these steps in files, in all vaults. This vault is the coordinator."""
-        assert self._local is not None
-        self._local.hold(keys, steps)
-        self._send_verdict(self._local.verdict(), to=())
+        assert self.local is not None
+        self.local.hold(keys, steps)
+        self._send_verdict(self.local.verdict(), to=())
 
     def forget(self, channel: VaultChannel) -> None:
         self._listeners.pop(channel, None)
@@ -154,10 +147,8 @@ class CoordinatorLink:
     def leave_group(self) -> None:
         """Stop reporting and deciding, since this vault has no agent. The next assignment ends that."""
         self._disconnect()
-        self._local = None
+        self.local = None
         self._listeners.clear()
-
-    # -- inside
 
     def _welcomed(self) -> None:
         """Start again, since the coordinator may be a new process. That counts from 0 and has no reports yet."""
@@ -173,8 +164,8 @@ class CoordinatorLink:
         report = self._reported
         if report is None:
             return
-        if self._local is not None:
-            self._collect(self._local, report, None)
+        if self.local is not None:
+            self._collect(self.local, report, None)
         elif self._link is not None:
             self._link.send(messages.Report(self._generation, report))
 
@@ -187,52 +178,49 @@ class CoordinatorLink:
             self._services.loop.after(_COLLECT_S, self._judge)
 
     def _judge(self) -> None:
-        collected, self._collected = [item for item in self._collected if item[0] is self._local], []
-        if self._local is not None and collected:
+        collected, self._collected = [item for item in self._collected if item[0] is self.local], []
+        if self.local is not None and collected:
             every_s = self._services.options.durable_every_s
             if every_s is not None and self._ordered_s is not None:
-                self._local.files.note_time(is_over=time.monotonic() - self._ordered_s >= every_s)
-            verdict = self._local.report(*(report for _, report, _ in collected))
+                self.local.files.note_time(is_over=time.monotonic() - self._ordered_s >= every_s)
+            verdict = self.local.report(*(report for _, report, _ in collected))
             self._send_verdict(verdict, to=[c for _, _, c in collected if c is not None and not c.closed])
 
-    def _report_findings(self, certifier: Certifier) -> None:
-        for finding in certifier.take_findings():
-            step, origin = finding.key
-            then = origin if finding.then is None else finding.then
-            fields = {**msgspec.to_builtins(finding), "step": step, "origin": origin, "then": then}
+    def _report_news(self, coordinator: Coordinator) -> None:
+        """Tell this vault's agent, for the whole group, what the checks have found and how the writes go."""
+        emit, certifier = self._services.emit, coordinator.certifier
+        while certifier is not None and certifier.group.findings:
+            found = certifier.group.findings.pop(0)
+            step, origin = found.key
+            then = origin if found.then is None else found.then
+            fields = {**msgspec.to_builtins(found), "step": step, "origin": origin, "then": then}
             self._services.log(f"replicas differ: {fields}")
-            self._services.emit("corruption", fields)
-        for covered in certifier.take_coverage():
-            self._services.emit("covered", msgspec.to_builtins(covered))
-
-    def _report_files(self, files: FileOrders) -> None:
-        """Tell this vault's agent, for the whole group, that writes fail or work again."""
-        for item in files.take_news():
+            emit("corruption", fields)
+        while certifier is not None and certifier.group.coverage:
+            emit("covered", msgspec.to_builtins(certifier.group.coverage.pop(0)))
+        while coordinator.files.news:
+            item = coordinator.files.news.pop(0)
             newest = "no step is" if item.in_files is None else f"step {item.in_files.step} is"
             if item.problem:
                 failed = f"checkpoints cannot be written ({item.node_id}: {item.problem})"
                 reason = f"{failed}. Training goes on, {newest} complete in files, and each later checkpoint is tried"
-                self._services.emit("problem", {"reason": reason})
+                emit("problem", {"reason": reason})
             else:
-                reason = (
-                    f"checkpoints are written again: {newest} complete in {self._services.options.durable_directory}"
-                )
-                self._services.emit("files_back", {"reason": reason})
+                directory = self._services.options.durable_directory
+                emit("files_back", {"reason": f"checkpoints are written again: {newest} complete in {directory}"})
+        while coordinator.not_kept:
+            emit("not_kept", {"step": coordinator.not_kept.pop(0)})
 
     def _send_verdict(self, verdict: GroupVerdict, to: Sequence[VaultChannel]) -> None:
         """Send a new verdict to all vaults. If it is not new, send it only to ``to``."""
-        if self._local is None or not self._local.has_heard_all:
+        if self.local is None or not self.local.has_heard_all:
             return
-        if self._local.certifier is not None:
-            self._report_findings(self._local.certifier)
-        self._report_files(self._local.files)
-        while self._local.not_kept:
-            self._services.emit("not_kept", {"step": self._local.not_kept.pop(0)})
+        self._report_news(self.local)
         is_new, self._sent_number = verdict.number != self._sent_number, verdict.number
         for channel in list(self._listeners) if is_new else to:
-            channel.send(messages.Verdict(self._generation, self._local.verdict_for(self._listeners.get(channel, ""))))
+            channel.send(messages.Verdict(self._generation, self.local.verdict_for(self._listeners.get(channel, ""))))
         if is_new:
-            self._apply(self._local.verdict_for(self._services.options.node_id))
+            self._apply(self.local.verdict_for(self._services.options.node_id))
 
     def _receive_verdict(self, message: VaultMessage) -> None:
         if isinstance(message, messages.Verdict) and message.generation == self._generation:

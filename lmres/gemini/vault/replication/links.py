@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 
 from lmres.gemini.protocol import messages
@@ -21,29 +22,23 @@ SILENCE_S = 2.0
 _CONNECT_S = 2.0
 
 
+@dataclass(eq=False)
 class VaultLink:
     """A connection to one vault. ``on_up`` is called after each handshake, ``on_down`` when the connection is lost."""
 
-    def __init__(
-        self,
-        services: Services,
-        peer: VaultPeer,
-        *,
-        on_up: Callable[[], None],
-        on_down: Callable[[str], None],
-        on_message: Callable[[VaultMessage], None],
-    ) -> None:
-        self.peer = peer
-        self.up = False
-        self.reason = "no connection yet"
-        self._services = services
-        self._on_up = on_up
-        self._on_down = on_down
-        self._on_message = on_message
-        self._channel: VaultChannel | None = None
-        self._closed = False
-        self._heard_s = 0.0
-        self._last_reason = ""
+    services: Services
+    peer: VaultPeer
+    _: KW_ONLY
+    on_up: Callable[[], None]
+    on_message: Callable[[VaultMessage], None]
+    on_down: Callable[[], None] = lambda: None
+    up: bool = False
+    reason: str = "no connection yet"
+    _channel: VaultChannel | None = None
+    _closed: bool = False
+    _heard_s: float = 0.0
+
+    def __post_init__(self) -> None:
         self._connect()
 
     def send(self, message: VaultMessage) -> None:
@@ -56,24 +51,18 @@ class VaultLink:
         if self._channel is not None:
             self._channel.close("it is no longer needed")
 
-    # -- connecting
-
     def _connect(self) -> None:
         if not self._closed:
-            self._services.connecting.run(self._open, self._connected)
+            self.services.connecting.run(self._open, self._connected)
 
     def _open(self) -> socket.socket:
         """Connect, in a thread. Raises OSError."""
-        sock = socket.create_connection((self.peer.address, self.peer.port), _CONNECT_S)
-        try:
+        with socket.create_connection((self.peer.address, self.peer.port), _CONNECT_S) as sock:
             if sock.getsockname() == sock.getpeername():
                 raise ConnectionRefusedError("no vault listens there")  # the socket has met itself on a free local port
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            shake_hands(sock, VAULT, self._services.secret)
-        except OSError:
-            sock.close()
-            raise
-        return sock
+            shake_hands(sock, VAULT, self.services.secret)
+            return sock.dup()
 
     def _connected(self, sock: socket.socket | None, error: Exception | None) -> None:
         if sock is None:
@@ -82,57 +71,47 @@ class VaultLink:
         if self._closed:
             sock.close()
             return
-        self._heard_s = self._services.loop.attended_s
-        self._channel = VaultChannel(self._services.loop, sock, on_message=self._receive, on_close=self._lost)
-        options = self._services.options
+        self._heard_s = self.services.loop.attended_s
+        self._channel = VaultChannel(
+            self.services.loop, sock, on_message=self._receive, on_close=lambda _, why: self._failed(why)
+        )
+        options = self.services.options
         self._channel.send(messages.VaultHello(run_id=options.run_id, node_id=options.node_id))
-        self._services.loop.after(PING_S, partial(self._ping, self._channel))
-
-    # -- connected
+        self.services.loop.after(PING_S, partial(self._ping, self._channel))
 
     def _receive(self, channel: VaultChannel, message: VaultMessage) -> None:
-        self._heard_s = self._services.loop.attended_s
+        self._heard_s = self.services.loop.attended_s
         match message:
+            case messages.VaultWelcome() if message.node_id != self.peer.node_id:
+                channel.close(f"{message.node_id} answered instead")
             case messages.VaultWelcome():
-                if message.node_id != self.peer.node_id:
-                    channel.close(f"{message.node_id} answered instead")
-                    return
-                self.up = True
-                self.reason = ""
-                self._last_reason = ""
-                self._on_up()
+                self.up, self.reason = True, ""
+                self.on_up()
             case messages.ClientRefused():
                 channel.close(message.why)
             case messages.Pong():
                 pass
             case _:
-                self._on_message(message)
+                self.on_message(message)
 
     def _ping(self, channel: VaultChannel) -> None:
         if channel.closed:
             return
-        silent_s = self._services.loop.attended_s - self._heard_s
+        silent_s = self.services.loop.attended_s - self._heard_s
         if silent_s > SILENCE_S:
             channel.close(f"no message for {silent_s:.1f} s")
             return
         channel.send(messages.Ping())
-        self._services.loop.after(PING_S, partial(self._ping, channel))
-
-    def _lost(self, channel: VaultChannel, reason: str) -> None:
-        if channel is not self._channel:
-            return
-        self._channel = None
-        self._failed(reason)
+        self.services.loop.after(PING_S, partial(self._ping, channel))
 
     def _failed(self, reason: str) -> None:
         was_up, self.up = self.up, False
-        self.reason = reason
+        before, self.reason, self._channel = self.reason, reason, None
         if self._closed:
             return
-        if reason != self._last_reason:
-            self._last_reason = reason
+        if reason != before:
             peer = self.peer
-            self._services.log(f"no connection to {peer.node_id} at {peer.address}:{peer.port}: {reason}. Trying again")
+            self.services.log(f"no connection to {peer.node_id} at {peer.address}:{peer.port}: {reason}. Trying again")
         if was_up:
-            self._on_down(reason)
-        self._services.loop.after(RETRY_S, self._connect)
+            self.on_down()
+        self.services.loop.after(RETRY_S, self._connect)

@@ -1,4 +1,4 @@
-"""Find out which vaults have which parts. All vaults are asked at once, over their control ports."""
+"""Ask vaults over their control ports, and find out which of them have which parts."""
 
 from __future__ import annotations
 
@@ -6,53 +6,81 @@ import socket
 import threading
 from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import closing
 from dataclasses import dataclass
-from typing import TypeAlias
+from functools import partial
+from typing import TypeVar
 
-from lmres.errors import RecordError
+from lmres.errors import RecordError, VaultAway
 from lmres.gemini.protocol import messages
-from lmres.gemini.wire.channel import MessageReader, pack
+from lmres.gemini.protocol.messages import VaultPeer
+from lmres.gemini.wire.channel import pack, read_message
 from lmres.system.auth import Secret
 from lmres.system.handshake import VAULT, shake_hands
 
 ASK_S = 3.0
+_Answer = TypeVar("_Answer")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+class VaultVisit:
+    """A reader's connection to the control port of a vault. All methods raise VaultAway."""
+
+    def __init__(self, peer: VaultPeer, *, run_id: str, secret: Secret | None, timeout_s: float) -> None:
+        self._name = f"the vault of {peer.node_id} at {peer.address}:{peer.port}"
+        try:
+            self._sock = socket.create_connection((peer.address, peer.port), timeout=timeout_s)
+        except OSError as error:
+            raise VaultAway(f"{self._name} can not be reached ({error})") from error
+        try:
+            shake_hands(self._sock, VAULT, secret, timeout_s=timeout_s)
+            welcome = self.ask(messages.VaultHello(run_id=run_id, node_id=""), messages.VaultWelcome)
+        except OSError as error:
+            self.close()
+            raise VaultAway(f"{self._name} does not accept the connection ({error})") from error
+        except VaultAway:
+            self.close()
+            raise
+        self.parts_port = welcome.parts_port
+
+    def ask(self, message: messages.VaultMessage, expected: type[_Answer]) -> _Answer:
+        try:
+            self._sock.sendall(pack(message))
+            answer = read_message(self._sock.recv, messages.MAX_MESSAGE_BYTES)
+        except (OSError, RecordError) as error:
+            raise VaultAway(f"{self._name} does not answer ({error})") from error
+        if not isinstance(answer, expected):
+            why = answer.why if isinstance(answer, messages.ClientRefused) else f"it sent {answer!r:.100}"
+            raise VaultAway(f"{self._name} refuses: {why}")
+        return answer
+
+    def close(self) -> None:
+        self._sock.close()
+
+
+@dataclass(frozen=True, slots=True)
 class PartHolder:
     """A vault that has a part. ``port``: where parts are fetched. ``ranks``: whose snapshots there contain the part."""
 
-    node_id: str
-    address: str
+    peer: VaultPeer
     port: int
     ranks: tuple[int, ...]
 
 
-_Reply: TypeAlias = list[tuple[str, PartHolder]]
-
-
 class PartLocator:
-    """Asks the vaults when it is first needed, and waits at most ``ASK_S`` for their answers. Any thread."""
+    """Asks all vaults at once when it is first needed, and waits at most ``ASK_S`` for them. Any thread."""
 
     def __init__(
-        self,
-        sources: Iterable[messages.VaultPeer],
-        digests: Iterable[str],
-        *,
-        run_id: str,
-        node_id: str,
-        secret: Secret | None = None,
+        self, sources: Iterable[VaultPeer], digests: Iterable[str], *, run_id: str, secret: Secret | None
     ) -> None:
-        self._secret = secret
-        self._digests = sorted(set(digests))
-        self._hello = messages.VaultHello(run_id=run_id, node_id=node_id)
+        self._visit = partial(VaultVisit, run_id=run_id, secret=secret, timeout_s=ASK_S)
+        self._question = messages.WhoHas(sorted(set(digests)))
         self._lock = threading.Lock()
         self.rounds = 0
         """How often the vaults were asked."""
-        self.silent = tuple(source for source in sources if source.node_id != node_id)
+        self.silent = tuple(sources)
         """The vaults that did not answer. They may be stopped or cut off, and may have a missing part."""
         self._found: dict[str, list[PartHolder]] = {}
-        self._problems: dict[messages.VaultPeer, str] = {}
+        self._problems: dict[VaultPeer, str] = {}
 
     def holders(self, digest: str) -> list[PartHolder]:
         self.ask(0)
@@ -75,37 +103,19 @@ class PartLocator:
             self.silent = tuple(peer for peer, answer in asked.items() if not self._take_answer(peer, answer))
             self.rounds += 1
 
-    def _take_answer(self, peer: messages.VaultPeer, answer: Future[_Reply]) -> bool:
+    def _take_answer(self, peer: VaultPeer, answer: Future[dict[str, PartHolder]]) -> bool:
         """Store an answer. Return whether it settles what this vault has."""
         error = answer.exception() if answer.done() else TimeoutError(f"no answer in {ASK_S:g} s")
         if error is not None:
+            error = error.__cause__ if isinstance(error, VaultAway) and error.__cause__ else error
             self._problems[peer] = str(error)
             return not isinstance(error, OSError) or isinstance(error, ConnectionError)
         self._problems.pop(peer, None)
-        for digest, holder in answer.result():
+        for digest, holder in answer.result().items():
             self._found.setdefault(digest, []).append(holder)
         return True
 
-    def _ask(self, peer: messages.VaultPeer) -> _Reply:
-        """Raises OSError or RecordError."""
-        with socket.create_connection((peer.address, peer.port), timeout=ASK_S) as sock:
-            shake_hands(sock, VAULT, self._secret, timeout_s=ASK_S)
-            sock.sendall(pack(self._hello) + pack(messages.WhoHas(self._digests)))
-            reader = MessageReader(sock)
-            welcome, holders = self._next(reader), self._next(reader)
-        if not isinstance(welcome, messages.VaultWelcome) or not isinstance(holders, messages.Holders):
-            raise RecordError(f"it sent {welcome!r:.100} and {holders!r:.100} instead of what it has")
-        port = welcome.parts_port
-        return [
-            (digest, PartHolder(node_id=peer.node_id, address=peer.address, port=port, ranks=ranks))
-            for digest, ranks in holders.ranks.items()
-        ]
-
-    @staticmethod
-    def _next(reader: MessageReader) -> messages.VaultMessage:
-        found = reader.read()
-        if found is None:
-            raise RecordError("the connection ended before an answer")
-        if isinstance(found[0], messages.ClientRefused):
-            raise RecordError(found[0].why)
-        return found[0]
+    def _ask(self, peer: VaultPeer) -> dict[str, PartHolder]:
+        with closing(self._visit(peer)) as visit:
+            found = visit.ask(self._question, messages.Holders).ranks
+        return {digest: PartHolder(peer, visit.parts_port, ranks) for digest, ranks in found.items()}

@@ -67,39 +67,36 @@ class _Offer:
         self.channel.send(messages.CopyNotHeld(rank=self.copy.rank, key=self.copy.key, why=why, final=final, full=full))
 
 
+@dataclass(slots=True, eq=False)
 class _HeldRank:
-    """The copies of one rank of another vault."""
+    """The copies of one rank of another vault. ``generation``: in which its owner has last announced a snapshot."""
 
-    def __init__(self, rank: int) -> None:
-        self.rank = rank
-        self.records: list[_Record] = []
-        self.offers: dict[Key, _Offer] = {}  # the oldest first
-        self.pulling = False
-        self.generation = 0  # in which its owner has last announced a snapshot
+    rank: int
+    records: list[_Record] = field(default_factory=list)
+    offers: dict[Key, _Offer] = field(default_factory=dict)  # the oldest first
+    pulling: bool = False
+    generation: int = 0
 
 
 class CopyReceiver:
     """All copies for other vaults.
 
     ``local_parts``: returns the shared parts of the local ranks at a key, None until all have sealed it. ``on_need``:
-    asks for a call of ``needs`` and ``fit``.
+    asks for a call of ``buffers.needs`` and ``fit``.
     """
 
     def __init__(
         self,
         services: Services,
-        *,
         local_parts: Callable[[Key], Collection[StatePart] | None],
         on_need: Callable[[], None],
-        on_change: Callable[[], None],
     ) -> None:
         self._services = services
         self._local_parts = local_parts
         self._on_need = on_need
-        self._buffers = CopyBuffers(services.memory)
+        self.buffers = CopyBuffers(services.memory)
         self._is_budgeted = False
         self._is_starved = False  # a copy waits for a buffer
-        self._on_change = on_change
         self._held: dict[tuple[int, int], _HeldRank] = {}  # by the size of its group, and its number
         self._pullers: dict[tuple[str, int], Puller] = {}
         self._in_flight: set[str] = set()
@@ -132,104 +129,76 @@ class CopyReceiver:
         """Return whether a copy is not needed any more. With two buffers, older keys are not kept for replay."""
         safe = self._verdict.safe
         is_old = safe is not None and key < safe
-        return self._verdict.reusable(key) or (is_old and 0 < self._buffers.count < BUFFERS_WITH_ANCHORS)
+        return self._verdict.reusable(key) or (is_old and 0 < self.buffers.count < BUFFERS_WITH_ANCHORS)
 
     def assign(self, assignment: Assignment) -> None:
         if assignment.generation != self._generation:
             self._generation = assignment.generation
             self._verdict = GroupVerdict()
             self.has_new_key = self._is_starved = False
-            self._buffers.begin()
-            for puller in self._pullers.values():
-                puller.close()  # snapshots of the old generation are no longer needed
-            self._pullers.clear()
+            self.buffers.begin()
+            self.close()  # snapshots of the old generation are no longer needed
             for held in self._held.values():
                 offers = held.offers.items()
                 held.offers = {key: offer for key, offer in offers if offer.manifest.generation >= self._generation}
-        self._advance_all()
+        self.advance_all()
 
     def advance(self, verdict: GroupVerdict) -> None:
         """Apply a verdict of the coordinator: drop old copies, and fetch those that were waiting for a buffer."""
         if verdict is not self._verdict:
             self._verdict = verdict
             for name, held in list(self._held.items()):
-                self._drop_reusable(held)
+                self._drop_where(held, self._is_past)
                 if held.generation < self._generation and not (held.records or held.offers or held.pulling):
                     del self._held[name]
-        self._advance_all()
-
-    def on_new_part(self) -> None:
-        """Continue with copies that may have waited for a part that was sealed here."""
-        self._advance_all()
+        self.advance_all()
 
     def drop_except(self, keep: Callable[[Key], bool]) -> None:
         for name, held in list(self._held.items()):
-            for record in [record for record in held.records if not keep(record.copy.key)]:
-                self._drop(held, record)
+            self._drop_where(held, lambda key: not keep(key))
             if not (held.records or held.offers or held.pulling):
                 del self._held[name]
 
     # -- memory
 
-    def needs(self, after: int) -> tuple[int, ...]:
-        """See ``CopyBuffers.needs``."""
-        return self._buffers.needs(after)
-
     def fit(self, found: MemoryBudget, why: str, *, trim: bool) -> list[Wish]:
         """See ``CopyBuffers.fit``."""
-        wishes = self._buffers.fit(found, why, apart=self._former_buffers(), trim=trim, is_starved=self._is_starved)
+        wishes = self.buffers.fit(found, why, apart=self._former_buffers(), trim=trim, is_starved=self._is_starved)
         if not self._is_budgeted:
             self._is_budgeted = True
-            self._services.loop.call(self._advance_all)
+            self._services.loop.call(self.advance_all)
         return wishes
-
-    @property
-    def is_tidy(self) -> bool:
-        return self._buffers.is_tidy
 
     def free_spare(self) -> None:
         """Free the buffers that hold no copy and that the budget does not give."""
-        self._buffers.free_unwanted(self._former_buffers())
-
-    def hand_over(self) -> list[Segment]:
-        """See ``CopyBuffers.hand_over``."""
-        return self._buffers.hand_over()
+        self.buffers.free_unwanted(self._former_buffers())
 
     def drop_former(self, ranks: Collection[int] | None) -> None:
         """Drop the copies of these ranks (None: of any), if they are left over from an earlier generation."""
         for held in self._held.values():
             if held.generation < self._generation and (ranks is None or held.rank in ranks):
-                for record in list(held.records):
-                    self._drop(held, record)
+                self._drop_where(held, lambda _: True)
 
     def _former_buffers(self) -> list[Segment]:
         former = (held for held in self._held.values() if held.generation < self._generation)
         return [segment for held in former for record in held.records for segment in record.segments.values()]
 
-    # -- what is held
+    def _records(self) -> list[_Record]:
+        return [record for held in self._held.values() for record in held.records]
 
     def copies(self) -> list[Copy]:
-        found = []
-        for held in self._held.values():
-            for record in held.records:
-                copy = record.copy
-                has = tuple(name for name in PART_NAMES if self._services.contents.has(copy.part(name)))
-                found.append(replace(copy, has=has))
-        return found
-
-    def status(self) -> list[dict[str, object]]:
-        return [
-            {"rank": copy.rank, "step": copy.step, "origin": copy.origin, "has": list(copy.has)}
-            for copy in self.copies()
-        ]
+        has, copies = self._services.contents.has, [record.copy for record in self._records()]
+        return [replace(copy, has=tuple(name for name, part in copy.parts() if has(part))) for copy in copies]
 
     def close(self) -> None:
-        for puller in self._pullers.values():
-            puller.close()
+        """End all pulls."""
+        while self._pullers:
+            self._pullers.popitem()[1].close()
 
     # -- fetching
 
-    def _advance_all(self) -> None:
+    def advance_all(self) -> None:
+        """Continue with the copies that wait, for example for a part that is sealed here now."""
         was_starved, self._is_starved = self._is_starved, False
         for held in list(self._held.values()):
             self._advance_rank(held, was_starved=was_starved)
@@ -238,16 +207,16 @@ class CopyReceiver:
         """Fetch an announced snapshot of this rank, unless it has to wait for something."""
         if held.pulling or not held.offers:
             return
-        self._drop_reusable(held)
+        self._drop_where(held, self._is_past)
         ready = [offer for offer in list(held.offers.values()) if self._is_ready(held, offer)]
-        if not ready or not self._is_budgeted or len(held.records) >= self._buffers.count:
+        if not ready or not self._is_budgeted or len(held.records) >= self.buffers.count:
             return
         offer, copy = ready[0], ready[0].copy
         lacking = [name for name in PART_NAMES if not self._services.contents.has(copy.part(name))]
         digests = {copy.part(name).digest for name in lacking}
         if digests & self._in_flight:
             return
-        segments = self._buffers.take(held.rank, lacking)
+        segments = self.buffers.take(held.rank, lacking)
         if segments is None and self._drop_refused():
             self._advance_rank(held, was_starved=was_starved)
             return
@@ -259,18 +228,18 @@ class CopyReceiver:
         del held.offers[copy.key]
         held.pulling = True
         self._in_flight |= digests
-        record = _Record(copy, segments)
-        self._services.pulling.run(
-            partial(self._pull, self._puller(offer), record),
-            partial(self._pulled, held, offer, record, digests),
-        )
+        record, owner = _Record(copy, segments), (offer.manifest.parts_address, offer.manifest.parts_port)
+        if owner not in self._pullers:
+            self._pullers[owner] = Puller(*owner, run_id=self._services.options.run_id, secret=self._services.secret)
+        pull = partial(self._pull, self._pullers[owner], record)
+        self._services.pulling.run(pull, partial(self._pulled, held, offer, record, digests))
 
     def _is_ready(self, held: _HeldRank, offer: _Offer) -> bool:
         """Return whether this offer is to be fetched now. Drop one that is out of date or can be answered at once."""
         manifest, copy = offer.manifest, offer.copy
         if manifest.generation > self._generation:
             return False  # this vault will enter that generation in a moment
-        why = self._buffers.refused.get((manifest.parts_address, manifest.parts_port))
+        why = self.buffers.refused.get((manifest.parts_address, manifest.parts_port))
         if any((r.copy.key, r.copy.shared, r.copy.own) == (copy.key, copy.shared, copy.own) for r in held.records):
             offer.answer_held()
         elif why is not None:
@@ -285,58 +254,39 @@ class CopyReceiver:
         local = self._local_parts(offer.copy.key)
         if local is not None:
             offer.is_noted = True
-            if self._buffers.note(offer.manifest, lacks_shared=offer.copy.shared not in local):
+            if self.buffers.note(offer.manifest, lacks_shared=offer.copy.shared not in local):
                 self._is_budgeted = False
                 self._on_need()
         return offer.is_noted
 
     def verified(self, keys: Collection[Key]) -> None:
         """Mark the copies of these keys as verified by the group."""
-        for held in self._held.values():
-            for record in held.records:
-                if record.copy.key in keys:
-                    record.copy = replace(record.copy, trust="verified")
+        for record in self._records():
+            if record.copy.key in keys:
+                record.copy = replace(record.copy, trust="verified")
 
-    def _pull(self, puller: Puller, record: _Record) -> int:
-        """Fetch the missing parts, in a thread. Return the bytes that came over the network."""
-        copy = record.copy
-        received = 0
+    def _pull(self, puller: Puller, record: _Record) -> None:
+        """Fetch the missing parts, in a thread."""
         for name, segment in record.segments.items():
-            part = copy.part(name)
-            if part.length:
-                began_s = time.monotonic()
-                with segment.view(0, part.length) as view:
-                    puller.pull(part, view)
-                if part.length >= _TIMED_BYTES:
-                    self.bytes_per_s = round(part.length / (time.monotonic() - began_s))
-                received += part.length
-        return received
-
-    def _puller(self, offer: _Offer) -> Puller:
-        where = (offer.manifest.parts_address, offer.manifest.parts_port)
-        if where not in self._pullers:
-            self._pullers[where] = Puller(*where, run_id=self._services.options.run_id, secret=self._services.secret)
-        return self._pullers[where]
+            part, began_s = record.copy.part(name), time.monotonic()
+            with segment.view(0, part.length) as view:
+                puller.pull(part, view)
+            if part.length >= _TIMED_BYTES:
+                self.bytes_per_s = round(part.length / (time.monotonic() - began_s))
 
     def _pulled(
-        self,
-        held: _HeldRank,
-        offer: _Offer,
-        record: _Record,
-        digests: set[str],
-        received: int | None,
-        error: Exception | None,
+        self, held: _HeldRank, offer: _Offer, record: _Record, digests: set[str], _: None, error: Exception | None
     ) -> None:
         held.pulling = False
         self._in_flight -= digests
         copy = record.copy
         stale = offer.manifest.generation != self._generation
-        if received is None or stale:
-            self._buffers.put(record.segments.values())
+        if error is not None or stale:
+            self.buffers.put(record.segments.values())
             if not stale:
                 offer.answer_not_held(str(error) if isinstance(error, VaultError) else repr(error))
         else:
-            self.pulled_bytes += received
+            self.pulled_bytes += sum(copy.part(name).length for name in record.segments)
             contents = self._services.contents
             record.places = [contents.add(copy.part(name), seg, copy.rank) for name, seg in record.segments.items()]
             held.records.append(record)
@@ -346,15 +296,9 @@ class CopyReceiver:
             else:
                 self._drop(held, record)
                 offer.answer_not_held("one part was overwritten while the others were fetched")
-        self._drop_reusable(held)
-        self._advance_all()
-        self._on_change()
-
-    def _drop_reusable(self, held: _HeldRank) -> None:
-        """Drop the copies that are no longer needed, because the group has a newer safe key."""
-        for record in list(held.records):
-            if self._is_past(record.copy.key):
-                self._drop(held, record)
+        self._drop_where(held, self._is_past)
+        self.advance_all()
+        self._services.changed()
 
     def _drop_refused(self) -> bool:
         """Drop the copies of owners that have lost their place in the budget. Return whether there were any.
@@ -362,33 +306,25 @@ class CopyReceiver:
         Their buffers belong to other owners now, and without these no newer key could become safe.
         """
         current = (held for held in self._held.values() if held.generation >= self._generation)
-        refused = [held for held in current if held.records and self._buffers.is_refused(held.rank)]
+        refused = [held for held in current if held.records and self.buffers.is_refused(held.rank)]
         for held in refused:
-            for record in list(held.records):
-                self._drop(held, record)
+            self._drop_where(held, lambda _: True)
         return bool(refused)
+
+    def _drop_where(self, held: _HeldRank, is_unwanted: Callable[[Key], bool]) -> None:
+        for record in [record for record in held.records if is_unwanted(record.copy.key)]:
+            self._drop(held, record)
 
     def _drop(self, held: _HeldRank, record: _Record) -> None:
         """Drop a copy. A part that another copy needs too is handed to that copy."""
         held.records.remove(record)
-        contents, free = self._services.contents, []
+        contents = self._services.contents
         for name, segment in record.segments.items():
-            heir = self._heir(record.copy.part(name))
-            if heir is None:
-                free.append(segment)
-                continue
-            other, its_name = heir
-            other.segments[its_name] = segment
-            other.places.append(contents.add(other.copy.part(its_name), segment, other.copy.rank))
-        for place in record.places:
-            contents.remove(place)
-        self._buffers.put(free)
-
-    def _heir(self, part: StatePart) -> tuple[_Record, str] | None:
-        """Return a copy that needs this part and has no memory of its own for it."""
-        for held in self._held.values():
-            for record in held.records:
-                for name in PART_NAMES:
-                    if record.copy.part(name) == part and name not in record.segments:
-                        return record, name
-        return None
+            part = record.copy.part(name)
+            heirs = (each for each in self._records() if each.copy.part(name) == part and name not in each.segments)
+            if (heir := next(heirs, None)) is None:
+                self.buffers.put([segment])
+            else:
+                heir.segments[name] = segment
+                heir.places.append(contents.add(part, segment, heir.copy.rank))
+        contents.remove(record.places)

@@ -21,7 +21,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from contextlib import AbstractContextManager
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 
 import xxhash
@@ -44,8 +45,8 @@ _BACKOFF_S = 0.05
 _MAX_BACKOFF_S = 1.0
 
 
-class ConnectionLost(Exception):
-    """This connection is no longer usable, but a new one may be. It is never raised outside this module."""
+class _NotConnected(OSError):
+    pass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,17 +74,18 @@ class _Chunk:
     base: int
 
 
-class Puller:
+@dataclass(eq=False)
+class Puller(AbstractContextManager["Puller"]):
     """Fetches parts from one vault and reuses its connections. Any number of threads may pull at once."""
 
-    def __init__(
-        self, address: str, port: int, *, run_id: str, secret: Secret | None = None, limits: PullLimits | None = None
-    ) -> None:
-        self._address = address
-        self._port = port
-        self._run_id = run_id
-        self._secret = secret
-        self._limits = limits or PullLimits()
+    address: str
+    port: int
+    _: KW_ONLY
+    run_id: str
+    secret: Secret | None = None
+    limits: PullLimits = PullLimits()
+
+    def __post_init__(self) -> None:
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
         self._idle: list[socket.socket] = []
@@ -126,10 +128,7 @@ class Puller:
             self._idle.clear()
 
     def __str__(self) -> str:
-        return f"{self._address}:{self._port}"
-
-    def __enter__(self) -> Puller:
-        return self
+        return f"{self.address}:{self.port}"
 
     def __exit__(self, *_: object) -> None:
         self.close()
@@ -148,19 +147,18 @@ class Puller:
 
     def _fetch(self, part: StatePart, into: memoryview, chunk: _Chunk) -> _Chunk:
         """Fetch a chunk, over several connections if one is lost. Raises ``TransferError``."""
-        useless, end_s = 0, time.monotonic() + self._limits.total_s
+        useless, end_s = 0, time.monotonic() + self.limits.total_s
         while True:
             before, left_s = chunk.have, self._left_s(part, end_s)
             try:
                 with self._connection(left_s) as sock:
                     self._receive(sock, part, into, end_s, chunk)
                 return chunk
-            except ConnectionLost as error:
+            except (OSError, RecordError) as error:  # a new connection may work
                 useless = useless + 1 if chunk.have - before < _PROGRESS_BYTES else 0
-                if useless >= self._limits.attempts:
-                    raise TransferError(
-                        f"part {part.digest} could not be fetched: {self} {error}, {useless} times in a row"
-                    ) from None
+                if useless >= self.limits.attempts:
+                    why = f"{self} {_what_failed(error)}, {useless} times in a row"
+                    raise TransferError(f"part {part.digest} could not be fetched: {why}") from None
             self._closed.wait(min(_MAX_BACKOFF_S, _BACKOFF_S * 2**useless, self._left_s(part, end_s)))
 
     def _left_s(self, part: StatePart, end_s: float) -> float:
@@ -168,7 +166,7 @@ class Puller:
         left_s = end_s - time.monotonic()
         if left_s <= 0:
             what = f"the next {size_text(min(CHUNK_BYTES, part.length))} of part {part.digest}"
-            raise TransferError(f"{what} did not arrive from {self} within {self._limits.total_s:g} s")
+            raise TransferError(f"{what} did not arrive from {self} within {self.limits.total_s:g} s")
         return left_s
 
     def _receive(self, sock: socket.socket, part: StatePart, into: memoryview, end_s: float, chunk: _Chunk) -> None:
@@ -177,8 +175,8 @@ class Puller:
             return sock.recv(count)
 
         length = chunk.end - chunk.have
-        _send(sock, messages.GetPart(run_id=self._run_id, digest=part.digest, start=chunk.have, length=length))
-        match _read_message(receive):
+        sock.sendall(pack(messages.GetPart(run_id=self.run_id, digest=part.digest, start=chunk.have, length=length)))
+        match read_message(receive, _MAX_MESSAGE_BYTES):
             case messages.PartFollows(part_length=part.length):
                 pass
             case messages.NoPart():
@@ -193,15 +191,19 @@ class Puller:
     @contextlib.contextmanager
     def _connection(self, left_s: float) -> Iterator[socket.socket]:
         """Lend a connection that ``close`` can end. It is kept for the next request unless there was an error."""
-        timeout_s, kept = min(self._limits.idle_s, left_s), self._kept()
-        sock = kept or self._connect(timeout_s)
+        timeout_s, kept = min(self.limits.idle_s, left_s), self._kept()
+        try:
+            sock = kept or socket.create_connection((self.address, self.port), timeout=timeout_s)
+        except OSError as error:
+            raise _NotConnected(error) from error
         with self._lock:
             self._open.add(sock)
         try:
             if self._closed.is_set():
                 raise TransferError(f"pulling from {self} was ended")
             if kept is None:
-                self._shake_hands(sock, timeout_s)
+                shake_hands(sock, PARTS, self.secret, timeout_s=timeout_s)
+                _prepare(sock, read_s=self.limits.idle_s, write_s=self.limits.idle_s)
             yield sock
         except BaseException as error:
             sock.close()
@@ -232,71 +234,47 @@ class Puller:
                 pass
             sock.close()
 
-    def _connect(self, timeout_s: float) -> socket.socket:
-        try:
-            return socket.create_connection((self._address, self._port), timeout=timeout_s)
-        except OSError as error:
-            raise ConnectionLost(f"could not be connected ({error})") from error
 
-    def _shake_hands(self, sock: socket.socket, timeout_s: float) -> None:
-        try:
-            shake_hands(sock, PARTS, self._secret, timeout_s=timeout_s)
-        except OSError as error:
-            raise _lost(error) from error
-        _prepare(sock, read_s=self._limits.idle_s, write_s=self._limits.idle_s)
-
-
+@dataclass(eq=False)
 class PartServer:
     """Serves the parts in ``contents`` to vaults of the same run, until ``close``.
 
     ``idle_s``: how long a client may send no request; ``stall_s``: how long it may leave an answer unread. Clients over
-    the limit of ``connections`` wait in the listen queue. ``log`` gets a line for each failure.
+    ``max_connections`` wait in the listen queue. ``log`` gets a line for each failure.
     """
 
-    def __init__(
-        self,
-        contents: PartIndex,
-        listener: socket.socket,
-        *,
-        run_id: str,
-        secret: Secret | None = None,
-        log: Callable[[str], None],
-        connections: int = 128,
-        idle_s: float = 60.0,
-        stall_s: float = 30.0,
-    ) -> None:
-        self.port: int = listener.getsockname()[1]
-        self._contents = contents
-        self._listener = listener
-        self._run_id = run_id
-        self._secret = secret
-        self._log = log
-        self._idle_s = idle_s
-        self._stall_s = stall_s
-        self._free = threading.Semaphore(connections)
+    contents: PartIndex
+    listener: socket.socket
+    _: KW_ONLY
+    run_id: str
+    log: Callable[[str], None]
+    secret: Secret | None = None
+    max_connections: int = 128
+    idle_s: float = 60.0
+    stall_s: float = 30.0
+
+    def __post_init__(self) -> None:
+        self.port: int = self.listener.getsockname()[1]
+        self.connections: set[socket.socket] = set()
+        self._free = threading.Semaphore(self.max_connections)
         self._lock = threading.Lock()
-        self._open: set[socket.socket] = set()
         self._closed = threading.Event()
         threading.Thread(target=self._accept, name="parts-accept", daemon=True).start()
-
-    @property
-    def connections(self) -> int:
-        return len(self._open)
 
     def close(self) -> None:
         """End all connections. Their threads end soon."""
         self._closed.set()
         with self._lock:
-            for sock in (self._listener, *self._open):
+            for sock in (self.listener, *self.connections):
                 with contextlib.suppress(OSError):
                     sock.shutdown(socket.SHUT_RDWR)
 
     def _accept(self) -> None:
-        with self._listener:
+        with self.listener:
             while not self._closed.is_set():
                 self._free.acquire()
                 try:
-                    sock, _ = self._listener.accept()
+                    sock, _ = self.listener.accept()
                     threading.Thread(target=self._serve, args=(sock,), name="parts-serve", daemon=True).start()
                 except (OSError, RuntimeError):  # closed, or there is no descriptor or thread now
                     self._free.release()
@@ -304,47 +282,42 @@ class PartServer:
 
     def _serve(self, sock: socket.socket) -> None:
         with self._lock:
-            self._open.add(sock)
+            self.connections.add(sock)
         try:
-            shake_hands(sock, PARTS, self._secret, listens=True, timeout_s=min(self._idle_s, TIMEOUT_S))
-            _prepare(sock, read_s=self._idle_s, write_s=self._stall_s)
+            shake_hands(sock, PARTS, self.secret, listens=True, timeout_s=min(self.idle_s, TIMEOUT_S))
+            _prepare(sock, read_s=self.idle_s, write_s=self.stall_s)
             while not self._closed.is_set():
-                self._answer(sock, _read_message(sock.recv))
+                self._answer(sock, read_message(sock.recv, _MAX_MESSAGE_BYTES))
         except NotTrusted as error:
-            self._log(f"refused to send parts: {error}")
-        except (ConnectionLost, OSError):
+            self.log(f"refused to send parts: {error}")
+        except (OSError, RecordError):
             pass  # the client notices it and tries again
         except Exception as error:
-            self._log(f"sending parts to another vault failed: {error!r:.300}")
+            self.log(f"sending parts to another vault failed: {error!r:.300}")
         finally:
             with self._lock:
-                self._open.discard(sock)
+                self.connections.discard(sock)
             sock.close()
             self._free.release()
 
     def _answer(self, sock: socket.socket, request: messages.VaultMessage) -> None:
         if not isinstance(request, messages.GetPart):
-            raise RecordError(f"expected a request for a part, received {request!r:.100}")
-        if request.run_id != self._run_id:
-            _send(
-                sock,
-                messages.ClientRefused(f"this vault belongs to the run {self._run_id!r}, not to {request.run_id!r}"),
-            )
+            raise TransferError(f"expected a request for a part, received {request!r:.100}")
+        if request.run_id != self.run_id:
+            why = f"this vault belongs to the run {self.run_id!r}, not to {request.run_id!r}"
+            sock.sendall(pack(messages.ClientRefused(why)))
             return
-        with self._contents.reading(request.digest) as place:
+        with self.contents.reading(request.digest) as place:
             if place is None:
-                _send(sock, messages.NoPart())
+                sock.sendall(pack(messages.NoPart()))
                 return
-            _send(sock, messages.PartFollows(place.part.length), more=request.length > 0)
+            sock.sendall(pack(messages.PartFollows(place.part.length)), socket.MSG_MORE if request.length else 0)
             offset, end = request.start, min(request.start + request.length, place.part.length)
             while offset < end:
                 sent = os.sendfile(sock.fileno(), place.segment.fd, offset, min(end - offset, _SEND_BYTES))
                 if not sent:
-                    raise ConnectionLost("the part became shorter while it was sent")
+                    raise ConnectionError("the part became shorter while it was sent")
                 offset += sent
-
-
-# -- sockets
 
 
 def _prepare(sock: socket.socket, *, read_s: float, write_s: float) -> None:
@@ -357,36 +330,21 @@ def _prepare(sock: socket.socket, *, read_s: float, write_s: float) -> None:
             sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("@ll", int(seconds), int(seconds % 1 * 1e6)))
 
 
-def _send(sock: socket.socket, message: messages.VaultMessage, *, more: bool = False) -> None:
-    try:
-        sock.sendall(pack(message), socket.MSG_MORE if more else 0)
-    except OSError as error:
-        raise _lost(error) from error
-
-
-def _read_message(receive: Callable[[int], bytes]) -> messages.VaultMessage:
-    try:
-        return read_message(receive, _MAX_MESSAGE_BYTES)
-    except OSError as error:
-        raise _lost(error) from error
-    except RecordError as error:
-        raise ConnectionLost(f"sent bytes that are no message ({error})") from None
-
-
 def _receive(sock: socket.socket, view: memoryview) -> int:
     """Receive at least one byte and at most ``len(view)``, as many as come within the socket's time limit."""
-    try:
-        count = sock.recv_into(view, 0, socket.MSG_WAITALL)
-    except OSError as error:
-        raise _lost(error) from error
+    count = sock.recv_into(view, 0, socket.MSG_WAITALL)
     if not count:
-        raise ConnectionLost("closed the connection")
+        raise ConnectionError("the other end closed the connection")
     return count
 
 
-def _lost(error: OSError) -> ConnectionLost:
+def _what_failed(error: OSError | RecordError) -> str:
+    if isinstance(error, _NotConnected):
+        return f"could not be connected ({error})"
     if isinstance(error, NotTrusted):
-        return ConnectionLost(f"is not trusted ({error})")
+        return f"is not trusted ({error})"
+    if isinstance(error, RecordError):
+        return f"sent bytes that are no message ({error})"
     if isinstance(error, BlockingIOError | TimeoutError):
-        return ConnectionLost("neither sent nor read anything for too long")
-    return ConnectionLost(f"broke the connection ({error.strerror or error})")
+        return "neither sent nor read anything for too long"
+    return f"broke the connection ({error.strerror or error})"
