@@ -37,6 +37,7 @@ class StepSource(Protocol):
         """Return the file from which this part is read, "" if it comes from memory."""
 
 
+@dataclass(eq=False)
 class FilesSource:
     """The ``StepSource`` of a durable directory. It reads a manifest that is not ``known`` when it is first needed.
 
@@ -44,26 +45,23 @@ class FilesSource:
     ``folder``: that of the step, if it was copied or renamed. Then all snapshots that are read must be ``known``.
     """
 
-    def __init__(
-        self,
-        directory: str | Place,
-        run_id: str,
-        key: Key,
-        known: Iterable[Copy] = (),
-        one_by_one: int = 4,
-        folder: Place | None = None,
-    ) -> None:
-        self.key, self._one_by_one = key, one_by_one
-        self._directory, self._run_id = directory, run_id
-        self._folder = folder or layout.step_folder(layout.run_folder(directory, run_id), key)
-        self._copies = {copy.rank: copy for copy in known if copy.key == key}
+    directory: str | Place
+    run_id: str
+    key: Key
+    known: Iterable[Copy] = ()
+    one_by_one: int = 4
+    folder: Place | None = None
+
+    def __post_init__(self) -> None:
+        self._folder = self.folder or layout.step_folder(layout.run_folder(self.directory, self.run_id), self.key)
+        self._copies = {copy.rank: copy for copy in self.known if copy.key == self.key}
         self._writers: frozenset[int] = frozenset()  # as named by the manifests that were read
 
     def copy(self, rank: int) -> Copy:
         if rank not in self._copies:
-            self._scan([rank] if len(self._copies) < self._one_by_one else None)
+            self._scan([rank] if len(self._copies) < self.one_by_one else None)
         if rank not in self._copies:
-            raise StateError(f"{self._directory} has no state of rank {rank} at {self.key}")
+            raise StateError(f"{self.directory} has no state of rank {rank} at {self.key}")
         return self._copies[rank]
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
@@ -83,12 +81,12 @@ class FilesSource:
                 if "shared" in other.has and other.shared == copy.shared:
                     return other
             if not searches:
-                raise StateError(f"{self._directory} has no file with the parameters of rank {rank} at {self.key}")
+                raise StateError(f"{self.directory} has no file with the parameters of rank {rank} at {self.key}")
             ranks = searches.pop(0)
             self._scan(None if ranks is None else [each for each in ranks if each not in self._copies])
 
     def _scan(self, ranks: Collection[int] | None) -> None:
-        found = layout.scan(self._directory, self._run_id, ranks, only=self.key)
+        found = layout.scan(self.directory, self.run_id, ranks, only=self.key)
         self._writers |= found.writers
         self._copies |= {copy.rank: copy for copy in found.copies}
         if problem := found.unlisted or found.unreadable:

@@ -1,4 +1,4 @@
-"""Read the snapshots of one key from the vaults of a run, and have them keep a step meanwhile (``vault.holds``).
+"""Read the snapshots of one key from the vaults of a run, and have them keep a step meanwhile (``ReaderHolds``).
 
 Rules:
 
@@ -13,7 +13,7 @@ Rules:
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing
 from dataclasses import KW_ONLY, dataclass, replace
@@ -139,27 +139,18 @@ class VaultSource(AbstractContextManager["VaultSource"]):
     def _search(self, rank: int, find: Callable[[], _Found | None]) -> _Found | None:
         """Ask more vaults until ``find`` returns something, or all have been asked."""
         with self._lock:
-            batches = self._batches(rank)
-            while (found := find()) is None and (batch := next(batches, None)) is not None:
+            while (found := find()) is None and self._unasked:
+                likely = [node_id for node_id in self.likely(rank) if node_id in self._unasked]
+                batch = [self._unasked.pop(node_id) for node_id in likely[:1] or list(self._unasked)[:_AT_ONCE]]
                 answers = ask_vaults(batch, self.key, run_id=self.run_id, secret=self.secret, timeout_s=self.timeout_s)
                 for contents in answers:
-                    self._note(contents)
+                    if contents.problem:
+                        self._failed[contents.peer.node_id] = contents.problem
+                    for copy in contents.copies:
+                        self._copies.setdefault(copy.rank, replace(copy, has=PART_NAMES))
+                    for part in {part for copy in contents.copies for part in copy.held()}:
+                        self._holders.setdefault(part, []).append(contents)
             return found
-
-    def _batches(self, rank: int) -> Iterator[list[VaultPeer]]:
-        for node_id in self.likely(rank):
-            if node_id in self._unasked:
-                yield [self._unasked.pop(node_id)]
-        while self._unasked:
-            yield [self._unasked.pop(node_id) for node_id in list(self._unasked)[:_AT_ONCE]]
-
-    def _note(self, contents: VaultContents) -> None:
-        if contents.problem:
-            self._failed[contents.peer.node_id] = contents.problem
-        for copy in contents.copies:
-            self._copies.setdefault(copy.rank, replace(copy, has=PART_NAMES))
-        for part in {part for copy in contents.copies for part in copy.held()}:
-            self._holders.setdefault(part, []).append(contents)
 
     def _holder_of(self, part: StatePart) -> VaultContents | None:
         return next((each for each in self._holders.get(part, ()) if each.peer.node_id not in self._failed), None)

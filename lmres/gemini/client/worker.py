@@ -387,7 +387,7 @@ class WorkerVault:
     def _serve_connection(self) -> str:
         """Connect and handle messages until the connection ends. Return why it ended."""
         try:
-            connection = _VaultConnection(self._path, _CONNECT_S)
+            connection = _VaultConnection(unix.connect(self._path, _CONNECT_S))
         except OSError as error:
             return f"no vault answers at {self._path}: {error.strerror or error}"
         with self._changed:
@@ -403,12 +403,8 @@ class WorkerVault:
                     close_all(fds)
             return "the vault is gone (it closed the connection)"
         finally:
-            self._close_connection()
-
-    def _close_connection(self) -> None:
-        with self._changed:
-            connection, self._connection = self._connection, None
-            if connection is not None:
+            with self._changed:
+                self._connection = None
                 connection.close()
 
     def _disconnect(self, why: str) -> None:
@@ -474,7 +470,9 @@ class WorkerVault:
         """Drop the connection in a forked child, since it belongs to the parent."""
         self._off = "a forked process has no vault"
         self._changed = threading.Condition()
-        self._close_connection()
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
         if self._hashes_file is not None:
             self._hashes_file.close()
 
@@ -505,9 +503,8 @@ os.register_at_fork(after_in_child=_after_fork)
 class _VaultConnection:
     """One connection to the vault. Sending never waits, and one thread uses the ``reader``."""
 
-    def __init__(self, path: Path, timeout_s: float) -> None:
-        """Connect to the vault at ``path``. Raises OSError if no vault listens there."""
-        self._sock = unix.connect(path, timeout_s)
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
         self._sock.settimeout(None)
         self._file = Descriptor(self._sock.fileno())
         self.reader = MessageReader(self._sock)

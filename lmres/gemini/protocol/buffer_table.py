@@ -4,8 +4,7 @@ A rank has two buffers, so that one holds a complete snapshot while the other is
 on, because replay needs two older snapshots (``certify``). The rules:
 
 1. A buffer changes its state only as ``TRANSITIONS`` allows. Only a sealed buffer can be read.
-2. A sealed buffer may be overwritten if its key is aborted (some vault will never have it), or if it is older than the
-   safe key and not kept. The buffer with the safe key stays until a newer key is safe.
+2. A sealed buffer may be overwritten only if ``coordinator.GroupVerdict.reusable`` allows it, and no reader pins it.
 3. At most one buffer is granted at a time. If no buffer is free, the capture is skipped. Training never waits.
 4. If the worker dies while it writes, the buffer becomes empty. A buffer that the worker reported as filled is
    complete.

@@ -1,15 +1,8 @@
 """Detect silent corruption: replicas must hold the same state and compute the same results. Pure.
 
-The vaults and workers report digests, and the coordinator only compares them. There are two checks:
-
-- *State.* Replicas hold the shared part of a snapshot (parameters, optimizer state) bit for bit. If their digests
-  differ, the key is corrupt and never becomes safe. So where a rank has replicas, the newest safe key was always
-  compared.
-- *Replay.* A wrong result that an all-reduce has spread is the same in all states. So at an interval each rank computes
-  one part of the model again, on inputs that are derived from the step, and the results of replicas are compared.
-
-The package's README says how the replicas are learned, and when replay certifies a key. Ranks that never agreed are
-reported as not covered, and are never accused.
+The vaults and workers report digests, and the coordinator only compares them. The checks are *state* and *replay*.
+The package's README says why both are needed, how the replicas are learned, and when a key is certified.
+Ranks that never agreed are reported as not covered, and are never accused.
 
 *A difference that the program itself makes* is no corruption, and comparing stops. It is taken for the program's if
 
@@ -234,7 +227,10 @@ class Certifier:
         """Add what a vault reports. ``ranks``: those of this vault. ``room``: it has memory for the two kept keys."""
         self.group.by_node[node_id] = frozenset(ranks)
         self.group.rooms[node_id] = room
-        self.states.take({key: of for key, of in prints.items() if key.origin == self._origin or key == self._base})
+        for key, found in prints.items():
+            if key.origin == self._origin or key == self._base:
+                self.states.digests.setdefault(key, {}).update(found)
+        self.states.digests = dict(sorted(self.states.digests.items())[-_MAX_KEYS:])
         self.replays.take(replays)
 
     def allows(self, key: Key, safe: Key | None) -> bool:
@@ -261,7 +257,7 @@ class Certifier:
         if safe is not None:
             if not states.differing and (states.replica_sets is not None or not self._late):  # else a key shows them
                 self.replays.compare(safe, states.replica_sets or ())
-            states.forget_before(safe)
+            states.digests = {key: found for key, found in states.digests.items() if key >= safe or key == self._base}
 
     def hand_on(self) -> LearnedChecks:
         """Return what the next generation needs to know."""
@@ -288,7 +284,7 @@ class _StateCheck:
         self.replica_sets: _ReplicaSets | None = None
         self.verified: set[Key] = set()  # the recent keys whose replicas agree
         self.differing: dict[Key, dict[int, str]] = {}
-        self._digests: dict[Key, dict[int, StateDigest]] = {}
+        self.digests: dict[Key, dict[int, StateDigest]] = {}
         self.were_equal = base is not None and learned.were_equal  # and no key has been compared since
         self.has_passed = False
 
@@ -297,24 +293,15 @@ class _StateCheck:
         """Whether the replicas are learned, or can be learned from the base."""
         return self.replica_sets is not None or self._base is not None
 
-    def take(self, reported: Mapping[Key, Mapping[int, StateDigest]]) -> None:
-        for key, found in reported.items():
-            self._digests.setdefault(key, {}).update(found)
-        for key in sorted(self._digests)[:-_MAX_KEYS]:
-            del self._digests[key]
-
-    def forget_before(self, safe: Key) -> None:
-        self._digests = {key: found for key, found in self._digests.items() if key >= safe or key == self._base}
-
     def allows(self, key: Key, safe: Key | None, kept: Collection[Key]) -> bool:
         """See ``Certifier.allows``. ``kept``: older keys that stay verified."""
         if key in self.differing:
             return not self._holds_back
         if self.replica_sets is None and self._base is not None:
-            of_base = self._digests.get(self._base, {})
+            of_base = self.digests.get(self._base, {})
             if self._learn(of_base, by_layout=False) == self._group.ranks and all(e.finite for e in of_base.values()):
                 self.verified.add(self._base)
-        reported = _comparable(self._digests.get(key, {}))
+        reported = _comparable(self.digests.get(key, {}))
         if self.replica_sets is None and reported:
             self._learn(reported, by_layout=True)
         replicas = list(self._replicas(reported))
@@ -336,8 +323,8 @@ class _StateCheck:
 
     def find_not_finite(self, safe: Key | None) -> None:
         """Find ranks that have no snapshot, since a value is not finite, while their replicas have one."""
-        for key in sorted(key for key in self._digests if safe is None or key > safe):
-            reported = _comparable(self._digests[key])
+        for key in sorted(key for key in self.digests if safe is None or key > safe):
+            reported = _comparable(self.digests[key])
             for group in self._replicas(reported) if self._group.ranks <= reported.keys() else ():
                 digests = {rank: reported[rank].digest for rank in group}
                 if NOT_FINITE in digests.values() and len(set(digests.values())) > 1 and key not in self.differing:

@@ -214,10 +214,6 @@ class Coordinator:
     certifier: Certifier | None = None
 
     def __post_init__(self) -> None:
-        if not self.members:
-            raise ValueError("coordinator: a group needs at least one vault")
-        if self.durable_interval is not None and self.durable_interval < 1:
-            raise ValueError(f"coordinator: durable interval must be at least 1, found {self.durable_interval}")
         self.files = FileOrders(self.retention)
         self.not_kept: list[int] = []
         """Multiples of ``keep_every`` that were missed, until the owner has reported them."""

@@ -106,7 +106,7 @@ class Prepare:
     - ``sources``: vaults that may have parts of them.
     - ``manifests``: copies of these ranks on any vault, from which the digests are known.
     - ``on_demand``: fetch a rank's snapshot only when its worker asks for it, since the worker may have it already.
-    - ``abandoned``: the states that the run has gone back from (``vault.abandon``).
+    - ``abandoned``: the states that the run has gone back from (``vault.persisting``).
     - ``world_size``: of the new group, 0 if it stays.
     - ``old``: if set, each rank gets the snapshot of its donor, and ``manifests`` are those of the donors.
     - ``backups``: old ranks that only one vault has. This one loads them too, if it has the memory.
@@ -531,7 +531,7 @@ class HoldStep(VaultMessage):
     """Asks the coordinator to keep a step (None: the safe one) in files and ``in_memory``, until this connection ends.
 
     The coordinator ends the connection if no ``Ping`` comes for ``HOLD_S``, and when the hold must give way
-    (``vault.holds``).
+    (``ReaderHolds``).
     """
 
     step: Count | None = None

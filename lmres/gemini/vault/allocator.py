@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 
 from lmres.gemini.memory import MemoryRefused, Segment, Wish
@@ -31,24 +31,20 @@ _LOOK_S = 1.0
 _PIECE_BYTES = 1 << 30
 
 
+@dataclass(eq=False)
 class Allocator:
     """Gives memory to the local ``ranks`` and to the ``receiver``, in the event loop.
 
     ``reclaim``: frees what is left of earlier generations. Its argument says that it has been needed for a long time.
     """
 
-    def __init__(
-        self,
-        services: Services,
-        ranks: Mapping[int, LocalRank],
-        receiver: CopyReceiver,
-        reclaim: Callable[[bool], None],
-    ) -> None:
-        self._services = services
-        self._ranks = ranks
-        self._receiver = receiver
-        self._reclaim = reclaim
-        self._room = services.memory.room
+    services: Services
+    ranks: Mapping[int, LocalRank]
+    receiver: CopyReceiver
+    reclaim: Callable[[bool], None]
+
+    def __post_init__(self) -> None:
+        self._room = self.services.memory.room
         self._budget: MemoryBudget | None = None
         self._peers = 0
         self._last_copies: int | None = None  # their size when a key was last safe
@@ -71,12 +67,12 @@ class Allocator:
         """Make the budget again at the next ``balance``. ``measure``: with the memory that the host has now."""
         self._is_settled = False
         if measure and not self._running:  # pages that are being allocated would count as held and as available
-            self._room = self._services.memory.room
+            self._room = self.services.memory.room
 
     def lend_buffers(self) -> None:
         """Offer the free buffers of copies to a restore. A standby has buffers of just the size that it needs."""
-        for segment in self._receiver.buffers.hand_over():
-            self._services.memory.spare(segment)
+        for segment in self.receiver.buffers.hand_over():
+            self.services.memory.spare(segment)
             self._lent.append(segment)
         self.needs_changed()
 
@@ -86,7 +82,7 @@ class Allocator:
         A ``frozen`` vault still takes copies, but drops no snapshot.
         """
         if self._lent:  # the restore is over
-            self._services.memory.unspare(self._lent)
+            self.services.memory.unspare(self._lent)
             self._lent = []
         if not self._knows_copies and verdict.safe is not None and verdict.safe.origin == generation:
             self._knows_copies, self._is_settled = True, False
@@ -97,12 +93,12 @@ class Allocator:
         if self._is_resized and not self._knows_copies:
             found = replace(found, buffers=min(found.buffers, 1))
         wishes = []
-        if not frozen and (self.is_plentiful or all(rank.memory.need is not None for rank in self._ranks.values())):
+        if not frozen and (self.is_plentiful or all(rank.memory.need is not None for rank in self.ranks.values())):
             self._report(found)
             wishes = self._fit_ranks(found, verdict)
-        wishes += self._receiver.fit(found, self.shortage, trim=self._knows_copies or found.lacks == "state")
+        wishes += self.receiver.fit(found, self.shortage, trim=self._knows_copies or found.lacks == "state")
         self._grant(wishes, may_drop=not frozen)
-        is_tidy = self._receiver.buffers.is_tidy and all(rank.memory.is_tidy for rank in self._ranks.values())
+        is_tidy = self.receiver.buffers.is_tidy and all(rank.memory.is_tidy for rank in self.ranks.values())
         self._is_settled = is_tidy and not wishes and not self._running and not frozen
 
     @property
@@ -123,18 +119,18 @@ class Allocator:
 
     def status(self) -> dict[str, object] | None:
         """Return the budget, or None while it rests on a guess."""
-        is_guessed = any(rank.likely_need is None for rank in self._ranks.values())
+        is_guessed = any(rank.likely_need is None for rank in self.ranks.values())
         return None if self._budget is None or is_guessed else {**asdict(self._budget), "reason": self.shortage}
 
     def _plan(self) -> MemoryBudget | None:
         """Return the budget, or None if no size is known yet. A rank of unknown size counts like the largest one."""
-        sizes = {number: rank.likely_need for number, rank in self._ranks.items()}
+        sizes = {number: rank.likely_need for number, rank in self.ranks.items()}
         known = [need for need in sizes.values() if need is not None]
         silent = [number for number, need in sizes.items() if need is None]
         if silent and not known:
             return None
         guessed = [replace(max(known, key=lambda need: need.shared + need.own), content=number) for number in silent]
-        copies = self._receiver.buffers.needs(after=max(self._ranks, default=-1))
+        copies = self.receiver.buffers.needs(after=max(self.ranks, default=-1))
         if self._knows_copies:
             self._last_copies = sum(copies)
         needs = MemoryNeeds(
@@ -142,12 +138,12 @@ class Allocator:
             copies=copies,
             peers=self._peers,
             expected_copies=self._last_copies,
-            replay=self._services.options.anchors and all(rank.memory.replays for rank in self._ranks.values()),
+            replay=self.services.options.anchors and all(rank.memory.replays for rank in self.ranks.values()),
         )
         return budget(needs, self._room.limit if self._ceiling is None else min(self._room.limit, self._ceiling[0]))
 
     def _fit_ranks(self, found: MemoryBudget, verdict: GroupVerdict) -> list[Wish]:
-        ranks = [rank for rank in self._ranks.values() if rank.memory.need is not None]
+        ranks = [rank for rank in self.ranks.values() if rank.memory.need is not None]
         # The keeper of a shared part is the rank that has the memory already, else the lowest.
         by_claim = sorted(ranks, key=lambda rank: (rank.memory.shared_buffers, -rank.rank))
         keeper = {rank.memory.content: rank for rank in by_claim}
@@ -166,22 +162,22 @@ class Allocator:
             if starved and not wish.is_urgent:
                 break
             try:
-                segment = self._services.memory.take(wish.size, wish.what)
+                segment = self.services.memory.take(wish.size, wish.what)
             except MemoryRefused as error:
                 starved = starved or (str(error) if wish.is_urgent else "")
                 self._look_later(_LOOK_S)
             else:
                 self._allocate(segment, wish)
-        now_s = self._services.loop.attended_s
+        now_s = self.services.loop.attended_s
         if not starved or not may_drop:
             self._starved_since_s = None
             return
         if self._starved_since_s is None:
             self._starved_since_s = now_s
-        is_long, held = now_s - self._starved_since_s >= REFUSED_S, self._services.memory.held
-        self._reclaim(is_long)
-        if self._services.memory.held < held:
-            self._services.loop.call(self._services.changed)
+        is_long, held = now_s - self._starved_since_s >= REFUSED_S, self.services.memory.held
+        self.reclaim(is_long)
+        if self.services.memory.held < held:
+            self.services.loop.call(self.services.changed)
         elif is_long:
             self._lower(starved)
 
@@ -196,15 +192,15 @@ class Allocator:
             self._running -= 1
             failure = next(filter(None, results), None)
             if failure is not None:
-                self._services.memory.give_back(segment)
+                self.services.memory.give_back(segment)
                 self._lower(f"{wish.what}: {failure}")
             wish.on_done(segment if failure is None else None)
-            self._services.changed()
+            self.services.changed()
 
         self._running += 1
         wish.on_begin()
         for start in starts:
-            self._services.touching.run(partial(segment.touch, start, start + _PIECE_BYTES), touched)
+            self.services.touching.run(partial(segment.touch, start, start + _PIECE_BYTES), touched)
 
     def _lower(self, why: str) -> None:
         """Give less than the present budget for a while."""
@@ -218,17 +214,17 @@ class Allocator:
                 self._ceiling = None
                 self._look_later(0)
 
-        self._services.loop.after(REFUSED_S, lift)
+        self.services.loop.after(REFUSED_S, lift)
 
     def _look_later(self, delay_s: float) -> None:
         def look() -> None:
             self._is_looking = False
             self.needs_changed(measure=True)
-            self._services.changed()
+            self.services.changed()
 
         if not self._is_looking:
             self._is_looking = True
-            self._services.loop.after(delay_s, look)
+            self.services.loop.after(delay_s, look)
 
     def _report(self, found: MemoryBudget) -> None:
         """Tell the agent once what does not fit. The owners of copies report it for these."""
@@ -238,9 +234,9 @@ class Allocator:
         if found.lacks == before:
             return
         if found.lacks == "state":
-            self._services.emit("refused", {"reason": f"{self.shortage}. Trying again every {REFUSED_S:g} s"})
+            self.services.emit("refused", {"reason": f"{self.shortage}. Trying again every {REFUSED_S:g} s"})
             return
         if before == "state":
-            self._services.emit("back", {"reason": "there is enough memory for the training state again"})
-        if found.lacks and self._services.options.anchors and before in ("", "state"):
-            self._services.emit("no_room", {"reason": self.shortage})
+            self.services.emit("back", {"reason": "there is enough memory for the training state again"})
+        if found.lacks and self.services.options.anchors and before in ("", "state"):
+            self.services.emit("no_room", {"reason": self.shortage})

@@ -25,18 +25,15 @@ from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, newes
 from lmres.gemini.protocol.lag import LagMeter
 from lmres.gemini.protocol.limits import round_limit_s
 from lmres.gemini.protocol.messages import Assignment, Prepare
-from lmres.gemini.vault import replicas
-from lmres.gemini.vault.abandon import Abandoner
 from lmres.gemini.vault.allocator import Allocator
 from lmres.gemini.vault.fetch import Fetched
-from lmres.gemini.vault.holds import ReaderHolds
 from lmres.gemini.vault.host_ranks import HostRanks
 from lmres.gemini.vault.listing import Listing
 from lmres.gemini.vault.persisting import Persister
 from lmres.gemini.vault.progress import SnapshotProgress
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.announcer import CopyAnnouncer
-from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink, sum_up_keys
+from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink, ReaderHolds, sum_up_keys
 from lmres.gemini.vault.replication.receiver import CopyReceiver
 from lmres.gemini.vault.restoring import Restoration
 from lmres.gemini.vault.saving import Saver
@@ -80,7 +77,6 @@ class VaultCore:
         self.holds = ReaderHolds(services, self.coordinator)
         self.persister = Persister(services)
         self._listing = Listing(services, self.persister.files, self.progress)
-        self._abandoner = Abandoner(services, is_writing=lambda: self.persister.is_writing)
         self.saver = Saver(services, self.persister.files, self.announcer, self.in_memory, self.round_s)
 
     def _past_of(self, key: Key) -> Callable[[Key], bool]:
@@ -137,7 +133,7 @@ class VaultCore:
 
         A vault that was started late lacks the safe key. It takes copies of that key only if memory is plentiful.
         """
-        found = [copy.shared for copy in self._host.local_copies() if copy.key == key]
+        found = [copy.shared for rank in self.ranks.values() for copy in rank.copies() if copy.key == key]
         is_missed = key == self.coordinator.safe and not any(map(self.is_restoring, self.ranks.values()))
         return set(found) if len(found) == len(self.ranks) or (is_missed and self.allocator.is_plentiful) else None
 
@@ -151,7 +147,7 @@ class VaultCore:
         self._bases[prepare.generation] = prepare.key
         known = (copy.root for copy in (*prepare.manifests, *self.in_memory()) if copy.key == prepare.key)
         history = self._histories[prepare.generation] = next(known, prepare.origin)
-        self._abandoner.abandon(prepare.abandoned if 0 in prepare.ranks else (), history)
+        self.persister.abandoner.abandon(prepare.abandoned if 0 in prepare.ranks else (), history)
         if self._restoration is not None:
             self._restoration.cancel()
         if not self.ranks.keys() >= set(prepare.ranks):  # ranks come that have no memory here
@@ -213,8 +209,9 @@ class VaultCore:
         elif fetched is None:
             self._services.emit("problem", {"rank": rank.rank, "reason": why})
         else:
-            copy = fetched.copy
-            self.progress.restored(rank.rank, fetched)
+            copy, self.progress.ever = fetched.copy, True
+            fields = {"step": copy.step, "origin": copy.origin, "source": fetched.source, "moved": fetched.moved}
+            self._services.emit("restored", {"rank": rank.rank, **fields})
             rank.drop_except(self._past_of(copy.key))
             if self._host.is_resized:
                 rank.memory.free_empty()
@@ -290,13 +287,13 @@ class VaultCore:
 
     def changed(self) -> None:
         """Report to the coordinator and grant free buffers, after any change of snapshots, copies or the verdict."""
-        replicas.pair(self.ranks.values())
+        self._host.pair()
         if self.state is not VaultState.ACTIVE:
             self._balance()
             return
         self.coordinator.report(self._report())
         verdict = self.coordinator.verdict
-        if replicas.separate(self.ranks.values(), verdict):
+        if self._host.separate(verdict):
             self.allocator.needs_changed()
         # Before the grants, so that a snapshot which is to be written to files is not overwritten.
         self.persister.follow(self._with_restored(verdict), list(self.ranks.values()))

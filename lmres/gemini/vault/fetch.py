@@ -128,39 +128,31 @@ class Fetch:
         self._cancelled = False
         self._source_failed = False  # a vault or a bucket could not send a part that it has
         self._tried: list[str] = []
-        self._label = "local"
         self._moved = 0
 
     def run(self) -> Fetched:
         """Load the snapshot. Raises StateError if no source has it complete, VaultError if it may work later."""
         began_s = time.monotonic()
-        while (manifest := self._fetch_once()) is None:
+        while True:
+            self._tried, self._moved = [], 0
+            for manifest in self._variants():
+                try:
+                    labels = self._shared(manifest.shared), self._part("own", manifest.own)
+                except PartMissing as error:
+                    self._tried.append(str(error))
+                    continue
+                return Fetched(
+                    copy=replace(manifest, has=PART_NAMES, place="memory", for_all=False),
+                    shared=self.buffer.segments.get("shared") or self._sources.loaded[manifest.shared],
+                    own=self.buffer.segments["own"],
+                    source=next((label for label in ("durable", "replica", "peer") if label in labels), "local"),
+                    moved=self._moved,
+                    fetch_ms=(time.monotonic() - began_s) * 1000,
+                )
             if not self._wait_for_silent_vaults(began_s + PATIENCE_S):
                 tried = "; ".join([*self._tried, *self._sources.vaults.problems]) or "no vault and no file describes it"
                 why = f"no whole copy is left for rank {self._rank.rank}: {tried}"
                 raise VaultError(why) if self._source_failed or self._sources.vaults.problems else StateError(why)
-        return Fetched(
-            copy=replace(manifest, has=PART_NAMES, place="memory", for_all=False),
-            shared=self.buffer.segments.get("shared") or self._sources.loaded[manifest.shared],
-            own=self.buffer.segments["own"],
-            source=self._label,
-            moved=self._moved,
-            fetch_ms=(time.monotonic() - began_s) * 1000,
-        )
-
-    def _fetch_once(self) -> Copy | None:
-        """Try all sources once. Return the description that was loaded, or None."""
-        self._tried.clear()
-        self._moved = 0
-        for manifest in self._variants():
-            try:
-                labels = self._shared(manifest.shared), self._part("own", manifest.own)
-            except PartMissing as error:
-                self._tried.append(str(error))
-                continue
-            self._label = next((label for label in ("durable", "replica", "peer") if label in labels), "local")
-            return manifest
-        return None
 
     def _wait_for_silent_vaults(self, end_s: float) -> bool:
         """Ask silent vaults again, since they may have a missing part. Return whether one has answered."""

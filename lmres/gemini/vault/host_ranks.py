@@ -3,12 +3,17 @@
 *Retired* are ranks that have moved to another host, and all ranks of a group of another size, also the donors that were
 loaded for the local ranks. Their snapshots are served and reported like any other, until a newer key is safe. A number
 alone does not name such a rank: rank 1 of four has another state than rank 1 of three.
+
+Of the local replicas one rank, the *keeper*, stores the shared part. A snapshot without that part is sealed only when a
+local rank has sealed the same key with the same checksum. So no rank is ever restored from bytes that it did not have.
+Which ranks are replicas is a guess (``RankMemory.content``). A wrong guess costs a capture or two.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
 
+from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import Copy, Key, donor_of
 from lmres.gemini.vault.ranks import LocalRank
 
@@ -47,11 +52,31 @@ class HostRanks:
         for number in sorted(numbers):
             self._retired[self.local.pop(number)] = self.world_size
 
-    def local_copies(self) -> list[Copy]:
-        return [copy for rank in self.local.values() for copy in rank.copies()]
-
     def all_copies(self) -> list[Copy]:
         return [copy for rank in (*self.local.values(), *self._retired) for copy in rank.copies()]
+
+    def pair(self) -> None:
+        """Seal the snapshots whose shared part another rank has sealed by now."""
+        for rank in self.local.values():
+            for key, checksum in rank.unmatched().items():
+                stored = {other: found for other in self.local.values() if (found := other.stored(key)) is not None}
+                part = next((part for part, its in stored.values() if its == checksum), None)
+                if part is not None:
+                    rank.match(key, part)
+                elif any(not its and other.memory.content == rank.memory.content for other, (_, its) in stored.items()):
+                    rank.drop(key)  # the keeper had its grant before the ranks began to share
+
+    def separate(self, verdict: GroupVerdict) -> bool:
+        """Drop the snapshots that will never match. Return whether ranks have turned out not to be replicas."""
+        found = False
+        for rank in self.local.values():
+            for key, checksum in rank.unmatched().items():
+                if key == verdict.unlike:
+                    rank.memory.learn(checksum)
+                    found = True
+                if verdict.reusable(key):
+                    rank.drop(key)
+        return found
 
     def trim_retired(self, keep: Callable[[Key], bool], *, with_memory: Container[LocalRank] = ()) -> None:
         """Drop the snapshots that are not to be kept, and free the empty buffers, except those ``with_memory``."""

@@ -1,4 +1,4 @@
-"""Write snapshots to files in the background of training, and remove the old ones.
+"""Write snapshots to files in the background of training, and remove the old ones, and mark the abandoned ones.
 
 Rules:
 
@@ -19,26 +19,31 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
+from typing import TypeAlias
 
+from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.job import PERIODIC, SnapshotToWrite, WriteJob
 from lmres.gemini.files.write import mark
 from lmres.gemini.memory import MemoryRefused, Segment, copy_bytes
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.durable import Writing, is_due
-from lmres.gemini.protocol.inventory import Key, sharing_ranks
+from lmres.gemini.protocol.inventory import Doubt, Key, sharing_ranks
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.protocol.retention import is_lasting
 from lmres.gemini.vault.listing import KnownFiles
 from lmres.gemini.vault.rank_memory import RankBuffer
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.services import Services
+from lmres.gemini.wire.loop import Threads
 
 HOLD_S = 10.0
 """A write that makes captures wait is cancelled when the store has taken nothing for this long."""
 SILENT_S = 60.0
 """Any other write counts as failed after this long, but goes on."""
 _LOOK_S = 0.5
+_AGAIN_S = 1.0
+_Order: TypeAlias = tuple[tuple[Doubt, ...], int]
 _MAX_PROBLEM = 1000
 
 
@@ -52,6 +57,7 @@ class Persister:
         self._services = services
         self.files = KnownFiles()
         self._pruner = _Pruner(services, self.files)
+        self.abandoner = _Abandoner(services, self)
         self._job: WriteJob | None = None
         self._sources: list[_Source] = []  # of the job's snapshots
         self._moved_s = 0.0  # when the job has last made progress
@@ -128,7 +134,6 @@ class Persister:
         """``newest``: the newest key that is complete in files, with the parts that other vaults write."""
         newest = max(self.files.durable & {self.files.complete, *self.files.aside}, default=None)
         return {
-            "directory": self._services.options.durable_directory,
             "newest": None if newest is None else list(newest),
             "writing": sorted(source.snapshot.copy.rank for source in self._sources),
             "problem": self.problem,
@@ -147,8 +152,6 @@ class Persister:
             self._job.cancel()
         for source in self._sources:
             source.cancel()
-
-    # -- which key
 
     def _is_new(self, key: Key) -> bool:
         return key not in self.files.durable and (self._begun is None or key > self._begun)
@@ -189,8 +192,6 @@ class Persister:
 
         self._services.writing.run(partial(mark, directory, run_id, key, layout.SET_ASIDE), done)
 
-    # -- one key
-
     def _begin(self, key: Key, ranks: Sequence[LocalRank], writers: Mapping[int, int]) -> None:
         """Start the job for this key, if all local ranks have all its parts. ``writers``: see ``sharing_ranks``."""
         options = self._services.options
@@ -230,7 +231,8 @@ class Persister:
         for source in self._sources:
             source.unpin_if_read()
         key = job.key
-        if silent_s >= HOLD_S and key != self._last_finite and any(each.blocks_captures for each in self._sources):
+        do_captures_wait = any(each.state is _SourceState.NO_SPARE and each.pinned for each in self._sources)
+        if silent_s >= HOLD_S and key != self._last_finite and do_captures_wait:
             why = "captures waited for it, since checkpoint.memory_limit_fraction leaves no memory for a copy"
             self._fail(key, f"{directory} has taken no data for {HOLD_S:g} s, so step {key.step} is given up: {why}")
             self.stop()
@@ -296,8 +298,8 @@ class _Source:
         self.state = _SourceState.BUFFERS
         self._services = services
         self._most_spare = most_spare
-        self._pinned = list(buffers.values())
-        for buffer in self._pinned:
+        self.pinned = list(buffers.values())
+        for buffer in self.pinned:
             buffer.pins += 1
         self._segments = {name: buffer.segments[name] for name, buffer in buffers.items()}
         self.spare: dict[str, Segment] = {}
@@ -305,14 +307,10 @@ class _Source:
         self._after_copy = self._read_spare
         self._read_from(self._segments)
 
-    @property
-    def blocks_captures(self) -> bool:
-        return self.state is _SourceState.NO_SPARE and bool(self._pinned)
-
     def free_buffers(self) -> None:
         """Let captures have the buffers soon."""
         self.unpin_if_read()
-        if self._pinned and self.state is _SourceState.BUFFERS:
+        if self.pinned and self.state is _SourceState.BUFFERS:
             self.state = _SourceState.COPYING
             self._services.touching.run(self._copy, self._copied)
 
@@ -377,8 +375,8 @@ class _Source:
         self.snapshot.fds.update({name: segment.fd for name, segment in segments.items()})
 
     def _unpin(self) -> None:
-        while self._pinned:
-            self._pinned.pop().pins -= 1
+        while self.pinned:
+            self.pinned.pop().pins -= 1
             self._services.loop.call(self._services.changed)
 
 
@@ -431,3 +429,53 @@ class _Pruner:
             )
             self._services.emit("not_removed", {"reason": reason})
         self._begin()
+
+
+class _Abandoner:
+    """Marks the steps that the run has abandoned: this job knows them by their ``Doubt``, but a new one has only files.
+
+    Only the vault of rank 0 does that, since no step is complete without its files. A step that it was still writing is
+    marked when that has ended. After an error it tries again, until it gets another order.
+    """
+
+    def __init__(self, services: Services, persister: Persister) -> None:
+        self._services = services
+        self._persister = persister
+        self._threads = Threads(services.loop, "abandon", 1)
+        self._order: _Order = ((), 0)
+        self._has_reported = self._is_busy = False
+
+    def abandon(self, doubts: tuple[Doubt, ...], history: int) -> None:
+        """Start to mark the steps of this history that these doubts cover."""
+        self._order, self._has_reported = (doubts, history), False
+        if not self._is_busy:
+            self._begin()
+
+    def _begin(self) -> None:
+        directory, self._is_busy = self._services.options.durable_directory, False
+        if directory is not None and self._order[0]:
+            self._is_busy = True
+            done = partial(self._done, self._order, self._persister.is_writing)
+            self._threads.run(partial(self._mark, directory, *self._order), done)
+
+    def _mark(self, directory: str, doubts: tuple[Doubt, ...], history: int) -> None:
+        """Mark the steps, in a thread. Raises DurableError."""
+        run_id = self._services.options.run_id
+        found = layout.scan(directory, run_id, (0,))
+        for copy in found.copies:
+            if not copy.is_banned and copy.history in (0, history) and any(d.covers(copy.key) for d in doubts):
+                mark(directory, run_id, copy.key, layout.BANNED)
+        if problem := found.unlisted or found.unreadable:
+            raise DurableError(problem)
+
+    def _done(self, order: _Order, was_writing: bool, _: None, error: Exception | None) -> None:
+        if error is not None and not self._has_reported:
+            self._has_reported = True
+            reason = f"until this works, a new job may continue from a step that this one has abandoned: {error}"
+            self._services.emit("problem", {"reason": reason})
+        if order != self._order:
+            self._begin()
+        elif error is not None or was_writing:
+            self._services.loop.after(_AGAIN_S, self._begin)
+        else:
+            self._is_busy = False

@@ -1,4 +1,4 @@
-"""Tell the agent which snapshots are restored, safe or verified. ``client.agent`` lists the events."""
+"""Tell the agent which snapshots are safe or verified. ``client.agent`` lists the events."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Collection
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.lag import LagMeter
-from lmres.gemini.vault.fetch import Fetched
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.services import Services
 
@@ -27,12 +26,6 @@ class SnapshotProgress:
         self._verified_s = -_VERIFIED_S
         self._anchor: Key | None = None
         self._forced_safe: Key | None = None
-
-    def restored(self, rank: int, fetched: Fetched) -> None:
-        self.ever = True
-        step, origin = fetched.copy.key
-        fields = {"rank": rank, "step": step, "origin": origin, "source": fetched.source, "moved": fetched.moved}
-        self._emit("restored", fields)
 
     def follow(self, verdict: GroupVerdict, ranks: Collection[LocalRank]) -> None:
         """Report what is new in this verdict."""

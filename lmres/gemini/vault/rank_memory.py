@@ -4,7 +4,7 @@
 granted to the worker, its old parts are removed from the index. A worker that lost its connection may still write to
 its buffer, so that memory is not reused before the process has ended.
 
-The ``allocator`` says how many buffers get memory, and whether they have a shared part (``replicas``).
+The ``allocator`` says how many buffers get memory, and whether they have a shared part (``host_ranks``).
 """
 
 from __future__ import annotations
@@ -154,10 +154,6 @@ class RankMemory:
         """How many buffers have memory for a shared part, or are about to."""
         return sum("shared" in buffer.next or "shared" in buffer.allocating for buffer in self.buffers)
 
-    @property
-    def stores_shared(self) -> bool:
-        return "shared" in self._sizes
-
     def fit(self, count: int, verdict: GroupVerdict, *, stores_shared: bool, wants_checksum: bool) -> list[Wish]:
         """Use ``count`` buffers from now on. Free what they do not need, and return the memory that they lack."""
         need = self.need
@@ -245,11 +241,8 @@ class RankMemory:
         buffer.move(BufferState.GRANTED)
         self._number += 1
         self.granted_checksum = self._wants_checksum
-        self.worker.send(
-            messages.GrantBuffer(
-                buffer=index, number=self._number, stores_shared=self.stores_shared, wants_checksum=self._wants_checksum
-            )
-        )
+        stores_shared = "shared" in self._sizes
+        self.worker.send(messages.GrantBuffer(index, self._number, stores_shared, self._wants_checksum))
 
     def _send_buffer(self, index: int) -> bool:
         """Send the memory that the buffer will have at its next grant. Return whether that is all it needs."""

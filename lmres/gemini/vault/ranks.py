@@ -117,8 +117,6 @@ class LocalRank:
         self.extra_step = max(self.extra_step, message.extra_step)
         self.skip_before(message.step)
 
-    # -- snapshots
-
     def find(self, key: Key) -> RankBuffer | None:
         """Return the buffer in which this key is filled or sealed."""
         return next((buffer for buffer in self.buffers if buffer.key == key), None)

@@ -89,8 +89,7 @@ class Reception:
             self._services.loop.unwatch(listener)
             listener.close()
         for sock in list(self._handshakes):
-            self._end_handshake(sock)
-            sock.close()
+            self._refuse(sock, "the vault process ends")
         for channel in list(self._vaults):
             channel.close("the vault process ends")
 
@@ -292,7 +291,6 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, object]:
     verdict, lag = core.coordinator.verdict, core.progress.lag.worst(time.monotonic())
     return {
         "pid": os.getpid(),
-        "generation": core.generation,
         "frozen": core.state is not VaultState.ACTIVE,
         "memory_bytes": memory.held,
         "memory_limit_bytes": memory.room.limit,
@@ -303,13 +301,11 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, object]:
         "verified": max(verdict.verified, default=None),
         "anchor": verdict.anchor,
         "replayed_share": verdict.replayed_share,
-        "not_before": verdict.steps.not_before,
         "coordinator_connected": core.coordinator.connected,
         "ranks": {
             str(number): {
                 "newest": max(rank.sealed_keys, default=None),
                 "buffers": [buffer.state.value for buffer in rank.buffers],
-                "stores_shared": rank.memory.stores_shared,
                 "worker": rank.worker is not None,
                 "interval": rank.pace.interval,
                 "overhead": rank.pace.overhead,

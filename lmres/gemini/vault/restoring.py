@@ -7,9 +7,7 @@ A restore that lacks memory drops the snapshots of all other keys, and waits for
 that does not help, it fails without blaming the snapshot. Waiting workers are told whenever there was progress, so a
 large state may take as long as it needs.
 
-If the key is of another number of ranks, the snapshots of the donors are loaded instead, each into a retired rank. A
-local rank then gets its donor's snapshot. Backups are loaded last. No worker waits for them,
-and they do not wait for memory.
+For a key of another number of ranks, the donors are loaded instead. Backups come last, and do not wait for memory.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ import selectors
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from lmres.errors import RecordError
 from lmres.gemini.protocol.messages import MAX_MESSAGE_BYTES, ClientRefused, VaultMessage, decode, encode
@@ -77,32 +78,27 @@ def close_all(fds: deque[int] | list[int]) -> None:
         os.close(fds.pop())
 
 
+@dataclass(eq=False)
 class VaultChannel:
     """One connection. ``on_message`` gets complete, checked messages. ``on_close`` is called once, with the reason.
 
     ``fds``: the newest descriptors that arrived. They are closed with the channel, unless they were taken out.
     """
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        sock: socket.socket,
-        *,
-        on_message: Callable[[VaultChannel, VaultMessage], None],
-        on_close: Callable[[VaultChannel, str], None],
-    ) -> None:
-        self._loop = loop
-        self._sock = sock
-        self.on_message = on_message
-        self.on_close = on_close
-        self._reader = MessageReader(sock)
+    loop: EventLoop
+    sock: socket.socket
+    on_message: Callable[[VaultChannel, VaultMessage], None]
+    on_close: Callable[[VaultChannel, str], None]
+
+    def __post_init__(self) -> None:
+        self._reader = MessageReader(self.sock)
         self.fds: list[int] = []
         self._unsent: deque[tuple[memoryview, list[int]]] = deque()
         self._unsent_bytes = 0
         self._is_heard = True
         self.closed = False
-        sock.setblocking(False)
-        loop.watch(sock, self._ready)
+        self.sock.setblocking(False)
+        self.loop.watch(self.sock, self._ready)
 
     def send(self, message: VaultMessage, fds: Sequence[int] = ()) -> None:
         """Send a message as soon as the other end reads. The caller still owns the descriptors and may close them."""
@@ -120,9 +116,9 @@ class VaultChannel:
         if self.closed:
             return
         self.closed = True
-        self._loop.unwatch(self._sock)
+        self.loop.unwatch(self.sock)
         with contextlib.suppress(OSError):
-            self._sock.close()
+            self.sock.close()
         self._drop_unsent()
         self._reader.close()
         close_all(self.fds)
@@ -155,7 +151,7 @@ class VaultChannel:
         while self._unsent:
             data, fds = self._unsent[0]
             try:
-                sent = socket.send_fds(self._sock, [data], fds) if fds else self._sock.send(data)
+                sent = socket.send_fds(self.sock, [data], fds) if fds else self.sock.send(data)
             except BlockingIOError:
                 break
             except ConnectionError:  # the other end is gone, but what it has sent is still to be read, and then the end
@@ -172,7 +168,7 @@ class VaultChannel:
             else:
                 self._unsent.popleft()
         writing = selectors.EVENT_WRITE if self._unsent else 0
-        self._loop.watch(self._sock, self._ready, selectors.EVENT_READ | writing)
+        self.loop.watch(self.sock, self._ready, selectors.EVENT_READ | writing)
 
     def _read(self) -> bool:
         """Handle the messages that have arrived. Return False if there was nothing to read."""

@@ -5,7 +5,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from lmres.gemini.protocol.coordinator import AgreedSteps, Coordinator, GroupVerdict, VaultReport
+from lmres.gemini.protocol.coordinator import AgreedSteps, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.retention import Retention
 from tests.unit.gemini.reports import coordinator, has, key, keys
@@ -66,12 +66,6 @@ def test_only_aborted_keys_and_keys_older_than_the_safe_one_are_reusable():
 
 def test_strangers_do_not_count():
     assert coordinator("a").report(has("x", 1, settled_step=9)).safe is None
-
-
-@pytest.mark.parametrize("wrong", [{"members": frozenset()}, {"durable_interval": 0}], ids=["members", "interval"])
-def test_settings_are_checked(wrong):
-    with pytest.raises(ValueError):
-        Coordinator(**{"members": frozenset("a"), **wrong})
 
 
 def test_the_first_safe_key_after_each_multiple_is_persisted_once():

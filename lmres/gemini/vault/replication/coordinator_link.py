@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import msgspec
 
@@ -17,7 +17,7 @@ from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.certify import Certifier
 from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.messages import Assignment, VaultMessage, VaultPeer
+from lmres.gemini.protocol.messages import Assignment, VaultMessage
 from lmres.gemini.vault.replication.links import VaultLink
 from lmres.gemini.vault.services import Services
 from lmres.gemini.wire.channel import VaultChannel
@@ -27,6 +27,7 @@ _MAX_ANCHORS = 8
 _ONE_BY_ONE = 32
 """A larger group's reports are collected for ``_COLLECT_S``. Else the work would grow with the group's square."""
 _COLLECT_S = 0.02
+_CHECK_HOLD_S = 1.0
 
 
 class CoordinatorLink:
@@ -51,7 +52,7 @@ class CoordinatorLink:
         self._anchors: set[Key] = set()
         self._certifier: Certifier | None = None  # also kept while another vault is the coordinator
         self._world_size = 0
-        self._ordered_s: float | None = None  # when files were last ordered, in any generation
+        self._ordered_s = 0.0  # when files were last ordered, in any generation
 
     @property
     def safe(self) -> Key | None:
@@ -63,8 +64,7 @@ class CoordinatorLink:
 
     def assign(self, assignment: Assignment, safe: Key | None, *, new: bool) -> None:
         """Become the coordinator, or connect to it. ``new``: the assignment begins a generation, from ``safe``."""
-        if self._ordered_s is None:
-            self._ordered_s = time.monotonic()
+        self._ordered_s = self._ordered_s or time.monotonic()
         if new:
             self._generation = assignment.generation
             self.verdict = GroupVerdict(number=-1, safe=safe)
@@ -73,10 +73,16 @@ class CoordinatorLink:
             self._listeners.clear()
             if assignment.world_size != self._world_size:
                 self._world_size, self._certifier = assignment.world_size, None  # it knows ranks by their numbers
-        if assignment.coordinator is None or assignment.coordinator.node_id == self._services.options.node_id:
+        peer = assignment.coordinator
+        if peer is None or peer.node_id == self._services.options.node_id:
             self._lead(assignment, safe)
+            return
+        self.local = None
+        if self._link is not None and self._link.peer == peer:
+            self._send_report()
         else:
-            self._follow(assignment.coordinator)
+            self._disconnect()
+            self._link = VaultLink(self._services, peer, on_up=self._welcomed, on_message=self._receive_verdict)
 
     def _lead(self, assignment: Assignment, safe: Key | None) -> None:
         options = self._services.options
@@ -111,14 +117,6 @@ class CoordinatorLink:
             if not channel.closed:
                 self.receive_report(channel, message)
 
-    def _follow(self, peer: VaultPeer) -> None:
-        self.local = None
-        if self._link is not None and self._link.peer == peer:
-            self._send_report()
-            return
-        self._disconnect()
-        self._link = VaultLink(self._services, peer, on_up=self._welcomed, on_message=self._receive_verdict)
-
     def report(self, report: VaultReport) -> None:
         """Send the report to the coordinator if it has changed."""
         if report != self._reported:
@@ -134,12 +132,6 @@ class CoordinatorLink:
             self._collect(self.local, message.report, channel if fresh else None)
         elif message.generation >= self._generation and len(self._early) < _MAX_EARLY:
             self._early[node_id] = (message, channel)
-
-    def hold(self, keys: frozenset[Key], steps: frozenset[int]) -> None:
-        """Keep these keys in memory and these steps in files, in all vaults. This vault is the coordinator."""
-        assert self.local is not None
-        self.local.hold(keys, steps)
-        self._send_verdict(self.local.verdict(), to=())
 
     def forget(self, channel: VaultChannel) -> None:
         self._listeners.pop(channel, None)
@@ -181,10 +173,10 @@ class CoordinatorLink:
         collected, self._collected = [item for item in self._collected if item[0] is self.local], []
         if self.local is not None and collected:
             every_s = self._services.options.durable_every_s
-            if every_s is not None and self._ordered_s is not None:
+            if every_s is not None:
                 self.local.files.note_time(is_over=time.monotonic() - self._ordered_s >= every_s)
             verdict = self.local.report(*(report for _, report, _ in collected))
-            self._send_verdict(verdict, to=[c for _, _, c in collected if c is not None and not c.closed])
+            self.send_verdict(verdict, to=[c for _, _, c in collected if c is not None and not c.closed])
 
     def _report_news(self, coordinator: Coordinator) -> None:
         """Tell this vault's agent, for the whole group, what the checks have found and how the writes go."""
@@ -211,7 +203,7 @@ class CoordinatorLink:
         while coordinator.not_kept:
             emit("not_kept", {"step": coordinator.not_kept.pop(0)})
 
-    def _send_verdict(self, verdict: GroupVerdict, to: Sequence[VaultChannel]) -> None:
+    def send_verdict(self, verdict: GroupVerdict, to: Sequence[VaultChannel]) -> None:
         """Send a new verdict to all vaults. If it is not new, send it only to ``to``."""
         if self.local is None or not self.local.has_heard_all:
             return
@@ -251,3 +243,73 @@ def sum_up_keys(by_rank: Sequence[tuple[int, dict[Key, bool]]]) -> tuple[frozens
     newest = max((last for last, _ in by_rank), default=-1)
     open_steps = [key.step for key in seen - complete if all(key in keys or last < key.step for last, keys in by_rank)]
     return complete, seen, min([*open_steps, newest + 1]) - 1
+
+
+@dataclass(slots=True, kw_only=True)
+class _ReaderHold:
+    coordinator: Coordinator
+    step: int | None
+    key: Key | None
+    heard_s: float
+
+
+class ReaderHolds:
+    """Has the coordinator keep steps for readers, such as ``lmres checkpoints export``, while the training goes on.
+
+    1. Only a key that every vault still must keep can be held in memory: the safe one, or one that is kept for replay.
+    2. With two buffers, one more step becomes safe, and later captures are skipped until the hold ends.
+    3. A hold ends with its connection, with the generation, and if the reader is silent for ``HOLD_S``.
+    4. A hold gives way if a forced step needs the buffer, since a drain or a stop would lose steps otherwise.
+    """
+
+    def __init__(self, services: Services, link: CoordinatorLink) -> None:
+        self._services = services
+        self._link = link
+        self._holds: dict[VaultChannel, _ReaderHold] = {}
+
+    def add(self, channel: VaultChannel, step: int | None, *, in_memory: bool) -> None:
+        """Hold this step (None: the safe one) in place of the one that this reader has held, and answer it."""
+        coordinator = self._link.local
+        if coordinator is None:
+            channel.refuse("this vault does not decide for its group at present")
+            return
+        kept = [key for key in (coordinator.safe, *coordinator.verdict().kept) if key is not None and in_memory]
+        key = next((key for key in kept if step in (None, key.step)), None)
+        step = step if key is None else key.step
+        hold = self._holds[channel] = _ReaderHold(
+            coordinator=coordinator, step=step, key=key, heard_s=self._services.loop.attended_s
+        )
+        self._apply()
+        channel.send(messages.StepHeld(key, self._services.options.durable_directory))
+        self._check(channel, hold)
+
+    def renew(self, channel: VaultChannel) -> None:
+        if channel in self._holds:
+            self._holds[channel].heard_s = self._services.loop.attended_s
+
+    def remove(self, channel: VaultChannel) -> None:
+        if self._holds.pop(channel, None) is not None:
+            self._apply()
+
+    def give_way(self) -> None:
+        """End the holds of keys in memory."""
+        for channel, hold in list(self._holds.items()):
+            if hold.key is not None:
+                channel.refuse("the job needs this memory to save its newest step, for a drain or its end")
+
+    def _apply(self) -> None:
+        if self._link.local is not None:
+            holds = [hold for hold in self._holds.values() if hold.coordinator is self._link.local]
+            keys = frozenset(hold.key for hold in holds if hold.key is not None)
+            self._link.local.hold(keys, frozenset(hold.step for hold in holds if hold.step is not None))
+            self._link.send_verdict(self._link.local.verdict(), to=())
+
+    def _check(self, channel: VaultChannel, hold: _ReaderHold) -> None:
+        if self._holds.get(channel) is not hold:
+            return
+        if hold.coordinator is not self._link.local:
+            channel.refuse("the workers have restarted")
+        elif self._services.loop.attended_s - hold.heard_s > messages.HOLD_S:
+            channel.refuse(f"the reader was silent for {messages.HOLD_S:g} s")
+        else:
+            self._services.loop.after(_CHECK_HOLD_S, lambda: self._check(channel, hold))

@@ -78,6 +78,7 @@ class _HeldRank:
     generation: int = 0
 
 
+@dataclass(eq=False)
 class CopyReceiver:
     """All copies for other vaults.
 
@@ -85,16 +86,12 @@ class CopyReceiver:
     asks for a call of ``buffers.needs`` and ``fit``.
     """
 
-    def __init__(
-        self,
-        services: Services,
-        local_parts: Callable[[Key], Collection[StatePart] | None],
-        on_need: Callable[[], None],
-    ) -> None:
-        self._services = services
-        self._local_parts = local_parts
-        self._on_need = on_need
-        self.buffers = CopyBuffers(services.memory)
+    services: Services
+    local_parts: Callable[[Key], Collection[StatePart] | None]
+    on_need: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self.buffers = CopyBuffers(self.services.memory)
         self._is_budgeted = False
         self._is_starved = False  # a copy waits for a buffer
         self._held: dict[tuple[int, int], _HeldRank] = {}  # by the size of its group, and its number
@@ -107,8 +104,6 @@ class CopyReceiver:
         self.pulled_bytes = 0
         self.bytes_per_s = 0
         """How fast the newest large part has arrived, 0 before the first one."""
-
-    # -- messages of the owners and of the agent
 
     def manifest(self, channel: VaultChannel, message: messages.Manifest) -> None:
         """Handle the announcement of a sealed snapshot."""
@@ -159,14 +154,12 @@ class CopyReceiver:
             if not (held.records or held.offers or held.pulling):
                 del self._held[name]
 
-    # -- memory
-
     def fit(self, found: MemoryBudget, why: str, *, trim: bool) -> list[Wish]:
         """See ``CopyBuffers.fit``."""
         wishes = self.buffers.fit(found, why, apart=self._former_buffers(), trim=trim, is_starved=self._is_starved)
         if not self._is_budgeted:
             self._is_budgeted = True
-            self._services.loop.call(self.advance_all)
+            self.services.loop.call(self.advance_all)
         return wishes
 
     def free_spare(self) -> None:
@@ -187,15 +180,13 @@ class CopyReceiver:
         return [record for held in self._held.values() for record in held.records]
 
     def copies(self) -> list[Copy]:
-        has, copies = self._services.contents.has, [record.copy for record in self._records()]
+        has, copies = self.services.contents.has, [record.copy for record in self._records()]
         return [replace(copy, has=tuple(name for name, part in copy.parts() if has(part))) for copy in copies]
 
     def close(self) -> None:
         """End all pulls."""
         while self._pullers:
             self._pullers.popitem()[1].close()
-
-    # -- fetching
 
     def advance_all(self) -> None:
         """Continue with the copies that wait, for example for a part that is sealed here now."""
@@ -212,7 +203,7 @@ class CopyReceiver:
         if not ready or not self._is_budgeted or len(held.records) >= self.buffers.count:
             return
         offer, copy = ready[0], ready[0].copy
-        lacking = [name for name in PART_NAMES if not self._services.contents.has(copy.part(name))]
+        lacking = [name for name in PART_NAMES if not self.services.contents.has(copy.part(name))]
         digests = {copy.part(name).digest for name in lacking}
         if digests & self._in_flight:
             return
@@ -222,7 +213,7 @@ class CopyReceiver:
             return
         if segments is None:
             if not was_starved and not self._is_starved:
-                self._on_need()
+                self.on_need()
             self._is_starved = True
             return
         del held.offers[copy.key]
@@ -230,9 +221,9 @@ class CopyReceiver:
         self._in_flight |= digests
         record, owner = _Record(copy, segments), (offer.manifest.parts_address, offer.manifest.parts_port)
         if owner not in self._pullers:
-            self._pullers[owner] = Puller(*owner, run_id=self._services.options.run_id, secret=self._services.secret)
+            self._pullers[owner] = Puller(*owner, run_id=self.services.options.run_id, secret=self.services.secret)
         pull = partial(self._pull, self._pullers[owner], record)
-        self._services.pulling.run(pull, partial(self._pulled, held, offer, record, digests))
+        self.services.pulling.run(pull, partial(self._pulled, held, offer, record, digests))
 
     def _is_ready(self, held: _HeldRank, offer: _Offer) -> bool:
         """Return whether this offer is to be fetched now. Drop one that is out of date or can be answered at once."""
@@ -251,12 +242,12 @@ class CopyReceiver:
 
     def _note(self, offer: _Offer) -> bool:
         """Tell the budget what an offer needs. Return False if that is not known yet."""
-        local = self._local_parts(offer.copy.key)
+        local = self.local_parts(offer.copy.key)
         if local is not None:
             offer.is_noted = True
             if self.buffers.note(offer.manifest, lacks_shared=offer.copy.shared not in local):
                 self._is_budgeted = False
-                self._on_need()
+                self.on_need()
         return offer.is_noted
 
     def verified(self, keys: Collection[Key]) -> None:
@@ -287,7 +278,7 @@ class CopyReceiver:
                 offer.answer_not_held(str(error) if isinstance(error, VaultError) else repr(error))
         else:
             self.pulled_bytes += sum(copy.part(name).length for name in record.segments)
-            contents = self._services.contents
+            contents = self.services.contents
             record.places = [contents.add(copy.part(name), seg, copy.rank) for name, seg in record.segments.items()]
             held.records.append(record)
             # A part that was already here may have been overwritten in the meantime.
@@ -298,7 +289,7 @@ class CopyReceiver:
                 offer.answer_not_held("one part was overwritten while the others were fetched")
         self._drop_where(held, self._is_past)
         self.advance_all()
-        self._services.changed()
+        self.services.changed()
 
     def _drop_refused(self) -> bool:
         """Drop the copies of owners that have lost their place in the budget. Return whether there were any.
@@ -318,7 +309,7 @@ class CopyReceiver:
     def _drop(self, held: _HeldRank, record: _Record) -> None:
         """Drop a copy. A part that another copy needs too is handed to that copy."""
         held.records.remove(record)
-        contents = self._services.contents
+        contents = self.services.contents
         for name, segment in record.segments.items():
             part = record.copy.part(name)
             heirs = (each for each in self._records() if each.copy.part(name) == part and name not in each.segments)
