@@ -34,7 +34,7 @@ import psutil
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.memory import Segment
-from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions, VaultPeer
+from lmres.gemini.protocol.messages import Assignment, Prepare, Seal, VaultOptions, VaultPeer
 
 CALL_BYTES = 4 << 20
 OWN_BYTES = 4096
@@ -116,7 +116,7 @@ class Pair:
         grant.shared[: self._size] = state
 
         def work() -> None:
-            worker.seal(grant, step=self._step, shared_length=self._size, own_length=OWN_BYTES)
+            worker.seal(grant, Seal(step=self._step, shared_length=self._size, own_length=OWN_BYTES))
             # With two buffers the next grant comes when this step is safe. Only the first step finds an empty one.
             wait(worker.poll_grant, "the next buffer")
             wait(lambda: self.vaults[0].status()["safe"] == [self._step, self._generation], "the step is safe")

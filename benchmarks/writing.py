@@ -50,7 +50,7 @@ from lmres.drill.cluster import exit_on_signals, free_port, wait_until
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.messages import Assignment, VaultOptions
+from lmres.gemini.protocol.messages import Assignment, Seal, VaultOptions
 from lmres.gemini.protocol.retention import Retention
 
 LAYERS, BATCH = 48, 32
@@ -102,7 +102,7 @@ class LmresSaver:
         def finish() -> None:
             pending.finish()
             lengths: dict[str, Any] = {"shared_length": sizes.shared_bytes, "own_length": sizes.own_bytes}
-            self._worker.seal(grant, step=self._step, topology=TOPOLOGY, **lengths)
+            self._worker.seal(grant, Seal(step=self._step, topology=TOPOLOGY, **lengths))
 
         return finish, self._ended
 

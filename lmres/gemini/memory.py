@@ -26,7 +26,7 @@ import psutil
 import xxhash
 
 from lmres.errors import VaultError
-from lmres.gemini.populate import forget, populate, remove
+from lmres.gemini.populate import FORGET, POPULATE, REMOVE, advise
 from lmres.gemini.protocol.inventory import StatePart
 from lmres.gemini.protocol.limits import MemoryRoom
 from lmres.system import cgroups, linux
@@ -49,18 +49,14 @@ def whole_pages(size: int) -> int:
     return max(PAGE_BYTES, -(-size // PAGE_BYTES) * PAGE_BYTES)
 
 
-def _nothing() -> None:
-    pass
-
-
-def digest_of(view: memoryview, on_progress: Callable[[], None] = _nothing) -> str:
+def digest_of(view: memoryview, on_progress: Callable[[], None] = lambda: None) -> str:
     """Return the xxh3_128 digest of the bytes. Other threads can run meanwhile."""
     hasher = xxhash.xxh3_128()
     add_to(hasher, view, on_progress)
     return hasher.hexdigest()
 
 
-def add_to(hasher: xxhash.xxh3_128, view: memoryview, on_progress: Callable[[], None] = _nothing) -> None:
+def add_to(hasher: xxhash.xxh3_128, view: memoryview, on_progress: Callable[[], None] = lambda: None) -> None:
     for start in range(0, len(view), _HASH_BYTES):
         with view[start : start + _HASH_BYTES] as piece:
             hasher.update(piece)
@@ -122,7 +118,7 @@ class Segment:
         end = self.capacity if end is None else min(end, self.capacity)
         try:
             with self.view(start, end) as view:
-                if populate(view):  # unlike fallocate, this lets several threads work on one segment
+                if advise(view, POPULATE):  # unlike fallocate, this lets several threads work on one segment
                     return
             for at in range(start, end, _TOUCH_BYTES):
                 os.posix_fallocate(self.fd, at, min(_TOUCH_BYTES, end - at))
@@ -134,7 +130,7 @@ class Segment:
 
         def drop(view: memoryview) -> None:
             with view, contextlib.suppress(OSError):
-                remove(view)
+                advise(view, REMOVE)
 
         threading.Thread(target=drop, args=(self.view(),), name="free", daemon=True).start()
 
@@ -173,7 +169,7 @@ class Segment:
         """Free the memory. This takes half a second per GiB, mostly without the interpreter lock."""
         if self._map is not None:
             with contextlib.suppress(OSError), memoryview(self._map) as view:
-                forget(view)
+                advise(view, FORGET)
             with contextlib.suppress(BufferError):  # a view is still open: the memory is freed with the last one
                 self._map.close()
         os.close(self.fd)
@@ -231,7 +227,7 @@ class SegmentPool:
             self.allocated += wanted
             return segment
 
-    def take_touched(self, capacity: int, what: str, on_progress: Callable[[], None] = _nothing) -> Segment:
+    def take_touched(self, capacity: int, what: str, on_progress: Callable[[], None] = lambda: None) -> Segment:
         """Return one segment with allocated pages, a spare one if its size fits. Raises MemoryRefused."""
         with self._lock:
             most = capacity + min(capacity + (1 << 16), _SLACK_BYTES)

@@ -11,34 +11,19 @@ import errno
 import mmap
 import os
 
-_POPULATE_READ, _POPULATE_WRITE = 22, 23  # MADV_POPULATE_*, Linux 5.14
+POPULATE = 23  # MADV_POPULATE_WRITE, Linux 5.14
+"""Allocate all pages. The view must be writable."""
+READ_AHEAD = 22  # MADV_POPULATE_READ
+"""Create the page table entries of pages that exist."""
+FORGET = mmap.MADV_DONTNEED
+"""Drop the page table entries, so that unmapping is fast. The contents stay in the file."""
+REMOVE = mmap.MADV_REMOVE
+"""Free the memory for all processes that have it mapped. The contents are lost."""
 _PIECE_BYTES = 32 << 20
 
 
-def populate(view: memoryview) -> bool:
-    """Allocate all pages of ``view``, which must be writable and begin at the start of a page.
-
-    Return False if this system does not support it. Raises OSError if there is too little memory.
-    """
-    return _advise(view, _POPULATE_WRITE)
-
-
-def read_ahead(view: memoryview) -> bool:
-    """Create the page table entries of pages that exist. ``view`` may be read-only."""
-    return _advise(view, _POPULATE_READ)
-
-
-def forget(view: memoryview) -> bool:
-    """Drop the page table entries, so that unmapping is fast. The contents stay in the file."""
-    return _advise(view, mmap.MADV_DONTNEED)
-
-
-def remove(view: memoryview) -> bool:
-    """Free the memory for all processes that have it mapped. The contents are lost."""
-    return _advise(view, mmap.MADV_REMOVE)
-
-
-def _advise(view: memoryview, advice: int) -> bool:
+def advise(view: memoryview, advice: int) -> bool:
+    """``view`` begins at a page. Return False if the system lacks this advice. Raises OSError if memory lacks."""
     madvise = ctypes.CDLL(None, use_errno=True).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     holder = (ctypes.c_void_p * 16)()  # room for a Py_buffer, which begins with the address

@@ -71,7 +71,6 @@ class FilesSource:
         return str(layout.data_file(self._folder, self._writer(rank, part)))
 
     def _writer(self, rank: int, part: str) -> Copy:
-        """Return the snapshot whose files have this part."""
         copy = self.copy(rank)
         if part in copy.has:
             return copy

@@ -31,6 +31,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Literal
 
+from lmres.gemini.protocol.messages import Seal, Withdraw
+
 PROGRAMS = Path(__file__).parent / "programs"
 COMMON = Path(__file__).parent.parent / "e2e" / "programs" / "state"
 LIFE_S = 240
@@ -514,13 +516,14 @@ class FileVault:
     def discard(self, grant: Any) -> None:
         pass
 
-    def seal(self, grant: Any, *, step: int, shared_length: int, own_length: int, **_: Any) -> None:
+    def seal(self, grant: Any, snapshot: Seal) -> None:
+        step = snapshot.step
         if step not in self._keep:
             return
         self._images.mkdir(exist_ok=True)
         for name, data in (
-            ("shared", grant.shared[:shared_length]),
-            ("own", grant.own[:own_length]),
+            ("shared", grant.shared[: snapshot.shared_length]),
+            ("own", grant.own[: snapshot.own_length]),
             ("hashes", self.step_hashes),
         ):
             (self._images / f"{step}-{name}{self._rank}").write_bytes(data)
@@ -528,18 +531,12 @@ class FileVault:
     def poll_forced(self, step: int, capture: Callable[[], bool], *, waits_for_copies: bool) -> bool:
         return capture()
 
-    def withdraw(self, step: int) -> None:
-        for name in ("shared", "own"):
-            (self._images / f"{step}-{name}{self._rank}").unlink(missing_ok=True)
-
-    def not_finite(self, step: int, *, layout: str) -> None:
-        pass
+    def report(self, message: Any) -> None:
+        for name in ("shared", "own") if isinstance(message, Withdraw) else ():
+            (self._images / f"{message.step}-{name}{self._rank}").unlink(missing_ok=True)
 
     def has_grant(self) -> bool:
         return bool(self._grants)
-
-    def missed(self, step: int, *, extra_step: int = 0) -> None:
-        """Name no step in its place."""
 
     def pace(self, **_: Any) -> None:
         pass

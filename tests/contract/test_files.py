@@ -15,7 +15,7 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import mark
 from lmres.gemini.protocol.inventory import MAX_COPIES, Holdings, Key, to_report
-from lmres.gemini.protocol.messages import SaveSnapshots, SetAside
+from lmres.gemini.protocol.messages import SaveSnapshots, SetAside, StepNotFinite
 from lmres.gemini.protocol.restore import RestoreChoice, choose
 from lmres.gemini.protocol.retention import Retention
 from lmres.policy.schema import parse_policy
@@ -452,7 +452,7 @@ def test_the_last_finite_state_is_written_and_stays(stack: ExitStack, tmp_path: 
     group.until_safe(7)
     for step in (8, 9, 10):
         for worker in workers:
-            worker.not_finite(step, layout="l")
+            worker.report(StepNotFinite(step, layout="l"))
     for node in group.nodes:
         until(lambda node=node: node.told("durable") and not node.status()["is_rescuing"], "step 7 is written")
     assert {(copy.step, copy.place) for copy in group.freeze(1)[0]} == {(7, "memory"), (7, "durable")}

@@ -11,7 +11,7 @@ from lmres.errors import StateError, VaultError
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.budget import memory_factor
 from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.messages import SaveSnapshots
+from lmres.gemini.protocol.messages import SaveSnapshots, Seal
 from tests.contract.slow_vault_kit import (
     OWN,
     SIZE,
@@ -69,7 +69,7 @@ def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: Exi
     grant = wait_grant(worker)
     grant.shared[:SIZE] = bytes(SIZE)
     long_ago_ms = 1000 * BOUND_S  # so this round counts as very long
-    worker.seal(grant, step=1, shared_length=SIZE, own_length=8, blocking_ms=long_ago_ms)
+    worker.seal(grant, Seal(step=1, shared_length=SIZE, own_length=8, blocking_ms=long_ago_ms))
     group.until_safe(1)
     with gate(holder, "link"):
         with gate(owner, "digest"):

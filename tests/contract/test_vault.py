@@ -14,7 +14,7 @@ import pytest
 from lmres.errors import VaultAway, VaultError
 from lmres.gemini.client.agent import Vault
 from lmres.gemini.client.worker import WorkerVault
-from lmres.gemini.protocol.messages import VaultOptions
+from lmres.gemini.protocol.messages import VaultOptions, Withdraw
 from tests.contract.vault_kit import (
     RUN,
     SIZE,
@@ -178,7 +178,7 @@ def test_a_withdrawn_snapshot_is_dropped(node: Node) -> None:
     worker = node.reserving(0, 1, 4096)
     capture(worker, 1, size=4096)
     capture(worker, 2, size=4096)
-    worker.withdraw(2)
+    worker.report(Withdraw(2))
     wait_grant(worker)
     assert [copy.step for copy in node.vault.freeze(1)] == [1]
 
@@ -242,7 +242,7 @@ def test_a_stopped_vault_does_not_block_a_worker(node: Node) -> None:
         with pytest.raises(VaultError, match=r"within 0\.2 s"):
             worker.await_restore(0.2)
         for _ in range(100_000):
-            worker.withdraw(5)
+            worker.report(Withdraw(5))
         with pytest.raises(VaultAway):
             worker.poll_grant()
 
@@ -350,7 +350,7 @@ def test_a_forked_child_neither_disturbs_nor_outlives_the_worker(node: Node) -> 
         raw = os.dup(worker._connection._sock.fileno())
         if os.fork() == 0:
             with contextlib.suppress(VaultError):
-                worker.withdraw(1)
+                worker.report(Withdraw(1))
             os.write(child_says, os.getpid().to_bytes(4, "little") + raw.to_bytes(4, "little"))
             time.sleep(BOUND_S)
             os._exit(0)

@@ -12,7 +12,7 @@ import pytest
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.memory import digest_of
 from lmres.gemini.protocol.budget import memory_factor
-from lmres.gemini.protocol.messages import Prepare
+from lmres.gemini.protocol.messages import Prepare, Seal
 from lmres.gemini.protocol.restore import RestoreChoice, choose
 from tests.contract import steady_vault
 from tests.contract.vault_kit import (
@@ -92,7 +92,7 @@ class Hosts:
         grant.own[:OWN] = own_bytes(step, worker.rank, OWN)
         checksum = f"sum {digest_of(memoryview(state))}" if grant.wants_checksum else ""  # as on a GPU: not the digest
         lengths = {"shared_length": SIZE, "own_length": OWN}
-        worker.seal(grant, step=step, **lengths, layout="l", topology="t", checksum=checksum)
+        worker.seal(grant, Seal(step=step, **lengths, layout="l", topology="t", checksum=checksum))
 
     def step(self, step: int, *flipped: int) -> None:
         for worker in reversed(self.workers):  # the rank that stores is last

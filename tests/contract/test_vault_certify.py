@@ -6,6 +6,7 @@ from typing import Any
 
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.inventory import Copy
+from lmres.gemini.protocol.messages import Seal
 from tests.contract.vault_kit import Group, group_of, own_bytes, restore, shared_bytes, wait_grant
 from tests.waiting import until
 
@@ -24,8 +25,7 @@ def capture(worker: WorkerVault, step: int, *, flip: bool = False, all_finite: b
     shared[SIZE // 2] ^= flip
     grant.shared[:SIZE] = shared
     grant.own[:4096] = own_bytes(step, worker.rank, 4096)
-    worker.seal(
-        grant,
+    snapshot = Seal(
         step=step,
         shared_length=SIZE,
         own_length=4096,
@@ -33,6 +33,7 @@ def capture(worker: WorkerVault, step: int, *, flip: bool = False, all_finite: b
         layout="l",
         all_finite=all_finite,
     )
+    worker.seal(grant, snapshot)
 
 
 def step_of_all(workers: list[WorkerVault], step: int, *flipped: int, **more: Any) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import StateError, VaultError
+from lmres.gemini.protocol.messages import Withdraw
 from lmres.gemini.protocol.retention import Retention
 from tests.contract import vault_kit
 from tests.contract.vault_kit import (
@@ -419,7 +420,7 @@ def test_copies_of_a_withdrawn_snapshot_are_marked(stack: ExitStack, tmp_path: P
     group.assign(1)
     (worker,) = group.workers(1)
     group.advance([worker], 1)
-    worker.withdraw(1)
+    worker.report(Withdraw(1))
     for node in group.nodes:
         until(lambda node=node: [c.finite for c in node.vault.freeze(1)] == [False], f"{node.name} has marked it")
 

@@ -16,6 +16,7 @@ from lmres.gemini.client.source import ask_vaults
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
 from lmres.gemini.protocol.inventory import Holdings, Key, complete_in_files, topology_text
+from lmres.gemini.protocol.messages import Seal
 from lmres.gemini.protocol.restore import RestoreChoice, choose
 from lmres.gemini.protocol.retention import Retention
 from lmres.rendezvous.protocol.plan import Plan
@@ -129,7 +130,7 @@ class Run:
         grant.shared[0] ^= flip
         grant.own[:OWN] = own_bytes(step, rank, OWN)
         lengths = {"shared_length": size, "own_length": OWN}
-        worker.seal(grant, step=step, **lengths, layout=self.layout(rank), topology=self.topology)
+        worker.seal(grant, Seal(step=step, **lengths, layout=self.layout(rank), topology=self.topology))
 
     def train(self, *steps: int) -> None:
         for step in steps:

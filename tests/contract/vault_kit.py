@@ -18,7 +18,7 @@ from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.mapped import Grant, Restored
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.inventory import Copy, Holdings
-from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions, VaultPeer
+from lmres.gemini.protocol.messages import Assignment, Prepare, Seal, VaultOptions, VaultPeer
 from lmres.system.daemon import start_detached
 from tests.open_files import open_files
 from tests.repository import ROOT
@@ -163,7 +163,7 @@ def capture(
     rank = worker.rank
     grant.shared[:size] = shared_bytes(step, size, 0 if alike else rank)
     grant.own[:own] = own_bytes(step, rank, own)
-    worker.seal(grant, step=step, shared_length=size, own_length=own, topology=topology)
+    worker.seal(grant, Seal(step=step, shared_length=size, own_length=own, topology=topology))
 
 
 def check_whole(copy: Restored, rank: int, *, alike: bool = False) -> None:

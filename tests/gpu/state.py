@@ -21,6 +21,7 @@ from lmres.adapters.capture.copy import Copier, CopyResult
 from lmres.adapters.capture.layout import plan_layout, read
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import bits
+from lmres.gemini.protocol.messages import Seal
 from tests.contract.vault_kit import Node
 from tests.contract.vault_kit import restore as assign_restored
 from tests.gpu.part import Options, device_of, options, row, seconds
@@ -100,7 +101,7 @@ class Capturing:
         assert not copied.torn, copied.torn
         assert copied.finite and copied.all_finite
         lengths = {"shared_length": self.layout.shared_bytes, "own_length": self.layout.own_bytes}
-        self.worker.seal(self.grant, step=step, topology="t", **lengths)
+        self.worker.seal(self.grant, Seal(step=step, topology="t", **lengths))
         return copied
 
 

@@ -30,6 +30,7 @@ from lmres.adapters.snapshots.pause import WorkerPause
 from lmres.adapters.snapshots.writer import RESERVE_EXTRA_BYTES
 from lmres.errors import CaptureError, LmresError, StateError, VaultAway
 from lmres.gemini.client.worker import NoVault, WorkerVault
+from lmres.gemini.protocol.messages import Seal
 from lmres.gemini.protocol.pace import FIRST_OF_REPLICA, CapturePace
 
 RARELY = 10
@@ -137,8 +138,7 @@ class ManagerSnapshots:
         self._copier.prepare_for(snapshot, grant.shared, grant.own, waits=True)
         self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own).finish()
         took_ms = (time.perf_counter() - began_s) * 1000
-        vault.seal(
-            grant,
+        snapshot = Seal(
             step=step,
             shared_length=layout.shared_bytes,
             own_length=layout.own_bytes,
@@ -146,6 +146,7 @@ class ManagerSnapshots:
             topology=self._settings.topology,
             blocking_ms=took_ms,
         )
+        vault.seal(grant, snapshot)
         self._report.captured(step, layout.own_bytes, took_ms)
         meter.capture_s += took_ms / 1000
         span = meter.cut(steps=max(1, step - self._measured), steps_s=0.0)

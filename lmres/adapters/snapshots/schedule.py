@@ -13,6 +13,7 @@ from lmres.adapters.proof import ranks
 from lmres.adapters.snapshots.meter import INNER_CALL_S, STEP_S, Meter
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.coordinator import AgreedSteps
+from lmres.gemini.protocol.messages import Missed, Overdue
 from lmres.gemini.protocol.pace import OVERDUE_S, CapturePace
 from lmres.link.settings import ResumeSettings
 
@@ -134,13 +135,13 @@ class SnapshotSchedule:
         is_overdue = pace.is_measured and self._last_step > 0 and work_s > OVERDUE_S
         if is_overdue and not (self._has_reported_overdue or is_put_off):
             self._has_reported_overdue = True
-            vault.overdue(steps=self._steps - 1, work_s=work_s)
+            vault.report(Overdue(steps=self._steps - 1, work_s=work_s))
         extra_step = pace.extra_step(step, step_s)
         if extra_step is None or missed == self._replaced_miss:
             return
         if vault.has_grant():
             self._replaced_miss = missed
-            vault.missed(step, extra_step=extra_step)
+            vault.report(Missed(step, extra_step=extra_step))
         elif missed != self._reported_miss:
             self._reported_miss = missed
-            vault.missed(step)
+            vault.report(Missed(step))

@@ -25,6 +25,7 @@ from lmres.adapters.snapshots.schedule import SnapshotSchedule
 from lmres.adapters.spi.registry import PLAIN, framework_of, remarks
 from lmres.gemini.client.mapped import Grant
 from lmres.gemini.client.worker import WorkerVault
+from lmres.gemini.protocol.messages import Seal, StepNotFinite, Withdraw
 
 RESERVE_ROOM = 1.25
 RESERVE_EXTRA_BYTES = 256 * 1024
@@ -236,12 +237,11 @@ class SnapshotWriter:
             self.vault.discard(capture.grant)
             if not copied.finite and not capture.is_withdrawn:
                 self.nonfinite_step = capture.step
-                self.vault.not_finite(capture.step, layout=capture.equals)
+                self.vault.report(StepNotFinite(capture.step, layout=capture.equals))
                 self._report.nonfinite(capture.step)
             return False
         blocking_ms = capture.blocked_s * 1000 + copied.blocking_ms
-        self.vault.seal(
-            capture.grant,
+        snapshot = Seal(
             step=capture.step,
             shared_length=capture.layout.shared_bytes,
             own_length=capture.layout.own_bytes,
@@ -252,6 +252,7 @@ class SnapshotWriter:
             blocking_ms=blocking_ms,
             checksum=copied.checksum,
         )
+        self.vault.seal(capture.grant, snapshot)
         if not self._sealed:
             framework = next((f for f in map(framework_of, self._engine.objects.roots) if f is not PLAIN), PLAIN)
             self._report.armed(framework.name, ["model", "optimizer", "rng", "loader", "program"], self._remarks)
@@ -265,7 +266,7 @@ class SnapshotWriter:
         if self._capture is not None and self._capture.step in steps:
             self._capture.is_withdrawn = True
         for step in set(steps).intersection(self._sealed):
-            self.vault.withdraw(step)
+            self.vault.report(Withdraw(step))
 
     def abandon(self) -> None:
         """Forget the present capture."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lmres.gemini.populate import forget, populate, read_ahead, remove
+from lmres.gemini.populate import FORGET, POPULATE, READ_AHEAD, REMOVE, advise
 from lmres.gemini.protocol import messages
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ class MappedBuffers:
                 break
         for view in () if self.is_written else views:
             with contextlib.suppress(OSError):  # then the memory is freed with the last mapping
-                (remove if has_ended(owner) else forget)(view)
+                advise(view, REMOVE if has_ended(owner) else FORGET)
 
 
 class Descriptor:
@@ -146,7 +146,7 @@ def map_writable(fd: int, length: int, *, touch: bool = True) -> memoryview:
     view = memoryview(mmap.mmap(fd, max(length, 1), mmap.MAP_SHARED))
     if touch:
         with contextlib.suppress(OSError):  # then only the first copy is slower
-            populate(view)
+            advise(view, POPULATE)
     return view[:length]
 
 
@@ -156,7 +156,7 @@ def _map_readonly(fd: int, length: int) -> memoryview:
 
     def ahead() -> None:
         with contextlib.suppress(OSError):  # then only the copy is slower
-            read_ahead(view)
+            advise(view, READ_AHEAD)
 
     if length >= _AHEAD_BYTES:
         with contextlib.suppress(RuntimeError):  # no more threads: likewise

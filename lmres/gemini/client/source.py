@@ -243,7 +243,7 @@ class StepHold(AbstractContextManager["StepHold"]):
         with self._lock:
             if not self._lost and not self._closed.is_set():
                 try:
-                    self._visit.ask(messages.Ping(), messages.Pong)
+                    self._visit.ask(messages.Ping(), messages.Ping)
                 except VaultAway as error:
                     self._lost = str(error)
             return self._lost

@@ -9,9 +9,7 @@ Rules:
 3. If the vault dies, hangs or sends invalid data, only the current capture is lost (``VaultAway``). The thread connects
    to the next vault, which the agent starts at the same path. Any other ``VaultError`` is final: this worker is no
    longer protected, and training continues.
-4. The step hashes outlive the vault, since the worker hands their memory to the next vault. All other memory of a dead
-   vault is returned to the system, because the next vault needs it.
-5. A forked child (such as a data loader's worker) has no vault.
+4. A forked child (such as a data loader's worker) has no vault.
 """
 
 from __future__ import annotations
@@ -28,6 +26,8 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum, auto
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from lmres.errors import RecordError, StateError, VaultAway, VaultError
 from lmres.gemini.client.mapped import Descriptor, Grant, MappedBuffers, Restored, map_writable
@@ -137,11 +137,11 @@ class WorkerVault:
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str = "") -> None:
         """Ask this vault and later ones for buffers of this size. Call it again if a part has grown.
 
-        ``layout``: as in ``seal``. A worker that names it agrees to compute checksums, so that replicas on this host
-        can store their shared part once (``Grant``).
+        ``layout``: as in ``messages.Seal``. A worker that names it agrees to compute checksums, so that replicas on
+        this host can store their shared part once (``Grant``).
         """
         self._requests.sizes = messages.Reserve(shared_bytes, own_bytes, layout, self._requests.replays)
-        self._send_or_skip(self._requests.sizes)
+        self.report(self._requests.sizes)
 
     def can_replay(self, replays: bool) -> None:
         """Say whether any module can be replayed. If none can, no key is certified, and older ones need no buffers."""
@@ -185,56 +185,17 @@ class WorkerVault:
         self._buffers.is_written = False
         return grant is not None
 
-    def seal(
-        self,
-        grant: Grant,
-        *,
-        step: int,
-        shared_length: int,
-        own_length: int,
-        finite: bool = True,
-        all_finite: bool = True,
-        layout: str = "",
-        topology: str = "",
-        blocking_ms: float = 0.0,
-        checksum: str = "",
-    ) -> None:
-        """Hand over a buffer that is completely written. The vault computes the digests and makes it readable.
-
-        Args:
-            finite: Whether the parameters are finite.
-            all_finite: Whether the whole shared part is.
-            layout: Only ranks with the same text can be replicas, whose shared parts are compared.
-            topology: The shape of the group; empty for that of the vault's assignment.
-            blocking_ms: How long the program has waited for the capture.
-            checksum: Of the shared part, if the grant wants it.
-
-        Raises:
-            VaultAway: The vault that granted the buffer is gone.
-        """
+    def seal(self, grant: Grant, snapshot: messages.Seal) -> None:
+        """Hand over a buffer that is completely written. Raises VaultAway if the vault that granted it is gone."""
         self._use_up(grant)
         self._release_restored()
-        self._send(
-            messages.Seal(
-                buffer=grant.buffer,
-                number=grant.number,
-                step=step,
-                shared_length=shared_length,
-                own_length=own_length,
-                finite=finite,
-                all_finite=all_finite,
-                layout=layout,
-                topology=topology,
-                blocking_ms=blocking_ms,
-                checksum=checksum,
-            )
-        )
+        self._send(msgspec.structs.replace(snapshot, number=grant.number))
 
     def discard(self, grant: Grant) -> None:
         """Return a buffer that was not completely written. It will be granted again."""
         with contextlib.suppress(VaultAway):
             self._use_up(grant)
-            self._send(messages.Discard(buffer=grant.buffer, number=grant.number))
+            self._send(messages.Discard(grant.number))
 
     def poll_forced(self, step: int, capture: Callable[[], bool], *, waits_for_copies: bool) -> bool:
         """Force a snapshot of this step. Call it again and again, without training, until it returns True.
@@ -265,32 +226,19 @@ class WorkerVault:
         self._forced = None
         return True
 
-    # -- reports, which are dropped while there is no vault
-
-    def withdraw(self, step: int) -> None:
-        """Withdraw the snapshot of this step, captured in this generation: it must not be used."""
-        self._send_or_skip(messages.Withdraw(step))
-
-    def missed(self, step: int, *, extra_step: int = 0) -> None:
-        """Report a missed capture, so that other ranks do not keep theirs. See ``messages.Missed``."""
-        self._send_or_skip(messages.Missed(step=step, extra_step=extra_step))
-
-    def overdue(self, *, steps: int, work_s: float) -> None:
-        """Report that so much work has no snapshot."""
-        self._send_or_skip(messages.Overdue(steps=steps, work_s=work_s))
-
-    def not_finite(self, step: int, *, layout: str) -> None:
-        """Report that this step has no snapshot, because its parameters are not finite. Replicas may have one."""
-        self._send_or_skip(messages.StepNotFinite(step=step, layout=layout))
+    def report(self, message: messages.VaultMessage) -> None:
+        """Send a message, or drop it without a vault. The next vault gets the message again or does not need it."""
+        with contextlib.suppress(VaultAway):
+            self._send(message)
 
     def replayed(self, **fields: Any) -> None:
         """Report the result of computing one part of the model again, with the fields of ``certify.Replayed``."""
-        self._send_or_skip(messages.ReplayReport(Replayed(**fields)))
+        self.report(messages.ReplayReport(Replayed(**fields)))
 
     def pace(self, *, interval: int, wanted: int, replay_interval: int, overhead: dict[str, float]) -> None:
         """Report the current interval, the ones this rank asks for (0 for none), and the overhead of protection."""
         self._requests.pace = messages.Pace(interval, wanted, replay_interval, overhead)
-        self._send_or_skip(self._requests.pace)
+        self.report(self._requests.pace)
 
     def await_restore(
         self, timeout_s: float = 600.0, on_progress: Callable[[], None] = lambda: None
@@ -302,7 +250,7 @@ class WorkerVault:
         """
         restore = self._restore = _Restore(sources=self._restore.sources)
         self._requests.restore = messages.Await()
-        self._send_or_skip(messages.Await())
+        self.report(messages.Await())
         what = f"the state of rank {self.rank} for generation {self._hello.generation}"
         while (answer := restore.answer) is None:
             self._wait(lambda: restore.answer is not None or restore.loadings > 0, timeout_s, what)
@@ -330,11 +278,6 @@ class WorkerVault:
             raise VaultError(self._off)
         if self._disconnected:
             raise VaultAway(self._disconnected)
-
-    def _send_or_skip(self, message: messages.VaultMessage) -> None:
-        """Send a message, or drop it without a vault. The next vault gets the message again or does not need it."""
-        with contextlib.suppress(VaultAway):
-            self._send(message)
 
     def _send(self, message: messages.VaultMessage) -> None:
         with self._changed:
@@ -371,7 +314,6 @@ class WorkerVault:
     # -- the thread
 
     def _run(self) -> None:
-        """Keep a connection to the vault until this worker ends."""
         pause_s = _FIRST_PAUSE_S
         while not self._off:
             began_s = time.monotonic()
@@ -408,7 +350,6 @@ class WorkerVault:
                 connection.close()
 
     def _disconnect(self, why: str) -> None:
-        """Forget the vault, and return its memory to the system."""
         with self._changed:
             self._disconnected = why
             views = self._buffers.forget()
@@ -464,7 +405,7 @@ class WorkerVault:
             self._disconnected, self._forced = "", None
         for request in (self._requests.sizes, self._requests.pace, self._requests.restore):
             if request is not None:
-                self._send_or_skip(request)
+                self.report(request)
 
     def _forget(self) -> None:
         """Drop the connection in a forked child, since it belongs to the parent."""

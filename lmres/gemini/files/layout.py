@@ -282,7 +282,7 @@ class _Reader:
     def _check_manifest(self, path: Place) -> None:
         key, name = key_of(path.parent), _RANK.fullmatch(path.name)
         if key is not None and name is not None:
-            self._check_data(path.parent, self._manifest(path.parent, key, int(name[1]))[0])
+            _check_data(self.storage, path.parent, self._manifest(path.parent, key, int(name[1]))[0])
 
     def _manifest(self, folder: Place, key: Key, rank: int) -> tuple[Copy, int | None]:
         """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError."""
@@ -292,10 +292,6 @@ class _Reader:
         if (copy.key, copy.rank) != (key, rank):
             raise Misplaced(f"it says {copy.key}, rank {copy.rank}, but it is stored as {key}, rank {rank}")
         return copy, shared_by
-
-    def _check_data(self, folder: Place, copy: Copy) -> None:
-        _check_size(self.storage, data_file(folder, copy), copy)
-        self.storage.check_readable(data_file(folder, copy))
 
     def _is_torn(self, manifest: Place) -> bool:
         try:
@@ -323,7 +319,7 @@ class _Reader:
         try:
             copy, shared_by = self._manifest(folder, key, rank)
             path = data_file(folder, copy)
-            self._check_data(folder, copy)
+            _check_data(self.storage, folder, copy)
         except (OSError, RecordError) as error:
             self._note(path, error, key.step)
             return None
@@ -442,7 +438,7 @@ def read_part(
 
     folder = step_folder(run_folder(directory, run_id), copy.key)
     with _opened(folder, copy, part) as (storage, path, start), into[: wanted.length] as view:
-        _check_size(storage, path, copy)
+        _check_data(storage, folder, copy)
         storage.read(path, start, view, reached)
     if state.hexdigest() != wanted.digest:
         problem = f"has changed: the digest of its {part} part is not that in the manifest"
@@ -467,9 +463,10 @@ def _opened(folder: Place, copy: Copy, part: str) -> Iterator[tuple[Storage[Plac
         raise DamagedFile(Damage.of(path, error, copy.step)) from error
 
 
-def _check_size(storage: Storage[Place], path: Place, copy: Copy) -> None:
-    if (size := storage.size(path)) != (wanted := data_bytes(copy)):
+def _check_data(storage: Storage[Place], folder: Place, copy: Copy) -> None:
+    if (size := storage.size(data_file(folder, copy))) != (wanted := data_bytes(copy)):
         raise RecordError(f"it has {size} bytes but should have {wanted}")
+    storage.check_readable(data_file(folder, copy))
 
 
 def prune(

@@ -106,12 +106,6 @@ def sync_folder(folder: Path) -> None:
         os.close(fd)
 
 
-def is_on_local_disk(fd: int) -> bool:
-    """Return whether the file is on a block device of this host."""
-    device = os.fstat(fd).st_dev
-    return Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").exists()
-
-
 def set_direct(fd: int, is_direct: bool) -> bool:
     """Let writes bypass the page cache, or not, if the file system allows that. Return whether it has changed."""
     flags = fcntl.fcntl(fd, fcntl.F_GETFL)

@@ -28,7 +28,7 @@ import xxhash
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket.storage import Bucket
-from lmres.gemini.files.mount import is_on_local_disk, make_folder, set_direct, sync, sync_folder, try_rename
+from lmres.gemini.files.mount import make_folder, set_direct, sync, sync_folder, try_rename
 from lmres.gemini.files.place import Place, Url
 from lmres.gemini.files.storage import storage_of
 from lmres.gemini.protocol.inventory import Copy, Key
@@ -243,7 +243,8 @@ class _FolderWriter:
         with path.open("xb", buffering=0) as file:
             self._unfinished.append(path)
             fd, unsynced = file.fileno(), 0
-            is_local = syncs_early and is_on_local_disk(fd)
+            device = os.fstat(fd).st_dev
+            is_local = syncs_early and Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").exists()
 
             def put(chunk: memoryview) -> None:
                 nonlocal unsynced

@@ -185,35 +185,27 @@ class _Group:
         return all(self.rooms.get(member, False) for member in self.members)
 
 
+@dataclass(kw_only=True, eq=False)
 class Certifier:
-    """Runs both checks, ``states`` and ``replays``, for the coordinator of one generation."""
+    """Runs both checks, ``states`` and ``replays``, for the coordinator of one generation.
 
-    def __init__(
-        self,
-        *,
-        members: frozenset[str],
-        origin: int,
-        base: Key | None = None,
-        certified: bool = False,
-        late: bool = False,
-        holds_back: bool = True,
-        learned: LearnedChecks | None = None,
-    ) -> None:
-        """
-        Args:
-            members: The ids of the group's nodes.
-            origin: That of the keys of this generation.
-            base: The restored key, unless it is of another number of ranks.
-            certified: The base was an anchor.
-            late: An earlier coordinator of this generation died with what it knew, so there is no base.
-            holds_back: A key whose replicas differ does not become safe.
-            learned: What ``hand_on`` of an earlier generation has returned.
-        """
-        self.learned = learned or LearnedChecks()
-        self._origin, self._base, self._late = origin, base, late
-        self.group = _Group(members)
-        self.states = _StateCheck(self.group, self.learned, base=base, holds_back=holds_back)
-        self.replays = _ReplayCheck(self.group, self.learned, origin=origin, base=base, certified=certified)
+    - ``base``: the restored key, unless it is of another number of ranks. ``certified``: it was an anchor.
+    - ``late``: an earlier coordinator of this generation died with what it knew, so there is no base.
+    - ``holds_back``: a key whose replicas differ does not become safe. ``learned``: see ``hand_on``.
+    """
+
+    members: frozenset[str]
+    origin: int
+    base: Key | None = None
+    certified: bool = False
+    late: bool = False
+    holds_back: bool = True
+    learned: LearnedChecks = field(default_factory=LearnedChecks)
+
+    def __post_init__(self) -> None:
+        self.group = group = _Group(self.members)
+        self.states = _StateCheck(group, self.learned, base=self.base, holds_back=self.holds_back)
+        self.replays = _ReplayCheck(group, self.learned, origin=self.origin, base=self.base, certified=self.certified)
 
     def take(
         self,
@@ -228,17 +220,21 @@ class Certifier:
         self.group.by_node[node_id] = frozenset(ranks)
         self.group.rooms[node_id] = room
         for key, found in prints.items():
-            if key.origin == self._origin or key == self._base:
+            if key.origin == self.origin or key == self.base:
                 self.states.digests.setdefault(key, {}).update(found)
         self.states.digests = dict(sorted(self.states.digests.items())[-_MAX_KEYS:])
-        self.replays.take(replays)
+        for rank, replayed in replays:
+            if replayed.step > self.replays.replayed_to:
+                self.replays.waiting.setdefault(replayed.step, {}).setdefault(rank, replayed)
+        self.replays.waiting = dict(sorted(self.replays.waiting.items())[-_MAX_KEYS:])
 
     def allows(self, key: Key, safe: Key | None) -> bool:
         """Return whether a key that all vaults have may become safe. ``safe``: the newest good key before it."""
         knew_replicas = self.states.knows_replicas
         is_allowed = self.states.allows(key, safe, self.replays.kept)
-        if self._late and not knew_replicas and self.states.knows_replicas:
-            self.replays.skip_to(key.step)  # some ranks reported their earlier ones to the coordinator that died
+        if self.late and not knew_replicas and self.states.knows_replicas:
+            self.replays.replayed_to = key.step  # some ranks reported their earlier ones to the coordinator that died
+            self.replays.waiting = {step: found for step, found in self.replays.waiting.items() if step > key.step}
         return is_allowed
 
     def excuses(self, key: Key, safe: Key | None) -> bool:
@@ -252,12 +248,12 @@ class Certifier:
         """Update the kept keys and compare replays, after each report. ``safe``: the key that is safe now."""
         states = self.states
         states.find_not_finite(safe)
-        is_in_buffers = safe is not None and (self._late or safe == self._base or safe.origin == self._origin)
+        is_in_buffers = safe is not None and (self.late or safe == self.base or safe.origin == self.origin)
         self.replays.choose_candidate(safe, is_usable=is_in_buffers and safe not in states.differing)
         if safe is not None:
-            if not states.differing and (states.replica_sets is not None or not self._late):  # else a key shows them
+            if not states.differing and (states.replica_sets is not None or not self.late):  # else a key shows them
                 self.replays.compare(safe, states.replica_sets or ())
-            states.digests = {key: found for key, found in states.digests.items() if key >= safe or key == self._base}
+            states.digests = {key: found for key, found in states.digests.items() if key >= safe or key == self.base}
 
     def hand_on(self) -> LearnedChecks:
         """Return what the next generation needs to know."""
@@ -406,24 +402,12 @@ class _ReplayCheck:
         self.anchor = self._certified_base
         self._candidate = None if certified else base
         self.suspected = learned.doubted, learned.doubted_at, learned.doubted_on
-        self._replays: dict[int, dict[int, Replayed]] = {}  # by step and rank
-        self._replayed_to = -1
+        self.waiting: dict[int, dict[int, Replayed]] = {}  # by step and rank
+        self.replayed_to = -1
         self._passed: dict[tuple[int, int], int] = {}  # steps, by ``parts`` and ``part``
         self._turns: dict[int, _Turn] = {}  # by rank
         self._has_reported_coverage = self._has_found = False
         self._cleared = 0
-
-    def take(self, replays: Iterable[tuple[int, Replayed]]) -> None:
-        for rank, replayed in replays:
-            if replayed.step > self._replayed_to:
-                self._replays.setdefault(replayed.step, {}).setdefault(rank, replayed)
-        for step in sorted(self._replays)[:-_MAX_KEYS]:
-            del self._replays[step]
-
-    def skip_to(self, step: int) -> None:
-        """Compare no replay up to this step."""
-        self._replayed_to = step
-        self._replays = {later: replays for later, replays in self._replays.items() if later > step}
 
     def choose_candidate(self, safe: Key | None, *, is_usable: bool) -> None:
         """Let the safe key be the next candidate, if there is none. ``is_usable``: all ranks have it, and agree."""
@@ -441,15 +425,15 @@ class _ReplayCheck:
         A replay on a state with a flipped bit would look like wrong computing. Generated parameters need no state.
         """
         everyone, has_all_reported = self._group.ranks, self._group.members <= self._group.by_node.keys()
-        complete = [step for step, replays in self._replays.items() if has_all_reported and everyone <= replays.keys()]
-        for step in sorted(self._replays):
+        complete = [step for step, replays in self.waiting.items() if has_all_reported and everyone <= replays.keys()]
+        for step in sorted(self.waiting):
             is_open = step > max(complete, default=-1)
-            if step > safe.step and (is_open or not all(each.is_generated for each in self._replays[step].values())):
+            if step > safe.step and (is_open or not all(each.is_generated for each in self.waiting[step].values())):
                 return
-            if is_open and len(self._replays) <= _MAX_REPLAYS:
+            if is_open and len(self.waiting) <= _MAX_REPLAYS:
                 return  # the other ranks may still report
-            self._replayed_to = step
-            self._compare_step(step, self._replays.pop(step), replica_sets)
+            self.replayed_to = step
+            self._compare_step(step, self.waiting.pop(step), replica_sets)
 
     def _compare_step(self, step: int, replays: Mapping[int, Replayed], replica_sets: _ReplicaSets) -> None:
         """Compare the replays of one step among equals. A part that cannot be compared passes, if other parts of each

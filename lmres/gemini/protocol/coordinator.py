@@ -4,13 +4,8 @@ One vault of the group is the coordinator. Every vault reports to it which snaps
 of them with the same verdict. Reports only add facts, and each verdict replaces the last one, so both may be late,
 lost, repeated or out of order.
 
-The package's README defines *complete*, *safe* and *aborted*. A buffer may be overwritten only if
-``GroupVerdict.reusable`` allows it. So every vault always has the newest safe key.
-
-*Backing off.* Each vault has one spare buffer. If vaults capture different steps, all these keys are aborted. If the
-vaults then hear of it at different steps, the next keys are aborted too, and a fast training would never be protected.
-So the coordinator names a step in the near future, ``not_before``, and no vault captures an earlier one. The distance
-doubles each time this fails and shrinks after successes. Nothing is named while captures succeed.
+The package's README defines *complete*, *safe* and *aborted*, and says why the coordinator backs off. A buffer may be
+overwritten only if ``GroupVerdict.reusable`` allows it. So every vault always has the newest safe key.
 
 *Forcing.* Some steps must be captured, such as the last one. All workers wait there, and their vaults report the step.
 The coordinator *accepts* it: it allows this step although it was skipped or aborted. Workers capture the step only
@@ -359,7 +354,6 @@ class Coordinator:
         self._aborted = {key for key in self._aborted if key.step > self._aborted_up_to}
 
     def _find_safe(self, complete: set[Key]) -> None:
-        """Make the newest key safe that is complete everywhere and whose replicas agree."""
         good, every = self.safe, self.retention.every
         # In order: if the replicas differ at one key, a later key does not make up for it.
         for key in sorted(filter(self._is_undecided, complete)):
@@ -373,7 +367,7 @@ class Coordinator:
             good = key
         if good is not None and good != self.safe:
             if is_due(good, self.safe, self.durable_interval):
-                self.files.make_due(good)
+                self.files.due = good
             self._make_safe(good)
             self._steps.succeeded(good.step)
 

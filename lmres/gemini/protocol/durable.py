@@ -64,7 +64,7 @@ class FileOrders:
     """Orders writes and removals for the coordinator, from the reports of the vaults.
 
     ``persist``, ``in_files``, ``is_failing``: see ``coordinator.GroupVerdict``. ``news``: not announced yet.
-    ``is_time``: the interval in seconds is over (``note_time``). The next order resets it.
+    ``is_time``: the interval in seconds is over; the next order resets it. ``due``: the key that is due by steps.
     """
 
     retention: Retention
@@ -72,10 +72,10 @@ class FileOrders:
     in_files: Key | None = None
     is_failing: bool = False
     is_time: bool = False
+    due: Key | None = None
     news: list[FilesNews] = field(default_factory=list)
     _durable: dict[str, frozenset[Key]] = field(default_factory=dict)
     _kept: list[Key] = field(default_factory=list)  # newest first; empty while there are too few
-    _due: Key | None = None
     _writers: set[str] = field(default_factory=set)
     _busy: set[str] = field(default_factory=set)
     _shared: dict[Key, dict[str, Mapping[int, str]]] = field(default_factory=dict)
@@ -100,12 +100,6 @@ class FileOrders:
         if writing.failed is not None and writing.failed > self._settled:
             self._failed.setdefault(writing.failed, (node_id, writing.problem))
 
-    def note_time(self, *, is_over: bool) -> None:
-        self.is_time = is_over
-
-    def make_due(self, key: Key) -> None:
-        self._due = key
-
     def judge(self, members: Collection[str], safe: Key | None, last_finite: Key | None) -> None:
         """Decide, after all members have reported. ``last_finite`` is ordered at once."""
         everywhere = frozenset.intersection(*(self._durable.get(member, frozenset()) for member in members))
@@ -119,7 +113,7 @@ class FileOrders:
             for key in sorted(key for key in self._failed if key < safe):
                 del self._failed[key]
                 self._abandoned, self._settled = (*self._abandoned, key)[-_MAX_ABANDONED:], max(self._settled, key)
-            if self._due == safe or (self.is_time and self._shared.get(safe, {}).keys() >= set(members)):
+            if self.due == safe or (self.is_time and self._shared.get(safe, {}).keys() >= set(members)):
                 self.order(safe)
         if last_finite is not None:
             self.order(last_finite)

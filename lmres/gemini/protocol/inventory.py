@@ -275,20 +275,18 @@ def complete_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
     return complete
 
 
-def to_report(memory: Collection[Copy], files: Collection[Copy]) -> tuple[Copy, ...]:
+def to_report(memory: Collection[Copy], files: Collection[Copy], *, is_partial: bool = False) -> tuple[Copy, ...]:
     """Return at most ``MAX_COPIES`` copies that say what can be restored, however many files and ranks there are.
 
     One copy stands for a complete step. Files of incomplete steps fill the rest, since other vaults may complete them.
-    The highest origin is always there, so that no later generation takes it again.
+    The highest origin is always there, so that no later generation takes it again. ``is_partial``: see
+    ``Holdings``. For an older step than the newest few, the run then has one vault read the whole directory.
     """
+    if is_partial:
+        newest = newest_first(files)[:_MAX_OWN]
+        files = [copy for copy in files if copy.key in newest]
     complete = complete_in_files(files)
     places = {key: place for place, key in enumerate(newest_first(files))}
     partial = sorted((copy for copy in files if copy.key not in complete), key=lambda copy: places[copy.key])
     last = [complete.get(copy.key, copy) for copy in sorted(files, key=lambda copy: copy.origin)[-1:]]
     return tuple(dict.fromkeys([*memory, *list(complete.values())[:_MAX_COMPLETE], *last, *partial]))[:MAX_COPIES]
-
-
-def newest_steps(files: Collection[Copy]) -> list[Copy]:
-    """Return the files of the newest few steps. For an older one, the run has one vault read the whole directory."""
-    keys = set(newest_first(files)[:_MAX_OWN])
-    return [copy for copy in files if copy.key in keys]

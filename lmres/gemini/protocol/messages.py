@@ -128,11 +128,6 @@ class Prepare:
     def key(self) -> Key:
         return Key(self.step, self.origin)
 
-    @property
-    def goes_back(self) -> bool:
-        """Whether the run has abandoned the steps after this key, which is of this number of ranks."""
-        return self.old is None and any((doubt.step, doubt.origin) == self.key for doubt in self.abandoned)
-
 
 class VaultMessage(msgspec.Struct, tag=True):
     """Each direct subclass in this module is a message. The name of the class is sent with the fields."""
@@ -165,25 +160,28 @@ class Reserve(VaultMessage):
 
 
 class Seal(VaultMessage):
-    """The granted buffer is written. See ``WorkerVault.seal``."""
+    """The granted buffer is written. The client fills in the ``number`` of the grant.
 
-    buffer: Count
-    number: Count
+    ``finite``: the parameters are. ``all_finite``: the whole shared part is. ``layout``: only ranks with the same text
+    can be replicas. ``topology``: empty for that of the assignment. ``blocking_ms``: how long the program has waited
+    for the capture. ``checksum``: of the shared part, if the grant wants it.
+    """
+
     step: Count
     shared_length: Count
     own_length: Count
-    finite: bool
-    all_finite: bool
-    layout: str
-    topology: str
-    blocking_ms: Number
+    finite: bool = True
+    all_finite: bool = True
+    layout: str = ""
+    topology: str = ""
+    blocking_ms: Number = 0.0
     checksum: str = ""
+    number: Count = 0
 
 
 class Discard(VaultMessage):
     """The granted buffer was not completely written."""
 
-    buffer: Count
     number: Count
 
 
@@ -446,7 +444,7 @@ class VaultHello(VaultMessage):
 
 
 class Ping(VaultMessage):
-    pass
+    """The other vault sends it back."""
 
 
 class Manifest(VaultMessage):
@@ -477,10 +475,6 @@ class WhoHas(VaultMessage):
 class VaultWelcome(VaultMessage):
     node_id: str
     parts_port: Count
-
-
-class Pong(VaultMessage):
-    pass
 
 
 class CopyHeld(VaultMessage):

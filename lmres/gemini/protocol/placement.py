@@ -35,13 +35,9 @@ def placement(
     hold copies if there are too few active nodes, or if all of them are in one domain. To separate domains, no node
     gets more than 2 * (``copies`` - 1) copies.
     """
-    if copies < 1:
-        raise ValueError(f"placement: checkpoint.replicas counts the own copy, so it is at least 1, found {copies}")
     order = sorted(active, key=lambda h: (h.domain, h.node_id))
     spare = sorted(standbys, key=lambda h: (h.domain, h.node_id))
     domain = {h.node_id: h.domain for h in (*order, *spare)}
-    if len(domain) != len(order) + len(spare):
-        raise ValueError("placement: a node is named twice")
     partners: dict[str, list[str]] = {h.node_id: [] for h in order}
     for members in groups([h.node_id for h in order], copies):
         ring = _apart(members, domain, copies)
@@ -73,7 +69,6 @@ def _apart(members: Sequence[str], domain: Mapping[str, str], copies: int) -> li
 
 
 def _fill_up(partners: dict[str, list[str]], spare: Sequence[str], domain: Mapping[str, str], copies: int) -> None:
-    """Let standbys hold the copies for which there are too few active nodes."""
     loads = Counter[str]()
     for node_id, holders in partners.items():
         for _ in range(min(copies - 1 - len(holders), len(spare))):

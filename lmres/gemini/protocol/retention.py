@@ -1,10 +1,7 @@
 """Which checkpoints stay in files. Pure.
 
-Vaults and ``lmres.enable`` remove old steps only through ``files.layout.prune``, also when they make room on a full
-disk. That function asks ``Retention.stays`` about each step, so a rule that is added there holds for all of them.
-
-Whatever these rules say, a step stays if it is set aside, belongs to another history, or has a file that this version
-does not understand (``files.layout``).
+``files.layout.prune`` asks ``Retention.stays`` about each step, for every writer and also to make room on a full disk.
+The steps that stay in any case are listed in that module.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ Rules:
 3. Buffers are allocated in pieces, by several threads.
 4. A buffer that the budget takes back is freed when its snapshot is no longer needed. What has to replace it waits.
 5. If the system gives less than the limit promises, the budget drops its last item for a while.
-6. A restored key of another number of ranks takes the place of one buffer, as any restored key does. It is not in the
-   buffers, so each rank and each copy gets only one until a newer key is safe.
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ class Allocator:
 
     def __post_init__(self) -> None:
         self._room = self.services.memory.room
-        self._budget: MemoryBudget | None = None
+        self.budget: MemoryBudget | None = None
         self._peers = 0
         self._last_copies: int | None = None  # their size when a key was last safe
         self._knows_copies = self._is_resized = self._is_settled = self._is_looking = False
@@ -59,7 +57,7 @@ class Allocator:
         self._peers, self._is_resized = len(assignment.peers), assignment.is_resized
         if new:
             self._last_copies = None if assignment.is_resized else self._last_copies
-            self._knows_copies, self._budget, self._starved_since_s = False, None, None
+            self._knows_copies, self.budget, self._starved_since_s = False, None, None
             self._reported = "" if self._reported == "state" else self._reported
         self.needs_changed(measure=new)
 
@@ -89,8 +87,8 @@ class Allocator:
         found = None if self._is_settled else self._plan()
         if found is None:
             return
-        self._budget = found
-        if self._is_resized and not self._knows_copies:
+        self.budget = found
+        if self._is_resized and not self._knows_copies:  # the old key takes the place of one buffer
             found = replace(found, buffers=min(found.buffers, 1))
         wishes = []
         if not frozen and (self.is_plentiful or all(rank.memory.need is not None for rank in self.ranks.values())):
@@ -103,24 +101,19 @@ class Allocator:
 
     @property
     def is_plentiful(self) -> bool:
-        return self._budget is not None and not self._budget.stores_once
-
-    @property
-    def state_bytes(self) -> int:
-        """The size of the distinct local state, 0 while it is not known."""
-        return 0 if self._budget is None else self._budget.state_bytes
+        return self.budget is not None and not self.budget.stores_once
 
     @property
     def shortage(self) -> str:
         """Return what does not fit and what to do, or ""."""
-        if self._budget is None or not self._budget.lacks:
+        if self.budget is None or not self.budget.lacks:
             return ""
-        return shortage(self._budget, self._room) if self._ceiling is None else self._ceiling[1]
+        return shortage(self.budget, self._room) if self._ceiling is None else self._ceiling[1]
 
     def status(self) -> dict[str, object] | None:
         """Return the budget, or None while it rests on a guess."""
         is_guessed = any(rank.likely_need is None for rank in self.ranks.values())
-        return None if self._budget is None or is_guessed else {**asdict(self._budget), "reason": self.shortage}
+        return None if self.budget is None or is_guessed else {**asdict(self.budget), "reason": self.shortage}
 
     def _plan(self) -> MemoryBudget | None:
         """Return the budget, or None if no size is known yet. A rank of unknown size counts like the largest one."""
@@ -204,9 +197,9 @@ class Allocator:
 
     def _lower(self, why: str) -> None:
         """Give less than the present budget for a while."""
-        if self._budget is None:
+        if self.budget is None:
             return
-        self._ceiling = ceiling = self._budget.total_bytes - 1, why
+        self._ceiling = ceiling = self.budget.total_bytes - 1, why
         self._starved_since_s = None
 
         def lift() -> None:

@@ -6,7 +6,6 @@ Everything here runs in the event loop. Rules:
 2. A frozen vault grants no buffers. It reports what is sealed, including captures that were still being sealed.
 3. A restored snapshot is sealed in a buffer and safe from the start. Snapshots that are not in its history are dropped.
 4. A worker gets its answer when both the restored snapshot and the assignment are known. Either may come first.
-5. A key of another number of ranks stays with its old ranks (``host_ranks``). The local ranks then begin empty.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.buffer_table import BufferState
 from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.coordinator import GroupVerdict, VaultReport
-from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, newest_steps, to_report
+from lmres.gemini.protocol.inventory import Copy, Key, StatePart, in_past, to_report
 from lmres.gemini.protocol.lag import LagMeter
 from lmres.gemini.protocol.limits import round_limit_s
 from lmres.gemini.protocol.messages import Assignment, Prepare
@@ -80,7 +79,6 @@ class VaultCore:
         self.saver = Saver(services, self.persister.files, self.announcer, self.in_memory, self.round_s)
 
     def _past_of(self, key: Key) -> Callable[[Key], bool]:
-        """Return a function that says whether a key has led to this one."""
         return partial(in_past, of=key, bases=self._bases)
 
     def _stop_captures(self) -> None:
@@ -88,7 +86,8 @@ class VaultCore:
             self.state = VaultState.FROZEN
 
     def round_s(self) -> float:
-        return round_limit_s(self.allocator.state_bytes, self.progress.lag.safe_after_s)
+        budget = self.allocator.budget
+        return round_limit_s(budget.state_bytes if budget else 0, self.progress.lag.safe_after_s)
 
     def freeze(self, answer: Callable[[messages.Frozen], None], *, lists_all: bool = True) -> None:
         """Stop captures until the next ``assign``. ``answer`` gets all snapshots, as soon as they are sealed.
@@ -114,7 +113,7 @@ class VaultCore:
     def snapshots(self) -> messages.Frozen:
         found = self._listing.found
         is_partial = self._listing.ranks is not None
-        copies = to_report(self.in_memory(), newest_steps(found.copies) if is_partial else found.copies)
+        copies = to_report(self.in_memory(), found.copies, is_partial=is_partial)
         is_any_complete = any(copy.for_all for copy in copies)
         return messages.Frozen(
             copies=copies,
@@ -223,13 +222,23 @@ class VaultCore:
 
     def assign(self, assignment: Assignment) -> None:
         """Begin or update the vault's task in a generation."""
-        new = self.assignment is None or self.assignment.generation != assignment.generation
-        self._begin(assignment.generation, assignment.world_size, is_resized=assignment.is_resized)
+        generation = assignment.generation
+        new = self.assignment is None or self.assignment.generation != generation
+        self._begin(generation, assignment.world_size, is_resized=assignment.is_resized)
         self.assignment = assignment
         safe = None if assignment.safe is None else Key(*assignment.safe)
-        history = self._histories.get(assignment.generation, assignment.generation if safe is None else safe.origin)
+        history = self._histories.get(generation, generation if safe is None else safe.origin)
         if new:
-            self._new_generation(assignment, safe, history)
+            self.progress.lag = LagMeter()
+            keep = (lambda _: False) if safe is None else self._past_of(safe)
+            if safe is not None:
+                self._bases.setdefault(generation, safe)
+            self._host.retire(self.ranks.keys() - set(assignment.ranks))
+            self._host.trim_retired(keep)
+            for rank in map(self._rank, assignment.ranks):
+                rank.begin(generation, safe, assignment.topology, history)
+                rank.drop_except(keep)
+            self.receiver.drop_except(keep)
             if assignment.late:  # the vault before this one wrote files in this generation: they count
                 self._listing.refresh()
         self.announcer.assign(assignment)
@@ -240,19 +249,6 @@ class VaultCore:
         self.state = VaultState.ACTIVE
         self.answer_workers()
         self.changed()
-
-    def _new_generation(self, assignment: Assignment, safe: Key | None, history: int) -> None:
-        self.progress.lag = LagMeter()
-        keep = (lambda _: False) if safe is None else self._past_of(safe)
-        if safe is not None:
-            self._bases.setdefault(assignment.generation, safe)
-        self._host.retire(self.ranks.keys() - set(assignment.ranks))
-        self._host.trim_retired(keep)
-        for number in assignment.ranks:
-            rank = self._rank(number)
-            rank.begin(assignment.generation, safe, assignment.topology, history)
-            rank.drop_except(keep)
-        self.receiver.drop_except(keep)
 
     def _begin(self, generation: int, world_size: int, *, is_resized: bool) -> None:
         """Enter a generation and disconnect the workers of older ones. Ranks of another group's size are retired."""
@@ -306,9 +302,10 @@ class VaultCore:
     def _with_restored(self, verdict: GroupVerdict) -> GroupVerdict:
         """Add the order to write the step that the run has gone back to, if files have only abandoned ones."""
         order = self._restoration.prepare if self._restoration is not None else None
-        if order is None or not order.goes_back or order.key != verdict.safe or self.persister.files.durable:
+        if order is None or order.old is not None or order.key != verdict.safe or self.persister.files.durable:
             return verdict
-        return replace(verdict, persist=(order.key,))
+        goes_back = any((doubt.step, doubt.origin) == order.key for doubt in order.abandoned)
+        return replace(verdict, persist=(order.key,)) if goes_back else verdict
 
     def _balance(self) -> None:
         is_busy = self.saver.is_setting_aside or any(map(self.is_restoring, self.ranks.values()))

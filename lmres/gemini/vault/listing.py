@@ -3,7 +3,6 @@
 1. One thread reads at a time. It may take any time, or never return.
 2. Until the directory is read, ``Listing.found`` says so.
 3. After an error the directory is read again, until it works. Each later result that differs is announced.
-4. In a large run a vault looks only at the files of its own ranks, unless it is the one that is asked for all.
 """
 
 from __future__ import annotations

@@ -48,7 +48,9 @@ _WANTED_FILES = 16384
 
 def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     """Run until the vault is no longer needed. ``path``: the socket's file, which is removed at the end."""
-    file = _identity(path)
+    file = None
+    with contextlib.suppress(OSError):
+        file = path.stat()
     loop = EventLoop(lambda error: log("".join(traceback.format_exception(error))[-MAX_LOG_LINE:]))
     cores = len(os.sched_getaffinity(0))
 
@@ -104,21 +106,13 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     gc.freeze()
     loop.run()
     with contextlib.suppress(OSError):
-        if _identity(path) == file:  # it may belong to another vault by now
+        if file is not None and os.path.samestat(path.stat(), file):  # it may belong to another vault by now
             path.unlink()
     reception.close()
     core.close()
     parts.close()
     services.writing.join(_WRITER_S)
     log("the vault process ends")
-
-
-def _identity(path: Path) -> tuple[int, int] | None:
-    try:
-        found = path.stat()
-    except OSError:
-        return None
-    return found.st_dev, found.st_ino
 
 
 def main(argv: list[str]) -> None:

@@ -91,10 +91,11 @@ class Persister:
         if verdict.number >= 0:
             self._is_announced = verdict.is_failing
             self.files.note_complete(verdict.in_files)
+        sharing = dict(verdict.sharing)
         self._write_lasting(verdict, ranks)
         for key in reversed(verdict.persist):
             if self._job is None and self._is_new(key):
-                self._begin(key, ranks, _writers(verdict, key))
+                self._begin(key, ranks, dict(sharing.get(key, ())))
         self._set_aside_last_finite(verdict.last_finite)
         job = self._job
         if job is not None and (job.key != verdict.safe or any(rank.last_step > job.key.step for rank in ranks)):
@@ -158,10 +159,10 @@ class Persister:
 
     def _write_lasting(self, verdict: GroupVerdict, ranks: Sequence[LocalRank]) -> None:
         """Begin with the oldest ordered key that must not be skipped, and keep the others in memory."""
-        every = self._services.options.retention.every
+        every, sharing = self._services.options.retention.every, dict(verdict.sharing)
         for key in verdict.persist:
             if key not in self._waiting and self._is_new(key) and is_lasting(key.step, every):
-                self._waiting[key] = _sealed(ranks, key), _writers(verdict, key)
+                self._waiting[key] = _sealed(ranks, key), dict(sharing.get(key, ()))
                 for buffer in self._waiting[key][0]:
                     buffer.pins += 1
         for key in sorted(self._waiting):
@@ -178,7 +179,6 @@ class Persister:
         return writers
 
     def _set_aside_last_finite(self, key: Key | None) -> None:
-        """Mark the files of the last finite state as set aside, as soon as they are written."""
         directory, run_id = self._services.options.durable_directory, self._services.options.run_id
         self._last_finite = key
         if key is None or key == self._marked or key not in self.files.durable or directory is None:
@@ -266,10 +266,6 @@ class Persister:
 
 def _sealed(ranks: Sequence[LocalRank], key: Key) -> list[RankBuffer]:
     return [buffer for rank in ranks for buffer in rank.buffers if buffer.copy is not None and buffer.key == key]
-
-
-def _writers(verdict: GroupVerdict, key: Key) -> dict[int, int]:
-    return dict(dict(verdict.sharing).get(key, ()))
 
 
 class _SourceState(Enum):

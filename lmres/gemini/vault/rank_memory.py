@@ -268,8 +268,8 @@ class RankMemory:
     def buffer_of(self, message: messages.Seal | messages.Discard) -> RankBuffer:
         """Return the buffer that a message ends the grant of. Raises ValueError."""
         granted = self.granted
-        if granted is None or (message.buffer, message.number) != (self.buffers.index(granted), self._number):
-            raise ValueError(f"buffer {message.buffer} was not granted with number {message.number}")
+        if granted is None or message.number != self._number:
+            raise ValueError(f"no buffer is granted with number {message.number}")
         return granted
 
     def clear(self, buffer: RankBuffer) -> None:

@@ -31,15 +31,14 @@ from lmres.system.listen import Ports, listen_on
 
 MAX_VAULTS = 4096
 MAX_HANDSHAKES = 1024
-_BACKLOG = 128
 
 
 def listen(address: str, ports: Ports) -> socket.socket:
     """Listen on a free port of this address, or of all addresses if it is not one of this host. Raises OSError."""
     try:
-        return listen_on(address, ports, backlog=_BACKLOG)
+        return listen_on(address, ports)
     except OSError:
-        return listen_on("::" if ":" in address else "", ports, backlog=_BACKLOG)
+        return listen_on("::" if ":" in address else "", ports)
 
 
 class Reception:
@@ -124,7 +123,8 @@ class Reception:
             self._refuse(sock, str(error))
             return
         if handshake.is_done:
-            self._end_handshake(sock)
+            del self._handshakes[sock]
+            self._services.loop.unwatch(sock)
             with contextlib.suppress(OSError):  # the other vault may be gone already
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -134,12 +134,9 @@ class Reception:
     def _refuse(self, sock: socket.socket, why: str) -> None:
         if sock in self._handshakes:
             self._services.log(f"refused a connection: {why}")
-            self._end_handshake(sock)
+            del self._handshakes[sock]
+            self._services.loop.unwatch(sock)
             sock.close()
-
-    def _end_handshake(self, sock: socket.socket) -> None:
-        del self._handshakes[sock]
-        self._services.loop.unwatch(sock)
 
     # -- other vaults
 
@@ -158,7 +155,7 @@ class Reception:
         match message:
             case messages.Ping():
                 self._core.holds.renew(channel)
-                channel.send(messages.Pong())
+                channel.send(messages.Ping())
             case messages.HoldStep():
                 self._core.holds.add(channel, message.step, in_memory=message.in_memory)
             case messages.Manifest():

@@ -78,7 +78,8 @@ class WorkerLink:
                     self._services.log(f"rank {rank.rank}: the snapshot of step {message.step} was withdrawn")
             case messages.Force():
                 rank.force(message.step)
-                when(partial(self._is_decided, message.step), partial(self._answer_force, message.step))
+                step, answer = message.step, partial(self._answer_force, message.step)
+                when(lambda: core.coordinator.verdict.accepted_step >= step or rank.worker is not self, answer)
             case messages.Pace():
                 return rank.set_pace(message)
             case messages.Reserve():
@@ -109,9 +110,6 @@ class WorkerLink:
         core, rank, when = self._core, self._rank, self._services.loop.when
         answer = partial(when, lambda: not rank.busy, partial(self.send, messages.Flushed(key.step)))
         when(lambda: core.announcer.verdict(rank.rank, key) is not False, answer, core.round_s())
-
-    def _is_decided(self, step: int) -> bool:
-        return self._core.coordinator.verdict.accepted_step >= step or self._rank.worker is not self
 
     def _answer_force(self, step: int) -> None:
         core, rank, verdict = self._core, self._rank, self._core.coordinator.verdict

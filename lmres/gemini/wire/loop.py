@@ -84,7 +84,10 @@ class EventLoop:
         self._running = True
         last_s = time.monotonic()
         while self._running:
-            for key, events in self._selector.select(self._wait_s()):
+            wait_s = _POLL_S if self._conditions else _MAX_WAIT_S
+            if self._timers:
+                wait_s = min(wait_s, self._timers[0][0] - time.monotonic())
+            for key, events in self._selector.select(0.0 if self._calls else max(0.0, wait_s)):
                 self._run(partial(key.data, events))
             now_s = time.monotonic()
             self.attended_s += min(now_s - last_s, 2 * _MAX_WAIT_S)
@@ -96,12 +99,6 @@ class EventLoop:
             conditions, self._conditions = self._conditions, []
             for check in conditions:
                 self._run(check)
-
-    def _wait_s(self) -> float:
-        if self._calls:
-            return 0.0
-        most_s = _POLL_S if self._conditions else _MAX_WAIT_S
-        return min(most_s, max(0.0, self._timers[0][0] - time.monotonic())) if self._timers else most_s
 
     def _run(self, call: Callable[[], object]) -> None:
         try:

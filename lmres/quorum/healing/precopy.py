@@ -28,7 +28,7 @@ from lmres.adapters.replica.checks import digests
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.interrupts import pass_on
 from lmres.gemini.memory import host_room
-from lmres.gemini.populate import forget
+from lmres.gemini.populate import FORGET, advise
 from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.connector import POLL_S
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
@@ -71,7 +71,7 @@ def _has_room(size: int) -> bool:
 def _release(memory: torch.Tensor | None) -> None:
     """Give the pages back to the system. gloo may keep the tensor of an interrupted transfer for ever."""
     if memory is not None:
-        forget(memory_of(memory))
+        advise(memory_of(memory), FORGET)
 
 
 class PreCopySender:

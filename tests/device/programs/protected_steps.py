@@ -50,7 +50,8 @@ class Vault:
         shared, own = NOTES.memories[len(NOTES.sealed) % BUFFERS * 2 :][:2]
         return SimpleNamespace(shared=shared, own=own, stores_shared=True, wants_checksum=True)
 
-    def seal(self, grant, *, step, own_length, shared_length, **_):
+    def seal(self, grant, snapshot):
+        step, own_length, shared_length = snapshot.step, snapshot.own_length, snapshot.shared_length
         NOTES.sealed.append(step)
         captured = Captured(SimpleNamespace(step=step, own=grant.own[:own_length], shared=grant.shared[:shared_length]))
         NOTES.has_gradients |= any(name.startswith("grad.") for name in captured.loaded.tensors)

@@ -34,7 +34,9 @@ class Group:
         self.coordinator = Coordinator(members=frozenset(self.names), safe=base)
         known = {field.name: settings.pop(field.name) for field in fields(LearnedChecks) if field.name in settings}
         learned = settings.pop("before").hand_on() if "before" in settings else LearnedChecks(**known)
-        self.certifier = Certifier(members=self.coordinator.members, origin=1, base=base, learned=learned, **settings)
+        self.certifier = Certifier(
+            members=self.coordinator.members, origin=1, base=base, learned=learned or LearnedChecks(), **settings
+        )
         self.coordinator.certifier = self.certifier
         self.newest = base.step if base is not None else 0
         if base is not None:

@@ -84,13 +84,6 @@ def test_a_single_copy_needs_no_other_node():
     assert placement(own_domains(3), 1) == {"n00": (), "n01": (), "n02": ()}
 
 
-def test_bad_requests_are_refused():
-    with pytest.raises(ValueError):
-        placement(own_domains(2), 0)
-    with pytest.raises(ValueError):
-        placement(own_domains(2), 2, own_domains(1))
-
-
 @given(
     st.lists(st.sampled_from("abcde"), min_size=1, max_size=12),
     st.lists(st.sampled_from("abcz"), max_size=3),

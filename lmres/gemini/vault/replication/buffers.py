@@ -40,7 +40,7 @@ class CopyBuffers:
         self._owners: list[Owner] = []  # in the order in which they get memory
         self._wanted: list[int] = []
         self._all: list[Segment] = []
-        self._free: list[Segment] = []
+        self.free: list[Segment] = []
         self._allocating: list[int] = []
         self.refused: dict[Owner, str] = {}
         """The owners whose copies do not fit in this generation, and why."""
@@ -98,7 +98,7 @@ class CopyBuffers:
             Wish(
                 size=size,
                 what="a buffer for the copy of another host's state",
-                is_urgent=is_starved and all(segment.capacity != size for segment in self._free),
+                is_urgent=is_starved and all(segment.capacity != size for segment in self.free),
                 on_begin=partial(self._allocating.append, size),
                 on_done=partial(self._allocated, size),
             )
@@ -116,15 +116,15 @@ class CopyBuffers:
     def free_unwanted(self, apart: Collection[Segment]) -> None:
         """Give back the free buffers that the budget does not give."""
         for size in match_sizes(self._wanted, (each.capacity for each in self._all if each not in apart))[1]:
-            segment = next((each for each in self._free if each.capacity == size), None)
+            segment = next((each for each in self.free if each.capacity == size), None)
             if segment is not None:
-                self._free.remove(segment)
+                self.free.remove(segment)
                 self._all.remove(segment)
                 self._memory.give_back(segment)
 
     def hand_over(self) -> list[Segment]:
         """Return all free buffers. They belong to the caller from now on."""
-        free, self._free = self._free, []
+        free, self.free = self.free, []
         self._all = [segment for segment in self._all if segment not in free]
         return free
 
@@ -133,23 +133,19 @@ class CopyBuffers:
         found: dict[str, Segment] = {}
         for name in names:
             size = getattr(self._sizes[rank], name)
-            free = (each for each in self._free if not each.readers and each not in found.values())
+            free = (each for each in self.free if not each.readers and each not in found.values())
             segment = next((each for each in free if each.capacity == size), None)
             if segment is None:
                 return None
             found[name] = segment
-        self._free = [segment for segment in self._free if segment not in found.values()]
+        self.free = [segment for segment in self.free if segment not in found.values()]
         return found
-
-    def put(self, segments: Iterable[Segment]) -> None:
-        """Take buffers back for reuse."""
-        self._free += segments
 
     def _allocated(self, size: int, segment: Segment | None) -> None:
         self._allocating.remove(size)
         if segment is not None:
             self._all.append(segment)
-            self._free.append(segment)
+            self.free.append(segment)
 
     def _one_each(self, owners: Collection[Owner] | None) -> Counter[int]:
         """Return the sizes of the buffers for one snapshot of each rank of these owners, None for all."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.certify import Certifier
+from lmres.gemini.protocol.certify import Certifier, LearnedChecks
 from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import Key
 from lmres.gemini.protocol.messages import Assignment, VaultMessage
@@ -99,7 +99,7 @@ class CoordinatorLink:
                     certified=base in self._anchors,
                     late=assignment.late,
                     holds_back=options.compare == "hold",
-                    learned=None if self._certifier is None else self._certifier.hand_on(),
+                    learned=LearnedChecks() if self._certifier is None else self._certifier.hand_on(),
                 )
             self.local = Coordinator(
                 members=members,
@@ -174,34 +174,36 @@ class CoordinatorLink:
         if self.local is not None and collected:
             every_s = self._services.options.durable_every_s
             if every_s is not None:
-                self.local.files.note_time(is_over=time.monotonic() - self._ordered_s >= every_s)
+                self.local.files.is_time = time.monotonic() - self._ordered_s >= every_s
             verdict = self.local.report(*(report for _, report, _ in collected))
             self.send_verdict(verdict, to=[c for _, _, c in collected if c is not None and not c.closed])
 
     def _report_news(self, coordinator: Coordinator) -> None:
         """Tell this vault's agent, for the whole group, what the checks have found and how the writes go."""
-        emit, certifier = self._services.emit, coordinator.certifier
+        certifier = coordinator.certifier
         while certifier is not None and certifier.group.findings:
             found = certifier.group.findings.pop(0)
             step, origin = found.key
             then = origin if found.then is None else found.then
             fields = {**msgspec.to_builtins(found), "step": step, "origin": origin, "then": then}
             self._services.log(f"replicas differ: {fields}")
-            emit("corruption", fields)
+            self._services.emit("corruption", fields)
         while certifier is not None and certifier.group.coverage:
-            emit("covered", msgspec.to_builtins(certifier.group.coverage.pop(0)))
+            self._services.emit("covered", msgspec.to_builtins(certifier.group.coverage.pop(0)))
         while coordinator.files.news:
             item = coordinator.files.news.pop(0)
             newest = "no step is" if item.in_files is None else f"step {item.in_files.step} is"
             if item.problem:
                 failed = f"checkpoints cannot be written ({item.node_id}: {item.problem})"
                 reason = f"{failed}. Training goes on, {newest} complete in files, and each later checkpoint is tried"
-                emit("problem", {"reason": reason})
+                self._services.emit("problem", {"reason": reason})
             else:
                 directory = self._services.options.durable_directory
-                emit("files_back", {"reason": f"checkpoints are written again: {newest} complete in {directory}"})
+                self._services.emit(
+                    "files_back", {"reason": f"checkpoints are written again: {newest} complete in {directory}"}
+                )
         while coordinator.not_kept:
-            emit("not_kept", {"step": coordinator.not_kept.pop(0)})
+            self._services.emit("not_kept", {"step": coordinator.not_kept.pop(0)})
 
     def send_verdict(self, verdict: GroupVerdict, to: Sequence[VaultChannel]) -> None:
         """Send a new verdict to all vaults. If it is not new, send it only to ``to``."""

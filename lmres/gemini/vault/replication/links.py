@@ -89,7 +89,7 @@ class VaultLink:
                 self.on_up()
             case messages.ClientRefused():
                 channel.close(message.why)
-            case messages.Pong():
+            case messages.Ping():
                 pass
             case _:
                 self.on_message(message)

@@ -195,7 +195,6 @@ class CopyReceiver:
             self._advance_rank(held, was_starved=was_starved)
 
     def _advance_rank(self, held: _HeldRank, *, was_starved: bool = False) -> None:
-        """Fetch an announced snapshot of this rank, unless it has to wait for something."""
         if held.pulling or not held.offers:
             return
         self._drop_where(held, self._is_past)
@@ -273,7 +272,7 @@ class CopyReceiver:
         copy = record.copy
         stale = offer.manifest.generation != self._generation
         if error is not None or stale:
-            self.buffers.put(record.segments.values())
+            self.buffers.free.extend(record.segments.values())
             if not stale:
                 offer.answer_not_held(str(error) if isinstance(error, VaultError) else repr(error))
         else:
@@ -314,7 +313,7 @@ class CopyReceiver:
             part = record.copy.part(name)
             heirs = (each for each in self._records() if each.copy.part(name) == part and name not in each.segments)
             if (heir := next(heirs, None)) is None:
-                self.buffers.put([segment])
+                self.buffers.free.append(segment)
             else:
                 heir.segments[name] = segment
                 heir.places.append(contents.add(part, segment, heir.copy.rank))

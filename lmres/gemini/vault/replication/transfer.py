@@ -63,15 +63,12 @@ class PullLimits:
 
 @dataclass(slots=True)
 class _Chunk:
-    """The bytes from ``start`` to ``end`` of a part. ``have``: the end of those that have arrived.
-
-    ``base``: the place in the part at which the receiving memory begins.
-    """
+    """The bytes from ``start`` to ``end`` of a part. ``have``: the end of those that have arrived."""
 
     start: int
     end: int
     have: int
-    base: int
+    base: int  # the place in the part at which the receiving memory begins
 
 
 @dataclass(eq=False)
@@ -146,7 +143,6 @@ class Puller(AbstractContextManager["Puller"]):
             pool.shutdown(cancel_futures=True)
 
     def _fetch(self, part: StatePart, into: memoryview, chunk: _Chunk) -> _Chunk:
-        """Fetch a chunk, over several connections if one is lost. Raises ``TransferError``."""
         useless, end_s = 0, time.monotonic() + self.limits.total_s
         while True:
             before, left_s = chunk.have, self._left_s(part, end_s)
