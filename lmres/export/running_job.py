@@ -1,6 +1,6 @@
 """The steps of a job that runs: those that all its vaults keep in memory, and those in its durable directory.
 
-The vaults reuse their buffers at each capture. So the newest step is held (``gemini.vault.holds``) from the listing
+The vaults reuse their buffers at each capture. So the newest step is held (``ReaderHolds``) from the listing
 until it is read, and no longer: the job keeps only one newer step meanwhile. A step that is complete in files is read
 there, which costs the job nothing.
 """

@@ -10,7 +10,7 @@ compared. In ``mode: quorum`` one replica leaves and comes back instead (``repli
 A *rollback* takes the run back to an older state, as after a spike of the loss. The workers are not paused first: the
 steps that they make meanwhile are given up anyway, and NaN can not be captured. The plan sets the newest state aside,
 and has a ``Doubt`` about all states after the step. Later plans inherit it. A new job has no plans, so the vault of
-slot 0 marks the files of these states as banned (``gemini.vault.abandon``).
+slot 0 marks the files of these states as banned (``gemini.vault.persisting``).
 """
 
 from __future__ import annotations
