@@ -138,7 +138,7 @@ class ManagerSnapshots:
         self._copier.prepare_for(snapshot, grant.shared, grant.own, waits=True)
         self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own).finish()
         took_ms = (time.perf_counter() - began_s) * 1000
-        snapshot = Seal(
+        seal = Seal(
             step=step,
             shared_length=layout.shared_bytes,
             own_length=layout.own_bytes,
@@ -146,7 +146,7 @@ class ManagerSnapshots:
             topology=self._settings.topology,
             blocking_ms=took_ms,
         )
-        vault.seal(grant, snapshot)
+        vault.seal(grant, seal)
         self._report.captured(step, layout.own_bytes, took_ms)
         meter.capture_s += took_ms / 1000
         span = meter.cut(steps=max(1, step - self._measured), steps_s=0.0)
