@@ -32,6 +32,7 @@ def steps(directory: Path) -> list[int]:
 def test_a_failed_step_does_not_take_along_the_last_complete_one_that_the_vault_has_not_listed(tmp_path: Path) -> None:
     services = SimpleNamespace(
         options=SimpleNamespace(retention=Retention(), run_id=RUN, durable_directory=str(tmp_path)),
+        loop=None,
         writing=SimpleNamespace(run=lambda work, done: done(work(), None)),
     )
     persister = Persister(services)
