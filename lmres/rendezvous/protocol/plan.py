@@ -157,10 +157,12 @@ class Fallback:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outage:
     """The failures of the network since the last progress (``planner/network.py``). ``lasted_ms``: the attempts and
-    pauses since the first. ``is_outside``: the last one was of a server or a file system that the program uses."""
+    pauses since the first. ``pause_ms``: the plan's pause, if the outage is its reason. ``is_outside``: the last
+    failure was of a server or a file system that the program uses."""
 
     failures: int
     lasted_ms: int = 0
+    pause_ms: int = 0
     is_outside: bool = False
 
 

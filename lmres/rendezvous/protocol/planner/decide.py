@@ -392,6 +392,7 @@ def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
         limit, exact = policy.no_progress_limit, rules.checkpointing.exact
         choice = fallback.next_fallback(newest, cause, streak, (step, state.from_origin), limit=limit, exact=exact)
     pause_ms = network.pause_ms(outage) if is_network and outage is not None else 0
+    outage = outage and replace(outage, pause_ms=pause_ms)
     if cause is not None and choice.is_counted and streak.count > 1 and not fallback.is_from_outside(cause):
         # Its cause may pass by itself, so this warm attempt and the next must not end sooner than cold ones would.
         pause_ms = max(0, min(2 * (cause.cold_start_ms - lasted_ms), network.LONGEST_PAUSE_MS))

@@ -137,7 +137,7 @@ def _reason(case: Case, slots: SlotChanges, first_slot: int) -> str:
         parts.append("no host is named, so the hosts check each other first")
     if case.pause_ms:
         outage = None if case.fallback.hands_off else case.outage
-        why = network.failed(outage) if outage is not None else "the failure has come again"
+        why = network.failed(outage) if outage and outage.pause_ms else "the failure has come again"
         parts.append(f"{why}, so the start waits {round(case.pause_ms / 1000, 1):g} s")
     return "; ".join(dict.fromkeys(parts))
 
