@@ -11,10 +11,12 @@ import uuid
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
+import msgspec
 import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link
 from lmres.errors import ConfigError, StoreLost
+from lmres.policy.schema import Policy
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.device import DeviceGroup
 from lmres.quorum.collectives.replicas import Replicas
@@ -29,7 +31,7 @@ from lmres.rendezvous.agent.connect import StoreConnection, connect
 from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
 from lmres.rendezvous.options import parse_options, split_conf
 from lmres.rendezvous.protocol.records import Epoch, EpochMember, Keys
-from lmres.store.address import joined
+from lmres.store.address import StoreAddress, joined
 from lmres.store.api import Store
 from lmres.system.auth import read_secret
 from lmres.system.listen import ANY, Ports
@@ -45,6 +47,17 @@ _LEAST_SILENCE_S = 4 * INTERVAL_S
 
 class NoLighthouse(StoreLost, TimeoutError):
     """The lighthouse does not answer. torchft's programs expect a TimeoutError."""
+
+
+class ReplicaSettings(msgspec.Struct, frozen=True):
+    """What an agent passes to its workers. ``run``: its id, as a key. ``address``: this host's, for the other
+    replicas. ``ports``: the range for a port there."""
+
+    run: str
+    store: StoreAddress
+    address: str
+    ports: tuple[int, int]
+    policy: Policy
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,25 +10,13 @@ from lmres.errors import ConfigError
 from lmres.link.environment import REPLICA_VARIABLE
 from lmres.policy.paths import escaped
 from lmres.policy.schema import Policy, Quorum
-from lmres.quorum.endpoint import ENDPOINT, RUN
+from lmres.quorum.endpoint import ENDPOINT, RUN, ReplicaSettings
 from lmres.quorum.lighthouse.client import ADDRESS, CONF
 from lmres.rendezvous.options import PATH_KEYS, AgentOptions
-from lmres.store.address import StoreAddress
 from lmres.system.listen import ANY
 
 _ATTACH = "lmres.quorum.transparent.worker:attach"
 """Only named: the agent must not depend on the insides of torch that a worker needs."""
-
-
-class ReplicaSettings(msgspec.Struct, frozen=True):
-    """What the agent passes to its workers. ``run``: its id, as a key. ``address``: this host's, for the other
-    replicas. ``ports``: the range for a port there."""
-
-    run: str
-    store: StoreAddress
-    address: str
-    ports: tuple[int, int]
-    policy: Policy
 
 
 def check_nodes(options: AgentOptions, quorum: Quorum) -> None:

@@ -23,10 +23,9 @@ from lmres.quorum.collectives.replicas import Replicas
 from lmres.quorum.collectives.states import ReplicaRules
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.corruption.search import CorruptionSearch
-from lmres.quorum.endpoint import RankPlace, join_replicas, leave
+from lmres.quorum.endpoint import RankPlace, ReplicaSettings, join_replicas, leave
 from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.sender import HealSender, TrainingRecords
-from lmres.quorum.launch import ReplicaSettings
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import EqualityCheck
 from lmres.quorum.transparent.local_steps import STATE, LocalSteps

@@ -6,7 +6,8 @@ import msgspec
 
 from lmres.link.environment import REPLICA_VARIABLE
 from lmres.policy import parse_policy
-from lmres.quorum.launch import ReplicaSettings, conf_of_replicas, replica_env
+from lmres.quorum.endpoint import ReplicaSettings
+from lmres.quorum.launch import conf_of_replicas, replica_env
 from lmres.rendezvous.options import AgentOptions, split_conf
 from tests.unit.options_kit import options
 
