@@ -249,6 +249,8 @@ class Hangs:
         chance = self.chance
         places: tuple[Place, ...] = ("before", "before", "before", "inside", "all inside", "busy")
         chosen: Place = place or chance.choice(places if long else ("before", "inside"))
+        if chosen == "busy" and any(s.group == workers.group and s.until_ms == FOR_EVER_MS for s in self.stops):
+            chosen = "before"  # it waits in a collective for the first one, so nothing moves in it
         stop = Stop(
             group=workers.group,
             slot=workers.slot,

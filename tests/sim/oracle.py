@@ -271,6 +271,8 @@ class Oracle:
             case records.Lease():
                 self.beat_ms[record.incarnation] = now_ms
                 self.beats[record.incarnation] = self.beats.get(record.incarnation, 0) + 1
+            case records.Member() if write.by is not None:
+                write.by.round_run = self.run_number  # the records may have been wiped since its round began
             case records.PeerLoss():
                 self.noted_ms[write.key] = now_ms
             case records.Done() if self.world.at_success is not None:
