@@ -28,7 +28,7 @@ class WriteReason:
     """Why a step is written, told by what its job does beside writing.
 
     - ``discards_newer``: the next job must continue from this step. So newer steps of its history are removed first,
-      or banned if they are set aside.
+      or banned if they stay.
     - ``makes_room``: if the store may be full, the steps before the newest complete one are removed.
     - ``marks_before``, ``marks_after``: the empty files that the step's folder gets (``layout``).
     """
@@ -91,9 +91,9 @@ class WriteJob:
         """Do the job. A snapshot that fails does not stop the others. Raises the first error (DurableError)."""
         known = self.snapshots[0].copy if self.snapshots else self.known
         if self.reason.discards_newer and known is not None:
-            layout.discard_after(self.directory, self.run_id, known)
+            layout.discard_after(self.directory, self.run_id, known, self.retention)
             try:
-                layout.ban_after(self.directory, self.run_id, known)
+                layout.ban_after(self.directory, self.run_id, known, self.retention)
             except DurableError as error:
                 self._errors.append(error)
         self._mark(self.reason.marks_before)

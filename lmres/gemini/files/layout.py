@@ -401,12 +401,14 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
     )
 
 
-def ban_after(directory: str | Place, run_id: str, copy: Copy) -> None:
-    """Let the next job prefer this snapshot's step to newer ones that are set aside. Raises DurableError."""
+def ban_after(directory: str | Place, run_id: str, copy: Copy, retention: Retention = Retention()) -> None:  # noqa: B008
+    """Let the next job prefer this snapshot's step to newer ones that stay or are set aside. Raises DurableError."""
     reader, run = _reader(directory, run_id)
     try:
-        for key, folder in reader.steps(run).items():
-            if key > copy.key and folder / SET_ASIDE in (entries := reader.entries(folder)):
+        steps = reader.steps(run)
+        for key, folder in steps.items():
+            entries = reader.entries(folder) if key > copy.key else None
+            if entries and (folder / SET_ASIDE in entries or retention.stays(key, steps)):
                 copies = (reader.copy(folder, key, rank) for rank in reader.ranks(entries))
                 if next((other.root for other in copies if other is not None), None) == copy.root:
                     storage_of(folder).put(folder / BANNED)
@@ -517,9 +519,12 @@ def prune_history(
     return bool(prune(directory, run_id, keep, history=history, retention=retention).removed)
 
 
-def discard_after(directory: str | Place, run_id: str, copy: Copy) -> Pruned:
-    """Remove the newer steps of this snapshot's history, complete or not, since the run continues from it."""
-    return _remove_steps(directory, run_id, copy.root, lambda key, _: key > copy.key)
+def discard_after(directory: str | Place, run_id: str, copy: Copy, retention: Retention = Retention()) -> Pruned:  # noqa: B008
+    """Remove the newer steps of this snapshot's history, since the run continues from it. Those that stay need
+    ``ban_after``."""
+    return _remove_steps(
+        directory, run_id, copy.root, lambda key, steps: key > copy.key and not retention.stays(key, steps)
+    )
 
 
 def _may_remove(reader: _Reader, folder: Place, key: Key, history: int, ranks: Collection[int] | None) -> bool:

@@ -83,6 +83,17 @@ def test_a_new_rule_of_retention_holds_also_when_room_is_made(tmp_path: Path, fo
     assert steps(tmp_path) == left
 
 
+def test_a_stop_at_an_older_step_bans_the_newer_ones_that_stay(tmp_path: Path) -> None:
+    for step in (10, 20, 30):
+        write(tmp_path, step, 0, 1)
+    known = make(step=10, length=8).image
+    job.WriteJob(job.STOP, tmp_path, RUN, known.key, [], retention=Retention(every=20), known=known).run()
+    assert steps(tmp_path) == [10, 20]
+    assert [mark.parent for mark in tmp_path.rglob(layout.BANNED)] == [
+        layout.step_folder(layout.run_folder(tmp_path, RUN), Key(20, 1))
+    ]
+
+
 def test_at_least_one_checkpoint_must_stay() -> None:
     with pytest.raises(ValueError, match="at least one"):
         Retention(newest=0)
