@@ -36,7 +36,7 @@ os._exit(0)  # a finalizer cannot start its thread while Python ends
 
 
 def test_a_collection_during_a_look_at_the_stacks_does_not_hang_the_process() -> None:
-    subprocess.run([sys.executable, "-S", "-c", PROGRAM], cwd=ROOT, check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", PROGRAM], cwd=ROOT, check=True, timeout=60)
 
 
 def test_the_collector_stays_as_the_program_has_set_it() -> None:

@@ -54,7 +54,7 @@ def test_each_path_in_a_string_exists(trees):
 def test_no_circle_if_paths_in_strings_count_as_imports(graph, trees):
     imports = {module: set(graph.find_modules_directly_imported_by(module)) for module in graph.modules}
     for module, target, _ in written_paths(trees):
-        if module != NAMES_FRAMES and target != module and not is_program(trees[target]):
+        if module not in (NAMES_FRAMES, target) and not is_program(trees[target]):
             imports[module].add(target)
     try:
         graphlib.TopologicalSorter(imports).prepare()
