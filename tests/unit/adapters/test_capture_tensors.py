@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from lmres.adapters.capture.tensors import as_bytes, borrowed, memory_of
+from lmres.adapters.capture.tensors import as_bytes, borrowed, bytes_of, memory_of
 
 
 @pytest.mark.parametrize("view_of", [borrowed, memory_of])
@@ -23,6 +23,13 @@ def test_the_bytes_are_a_copy() -> None:
     found = as_bytes(tensor[1])
     tensor.zero_()
     assert (found, as_bytes(tensor[:0])) == (b"\3\4", b"")
+
+
+def test_a_single_element_has_its_bytes_with_any_stride() -> None:
+    element = torch.tensor([[1, 0x0202], [3, 4]], dtype=torch.int16)[:1, 1]
+    assert (element.stride(), element.is_contiguous()) == ((2,), True)
+    found = bytes_of(element)
+    assert (found.tolist(), found.data_ptr()) == ([2, 2], element.data_ptr())
 
 
 @pytest.mark.parametrize("tensor", [torch.ones(2, 3).t(), torch.ones(2, device="meta")], ids=["strided", "elsewhere"])
