@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import torch
 from torch import nn
-from torch._utils import _flatten_dense_tensors, _take_tensors, _unflatten_dense_tensors
+from torch._utils import _flatten_dense_tensors, _take_tensors
 
 from lmres.adapters.runtime import agent_link
 from lmres.quorum.collectives.device import on_host_like
@@ -199,8 +199,8 @@ class DiLoCo(_AfterStep):
         while self._buckets:
             bucket, flat, work = self._buckets.pop(0)
             work.wait()
-            for gradient, mean in zip(bucket, _unflatten_dense_tensors(flat, bucket), strict=True):
-                gradient.copy_(mean)
+            for gradient, mean in zip(bucket, flat.split([each.numel() for each in bucket]), strict=True):
+                gradient.copy_(mean.view_as(gradient))
         for parameter in fragment.model.parameters():
             parameter.grad = sharded_like(parameter, self._gradients.pop(0))
         former = [own.clone() for own, _ in fragment.pairs()] if self._alpha else []

@@ -27,3 +27,16 @@ def test_an_optimizer_may_give_its_parameters_new_memory(in_buckets):
         inner.step()
     for parameter, common in diloco._fragments[0].pairs():
         assert (common.unique().item(), parameter.unique().item()) == (3.0, 4.0)
+
+
+@pytest.mark.parametrize("in_buckets", [False, True])
+def test_a_rank_may_have_an_empty_shard(in_buckets):
+    manager = create_autospec(Manager, _use_async_quorum=False)
+    manager.current_step.return_value = 0
+    manager.allreduce.side_effect = lambda tensor, should_quantize: done(tensor.mul_(0.5), [])
+    model = torch.nn.ParameterList([torch.ones(0, 4), torch.ones(2)])
+    inner, outer = torch.optim.SGD(model.parameters(), lr=4), torch.optim.SGD(model.parameters(), lr=1)
+    with DiLoCo(manager, [model], inner, outer, 1, use_bucketization=in_buckets):
+        sum(-each.sum() for each in model).backward()
+        inner.step()
+    assert [each.tolist() for each in model] == [[], [3.0, 3.0]]
