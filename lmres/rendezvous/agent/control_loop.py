@@ -131,6 +131,7 @@ class ControlLoop:
         """That of the last round. The control thread writes it."""
         self._vault_plan: VaultPlan | None = None  # of the outcome's plan
         self._control = threading.Thread()
+        self._is_unguarded = threading.Event()
 
     def start(self, on_round: Callable[[Outcome, Inputs], None]) -> None:
         """Start the parts and the threads. ``on_round`` is called in the control thread, after each round."""
@@ -209,6 +210,7 @@ class ControlLoop:
             self._peers.close,
             self._close_vault,
             self.context.guardian.close,
+            self._is_unguarded.set,  # not earlier, or the guardian would kill workers that still have time to save
             self._watch.stop,
             lambda: self._connection.store.bye(timeout_ms=1_000),  # its process ends when the last agent has done so
             self._connection.store.close,
@@ -405,10 +407,7 @@ class ControlLoop:
 
     def _pulse(self) -> None:
         beat, guardian = self.context.policy.heartbeat, self.context.guardian
-        while True:
-            time.sleep(min(beat.interval_s, beat.timeout_s / 4))
-            if self._life.state is AgentState.CLOSING:
-                return
+        while not self._is_unguarded.wait(min(beat.interval_s, beat.timeout_s / 4)):
             if (silent_s := guardian.pulse()) is not None:
                 log.warning("this agent was frozen for %.1f s, so the guardian has killed its workers", silent_s)
 
