@@ -58,7 +58,7 @@ class WireProtocol:
 
 STORE = WireProtocol("store", 2)
 PEERS = WireProtocol("peers", 2)
-VAULT = WireProtocol("vault", 2)
+VAULT = WireProtocol("vault", 3)
 PARTS = WireProtocol("parts", 2)
 
 

@@ -41,6 +41,7 @@ def test_equal_ends_agree_however_the_bytes_arrive(secret: Secret | None, piece:
         (VAULT, Secret(b"of another run"), SECRET, "another secret"),
         (VAULT, None, SECRET, "no secret_file"),
         (VAULT, SECRET, None, "no secret_file"),
+        (WireProtocol("vault", 2), None, None, "version 2"),  # its copies have a third part
         (WireProtocol("vault", 7), None, None, "version 7"),
     ],
 )
