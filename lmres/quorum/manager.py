@@ -116,6 +116,9 @@ class Manager:
         TimeoutError: The lighthouse does not answer.
     """
 
+    first: object = None
+    """The optimizer that begins each step."""
+
     def __init__(
         self,
         pg: ProcessGroup | None = None,
@@ -238,14 +241,6 @@ class Manager:
                         self.report_error(error)
                         limit.restart()
 
-    def claim_steps(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether this is the first optimizer to ask, which begins and ends all steps. ``Optimizer`` calls it;
-        programs do not."""
-        is_first = self._state.optimizer is None
-        if is_first:
-            self._state.optimizer = optimizer
-        return is_first
-
     def assign_with(self, assigner: Assigner) -> None:
         """Count the samples of each step with this object. ``DistributedSampler`` calls it; programs do not."""
         self.assigner = assigner
@@ -332,6 +327,7 @@ class Manager:
         if self._phase is _Phase.SHUT_DOWN:
             raise ProgramError("this Manager has been shut down: create a new one to take part again")
         limit_s = self._quorum_s if timeout is None else timeout.total_seconds()
+        self._state.optimizer = getattr(self.first, "optim", None)
         with self._deciding:
             has_failed = not self._has_joined or self._timed_out is not None or bool(self._share_error()[0])
             if has_failed:

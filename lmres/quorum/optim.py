@@ -22,7 +22,6 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
 
     def __init__(self, manager: Manager, optim: torch.optim.Optimizer) -> None:
         self.manager, self.optim = manager, optim
-        self._is_first = False
 
     def add_param_group(self, param_group: dict[str, object]) -> None:
         self.optim.add_param_group(param_group)
@@ -35,8 +34,9 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
         return state
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        self._is_first = self._is_first or self.manager.claim_steps(self.optim)
-        if self._is_first:
+        if not isinstance(self.manager.first, Optimizer):  # in a mock of the manager it is not None
+            self.manager.first = self
+        if self.manager.first is self:
             self.manager.start_quorum()
         self.optim.zero_grad(set_to_none)
 
@@ -48,7 +48,7 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
         """
         if closure is not None:
             raise ValueError("an optimizer with a closure can not be used in quorum mode")
-        if self.manager.should_commit() if self._is_first else self.manager.is_complete():
+        if self.manager.should_commit() if self.manager.first is self else self.manager.is_complete():
             self.optim.step()
 
     @property

@@ -65,12 +65,12 @@ def test_what_would_change_the_results_is_refused() -> None:
 
 def test_the_first_optimizer_drives_a_mock_of_the_manager() -> None:
     manager = create_autospec(quorum.Manager)
-    manager.claim_steps.side_effect = True, False
-    for _ in range(2):
-        optimizer = quorum.Optimizer(manager, torch.optim.SGD([torch.zeros(1, requires_grad=True)]))
+    optimizers = [quorum.Optimizer(manager, torch.optim.SGD([torch.zeros(1, requires_grad=True)])) for _ in range(2)]
+    for optimizer in optimizers:
         optimizer.zero_grad()
         optimizer.step()
     assert (manager.start_quorum.call_count, manager.should_commit.call_count) == (1, 1)
+    assert quorum.Manager.first is None and manager.first is optimizers[0]
 
 
 def test_a_replica_alone(monkeypatch: pytest.MonkeyPatch) -> None:
