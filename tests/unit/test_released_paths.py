@@ -11,8 +11,10 @@ WITHOUT_TORCH = [
     "lmres:enable,session,__version__",
     "lmres.cli.main:main",
     "lmres.drill.cluster:Cluster,ClusterError,Node,exit_on_signals,wait_until",
+    "lmres.gemini.files.bucket:Bucket,is_outage",
     "lmres.observer.edge.event_files:read_events",
     "lmres.observer.edge.observer:Observer,RunAddress",
+    "lmres.observer.event_files:read_events",
     "lmres.observer.events:incidents_of_events",
     "lmres.observer.incidents:incidents_of_run",
     "lmres.policy:Policy,parse_policy,policy_schema",
@@ -24,6 +26,7 @@ WITH_TORCH = [
     "lmres.adapters.frameworks.checkpoints:saved,to_begin_with",
     "lmres.adapters.frameworks.interface:Framework",
     "lmres.adapters.session:Session",
+    "lmres.adapters.spi.engine:Engine,Forwards,Hooks,KeptState,Loop,Memory,Objects,Position,Reads,Steps",
     "lmres.quorum:DistributedDataParallel,Manager,Optimizer",
     *(f"lmres.quorum.{path}" for path in QUORUM),
 ]

@@ -124,6 +124,7 @@ class Engine(Memory, Protocol):
 
 
 Loop = Reads = Steps = Engine
+KeptState, Objects, Hooks = AddedStates, Collection, SimpleNamespace
 """Names of earlier releases."""
 
 
