@@ -76,7 +76,7 @@ def policy() -> str:
     return "\n".join(parts)
 
 
-def events(group: Mapping[str, event_table.Event]) -> str:
+def events(group: Mapping[str, event_table.EventDescription]) -> str:
     def named(name: str) -> str:
         if name in OWN_TABLES:
             return f"[below](#{OWN_TABLES[name]})"

@@ -33,7 +33,7 @@ class OwnCheckpoints:
 
     ``before_load``: the program's plain variables at the first load of its set-up; None if it has made none.
 
-    The agent learns the paths, for ``rendezvous.workers.torn`` and to know what a start without a snapshot would cost.
+    The agent learns the paths, for ``own_checkpoints.move_torn`` and to know the cost of a start without a snapshot.
     """
 
     def __init__(self, engine: Position, report: Reporter, job_began_s: float) -> None:
