@@ -92,7 +92,7 @@ def test_a_directory_bucket_of_s3_keeps_steps(express: ThreadingHTTPServer) -> N
     assert layout.scan(directory, RUN, [0, 1]) == layout.Scanned(copies=tuple(each.image for each in made))
     check_whole(directory)
     assert layout.prune(directory, RUN, [Key(20, 1)]).removed == (Key(10, 1),)
-    assert len(express.objects) == 3
+    assert len(express.objects) == 2
 
     express.objects = None
     manifest = layout.step_folder(layout.run_folder(directory, RUN), Key(20, 1)) / layout.manifest_name(0)

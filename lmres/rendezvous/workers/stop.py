@@ -77,7 +77,10 @@ def stop_workers(
     if grace_s and any(worker.exit_status() is None for worker in workers):
         on_late()
     stopped = {worker.pid for worker in workers if worker.exit_status() is not None}
-    killed, left = family.kill(time.monotonic() + KILL_S)
+    end_s = time.monotonic() + KILL_S
+    killed, left = family.kill(end_s)
+    while any(worker.exit_status() is None for worker in workers) and time.monotonic() < end_s:
+        time.sleep(_POLL_S)  # a process looks dead before its last thread has ended, or while a debugger holds it
     unkillable = {process.pid for process in left}
     unkillable.update(worker.pid for worker in workers if worker.exit_status() is None)
     return StopReport(
