@@ -393,7 +393,7 @@ FIRST_SEEDS = {
     "foreign_records_believed": 36,
     "formed_before_all_ready": 1,
     "give_up_without_compare": 47,
-    "heard_is_forgiven": 63,
+    "heard_is_forgiven": 322,
     "holdings_of_any_generation": 56,
     "late_on_plain_clock": 84,
     "lease_is_not_asked": 4,

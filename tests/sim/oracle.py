@@ -139,6 +139,7 @@ class Oracle:
         self.records: dict[str, Any] = {}
         self.torn: set[str] = set()
         self.plans: dict[tuple[int, int], Plan] = {}
+        self.known_live: dict[records.Gone, set[str]] = {}
         self.plan_ms: dict[tuple[int, int], int] = {}
         self.formed_ms: dict[tuple[int, int], int] = {}
         self.failed_ms: dict[tuple[int, int], int] = {}
@@ -228,11 +229,14 @@ class Oracle:
         self._keep(write)
 
     def asks(self, process: Process, txn: Txn) -> None:
-        """An agent sends a request: a plan may arrive long after its writer has read more."""
+        """An agent sends a request: a plan or a loss may arrive long after its writer has read more."""
         for op in txn.success:
-            plan = _read(self.world.keys, op.key, op.value) if isinstance(op, Put) and "/plan/" in op.key else None
-            if isinstance(plan, Plan):
-                self.sends(process, plan)
+            if isinstance(op, Put) and ("/plan/" in op.key or "/gone/" in op.key):
+                match _read(self.world.keys, op.key, op.value):
+                    case Plan() as plan:
+                        self.sends(process, plan)
+                    case records.Gone() as gone:
+                        self.known_live[gone] = {member.node_id for member in process.agent.view.live_members()}
 
     def sends(self, process: Process, plan: Plan) -> None:
         self.reads[plan.plan_id] = self.known(process, process.agent.view, plan.from_generation)

@@ -9,7 +9,6 @@ A decider counts from the moment it asked, so what it read may be younger by one
 
 from lmres.rendezvous.protocol.records import Gone, PeerLoss
 from tests.sim.oracle import Invariant, Write
-from tests.sim.process import Process
 
 DRIFT = 0.93
 INTERVALS = 3
@@ -24,15 +23,15 @@ class WitnessesAndLease(Invariant):
         match write.record:
             case Gone() if write.record.witnesses and write.by is not None:
                 if write.record != self.oracle.records.get(write.key):
-                    self._declared(write.record, write.by)
+                    self._declared(write.record)
             case PeerLoss():
                 self._noted(write.record)
 
-    def _declared(self, gone: Gone, by: Process) -> None:
+    def _declared(self, gone: Gone) -> None:
         if gone.how != "lost":
             self.fail(f"{gone.incarnation} has left, and yet there are witnesses")
         noted = self._notes(gone.node_id, gone.incarnation)
-        known = {m.node_id for m in by.agent.view.live_members()}  # somebody may be about to join
+        known = self.oracle.known_live[gone]  # somebody may be about to join
         needed = 2 if len(known | {gone.node_id}) > 2 else 1
         if len(set(gone.witnesses)) < needed or not set(gone.witnesses) <= noted.keys():
             self.fail(f"{gone.incarnation} was declared lost by {gone.witnesses}, noted was {sorted(noted)}")
