@@ -70,7 +70,8 @@ class Copier:
         self.blocking = blocking
         self._copies = 0
         self._views: _Views = {}
-        self._stream = functools.cache(torch.cuda.Stream)  # one for each device
+        # One for each device. The class is looked up late, because a program may replace it after this.
+        self._stream = functools.cache(lambda device: torch.cuda.Stream(device))  # noqa: PLW0108
         self._pins: Pins | None = None
         self._kept: Sequence[memoryview] = ()
         self._pending: PendingCopy | None = None
