@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -109,6 +110,7 @@ def test_a_recovery_and_the_next_job_continue_the_run_in_the_tracker(tmp_path, t
     ) as run:
         run.cluster.form("a", "b")
         run.wait_step(5)
+        time.sleep(0.5)  # into the step's pause: W&B writes the row of a step only when the next one is logged
         os.kill(run.first_node_of(0).worker_pids(1)[0], signal.SIGKILL)
         wait_until("the recovery", lambda: run.cluster.all_events("recovery_completed"))
         for node in run.cluster.nodes.values():
