@@ -186,6 +186,15 @@ def test_a_good_end_is_a_success(script: Script, ending: str) -> None:
     assert worker.wait(BOUND_S) == 0 and not script.group.faults.evidence and not script.reasons()
 
 
+@pytest.mark.parametrize("again", [False, True])
+def test_a_program_that_executes_itself_again_does_not_start_warm(script: Script, again: bool) -> None:
+    """A fork server would make the imports that follow the exec, for a worker that loses them at once."""
+    first = "import os, sys; os.execv(sys.executable, [sys.executable, *sys.argv[1:]])"
+    script.start(f"exec python {f'-c {first!r}' * again} train.py 'step()'")
+    until(lambda: script.group.succeeded, "the success")
+    assert ("modules" in [note["kind"] for note in script.notes]) != again
+
+
 def test_an_error_in_the_set_up_counts_if_no_training_follows(script: Script) -> None:
     worker = script.start("python helper.py 1/0 | cat")
     assert script.cause().exception.type_name == "ZeroDivisionError"

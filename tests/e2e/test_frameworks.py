@@ -93,6 +93,10 @@ def test_fabric_repeats_a_step_and_its_layers_are_replayed(nursery: Nursery, tmp
     assert recorded.noted("replays") == [["replays", 5, 5, ""]] * 2
 
 
+def test_a_throughput_monitor_does_not_count_the_round_of_a_resume(nursery: Nursery, tmp_path: Path) -> None:
+    repeat_a_step(Trial(nursery, tmp_path, "with_throughput.py"), files=6)
+
+
 def test_megatron_repeats_a_step_and_its_linear_layers_are_replayed(nursery: Nursery, tmp_path: Path) -> None:
     assert_megatron_is_replayed(nursery, tmp_path)
 

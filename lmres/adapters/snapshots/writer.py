@@ -1,7 +1,8 @@
 """Copy the program's state into the vault's buffers.
 
-The host never waits for a device in a step. A capture is sealed when its copy has ended, and no other capture begins
-until then. What a snapshot would have to read from a device is guessed, and a capture with a wrong guess is discarded.
+The host never waits for a device in a step. A capture from a device is sealed when its copy has ended, one from the
+host at the next step, and no other capture begins until then. What a snapshot would have to read from a device is
+guessed, and a capture with a wrong guess is discarded.
 """
 
 from __future__ import annotations

@@ -277,10 +277,8 @@ class LocalRank:
                     parts[name] = StatePart(digest=digest_of(view), length=len(view))
             return parts
 
-        if message.shared_length + message.own_length <= _QUICK_BYTES and len(kept) == len(segments):
-            self._services.loop.call(lambda: self._hashed(kept, digests(), None))
-        else:
-            self._services.hashing.run(digests, partial(self._hashed, kept))
+        is_quick = message.shared_length + message.own_length <= _QUICK_BYTES
+        self._services.hashing.run(digests, partial(self._hashed, kept), is_quick=is_quick)
 
     def _hashed(self, kept: list[Segment], parts: dict[str, StatePart] | None, error: Exception | None) -> None:
         buffer, key, message = self._to_hash.popleft()

@@ -123,8 +123,11 @@ class Threads:
         self._pool = ThreadPoolExecutor(count, name, initializer=lower_priority if low_priority else None)
         self._jobs: set[Future[Any]] = set()
 
-    def run(self, job: Callable[[], T], done: Callable[[T | None, Exception | None], None]) -> None:
-        """Run ``job`` in a thread. Then call ``done`` in the loop, with the result or the exception."""
+    def run(
+        self, job: Callable[[], T], done: Callable[[T | None, Exception | None], None], *, is_quick: bool = False
+    ) -> None:
+        """Run ``job`` in a thread, or here if it ``is_quick``. Then call ``done`` in the loop, with the result or the
+        exception."""
 
         def finished(future: Future[T]) -> None:
             self._jobs.discard(future)
@@ -133,7 +136,12 @@ class Threads:
                 result = future.result() if error is None else None
                 self._loop.call(lambda: done(result, error))  # type: ignore[arg-type]
 
-        future = self._pool.submit(job)
+        future: Future[T] = Future() if is_quick else self._pool.submit(job)
+        if is_quick:
+            try:
+                future.set_result(job())
+            except Exception as error:
+                future.set_exception(error)
         self._jobs.add(future)
         future.add_done_callback(finished)
 
