@@ -218,7 +218,7 @@ def _cost_lines(value: RunStatus, width: int) -> list[str]:
     share, choice = value.waiting_share, max(choices, key=lambda choice: choice.steps, default=None)
     if share is None or choice is None:
         return []
-    steps, budget = choice.steps or max(state.interval_steps for state in states), value.overhead_budget
+    steps, budget = choice.steps, value.overhead_budget
     interval_s, behind_s = steps * choice.step_s, value.lag.safe_after_s if value.lag is not None else 0.0
     why = WHY[choice.reason].format(budget=budget, between=duration_text(choice.between_failures_s))
     notes = [

@@ -212,13 +212,13 @@ def test_the_group_agrees_on_one_interval_and_reports_the_overhead(stack: ExitSt
     group.assign(1)
     workers = group.workers(1)
     for worker, wanted in zip(workers, (64, 256), strict=True):
-        worker.pace(interval=1, choice=IntervalChoice(steps=wanted, replay_steps=512), overhead={"captures": 0.01})
+        worker.pace(choice=IntervalChoice(steps=wanted, replay_steps=512), overhead={"captures": 0.01})
     for worker in workers:
         until(lambda worker=worker: worker.agreed.interval == 256, f"the interval of rank {worker.rank}")
         assert worker.agreed.replay_interval == 512
     assert group.nodes[0].status()["ranks"]["0"]["overhead"] == {"captures": 0.01}
-    assert group.nodes[0].status()["ranks"]["0"]["interval"] == 256, "not the one that the rank had when it asked"
-    workers[1].pace(interval=256, choice=IntervalChoice(steps=2, replay_steps=2), overhead={})
+    assert group.nodes[0].status()["ranks"]["0"]["interval"] == 256
+    workers[1].pace(choice=IntervalChoice(steps=2, replay_steps=2), overhead={})
     for worker in workers:
         until(lambda worker=worker: worker.agreed.interval == 64, f"the shorter interval of rank {worker.rank}")
 

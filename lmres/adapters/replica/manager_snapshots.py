@@ -154,7 +154,7 @@ class ManagerSnapshots:
         return True
 
     def _send_pace(self) -> None:
-        self._vault.pace(interval=self._pace.interval, choice=self._pace.choice, overhead=self._pace.overhead())
+        self._vault.pace(choice=self._pace.choice, overhead=self._pace.overhead())
 
 
 def leave_state_to_manager(session: WorkerSession) -> None:

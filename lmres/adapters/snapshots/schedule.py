@@ -145,7 +145,7 @@ class SnapshotSchedule:
     def send_pace(self) -> None:
         meter, self._told_s = self.meter, self.meter.since_s
         overhead = self.pace.overhead(self._told_s, meter.capture_s, meter.replay_s)
-        self._vault.pace(interval=self.pace.interval, choice=self.pace.choice, overhead=overhead)
+        self._vault.pace(choice=self.pace.choice, overhead=overhead)
 
     def missed_before(self, step: int, started_at: int) -> int:
         """Return the last step before this one that all ranks were to capture, if this rank has not, or has

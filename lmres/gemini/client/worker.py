@@ -241,9 +241,9 @@ class WorkerVault:
         """Report the result of computing one part of the model again, with the fields of ``certify.Replayed``."""
         self.report(messages.ReplayReport(Replayed(**fields)))
 
-    def pace(self, *, interval: int, choice: IntervalChoice, overhead: dict[str, float]) -> None:
-        """Report the current interval, the ones this rank asks for, and the overhead of protection."""
-        self._requests.pace = messages.Pace(interval, choice, overhead)
+    def pace(self, *, choice: IntervalChoice, overhead: dict[str, float]) -> None:
+        """Report the intervals that this rank asks for, and the overhead of protection."""
+        self._requests.pace = messages.Pace(choice, overhead)
         self.report(self._requests.pace)
 
     def await_restore(

@@ -210,9 +210,8 @@ class ReplayReport(VaultMessage):
 
 
 class Pace(VaultMessage):
-    """The current capture interval, the intervals that the worker asks for, and the cost of protection."""
+    """The intervals that the worker asks for, and the cost of protection."""
 
-    interval: Count = 0
     choice: IntervalChoice = IntervalChoice()
     overhead: dict[str, float] = {}
 

@@ -304,7 +304,7 @@ def status_of(core: VaultCore, memory: SegmentPool) -> dict[str, object]:
                 "newest": max(rank.sealed_keys, default=None),
                 "buffers": [buffer.state.value for buffer in rank.buffers],
                 "worker": rank.worker is not None,
-                "interval": verdict.steps.interval or rank.pace.interval,  # a rank reports only at its captures
+                "interval": verdict.steps.interval,
                 "choice": asdict(rank.pace.choice),
                 "overhead": rank.pace.overhead,
             }
